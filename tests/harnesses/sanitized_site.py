@@ -74,6 +74,7 @@ class Checked:
         steps: of its last attempt: the rounds completed before each, and where the loop's thread
             has waited for the device since the step before.
         updates: the calls of `run.step` in that attempt that have changed the largest matrix.
+        staged: the bytes that each of those calls has copied to pinned memory.
         weights: the sum of each parameter at the end.
     """
 
@@ -81,6 +82,7 @@ class Checked:
     streams: int
     steps: list[tuple[int, list[str]]]
     updates: int
+    staged: list[int]
     weights: list[float]
 
     def waits_by_round(self) -> list[tuple[list[str], int]]:
@@ -209,6 +211,7 @@ class _PlannedError(Exception):
 def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
     steps: list[tuple[int, list[str]]] = []
     updated: list[int] = []  # the numbers of steps
+    staged: list[int] = []
     options: dict[str, Any] = {"worker": 0, "state_on": case.state_on}
     if case.saves:
         options |= {"folder": folder, "checkpoint_every": 1}
@@ -219,8 +222,10 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
     def attempt(*, fails: bool) -> list[float]:
         def step(run: gm.Run, loss: Any) -> None:
             round_, before = run.rounds_completed, _peek(model)
+            toy_device.staged.clear()
             run.step(loss)
             if not torch.equal(before, _peek(model)):
+                staged.append(sum(toy_device.staged))
                 updated.append(len(steps))
             waits, sanitizer.waits = sanitizer.waits, []
             steps.append((round_, [at for thread, at in waits if thread == "MainThread"]))
@@ -235,6 +240,7 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
 
         steps.clear()
         updated.clear()
+        staged.clear()
         model = _model().to("toy")
         if case.fsdp:
             _shard(model)
@@ -243,6 +249,8 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
     toy_device.register()
     torch.autograd.set_multithreading_enabled(False)  # the warm Python has no thread for the device
     assert gm.join  # imports the modules whose branches for CUDA are to run
+    patch("gossamer.utils.pinned.BYTES_LEAST", 1).start()  # as in a large model
+    patch("gossamer.runtime.guard.updates._ESTIMATED_MIN", 0).start()
     for name in case.without:
         patch(name, lambda *_, **__: None).start()
     with toy_device.sanitized() as sanitizer:
@@ -250,7 +258,8 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
             with suppress(_PlannedError):
                 attempt(fails=True)
         weights = attempt(fails=False)
-    return Checked(dict(sanitizer.races), len(sanitizer.kernels), steps, len(updated), weights)
+    races = dict(sanitizer.races)
+    return Checked(races, len(sanitizer.kernels), steps, len(updated), staged, weights)
 
 
 if __name__ == "__main__":

@@ -185,6 +185,23 @@ async def test_a_copy_has_the_norm_of_all_its_blocks() -> None:
     assert await guard.suspects_copy(slices, values)
 
 
+async def test_checked_copies_give_the_norm_of_a_round_that_hands_nothing_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("gossamer.runtime.guard.updates._ESTIMATED_MIN", 0)
+    anchor = torch.zeros(16)
+    ctx = Mock(recorder=None, compute_untaped=AsyncMock(side_effect=lambda work: work()))
+    ctx.replica = Mock(update_scale=1.0, parameters=anchor + torch.nan, buffers=anchor[:0])
+    judge = Mock(suspects=AsyncMock(return_value=False))
+    guard = UpdateGuard(ctx, None, Mock(update_base="anchor", anchor=anchor), judge)
+    await guard.before_training(None, in_parts=True)
+    for start, value in [(0, 7.0), (0, 3.0), (2, 4.0)]:  # a fragment's newest copy counts
+        await guard.suspects_copy([slice(start, start + 2)], torch.tensor([value, 0.0]))
+    await guard.end_round(is_handed_on=False)
+    judge.accept.assert_called_with(pytest.approx(5 * 2))  # they are a quarter of the model
+    assert not guard.estimates_round()
+
+
 def test_clipping_names_the_worker() -> None:
     told: list[str] = []
 

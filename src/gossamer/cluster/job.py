@@ -95,6 +95,9 @@ class PartsEngine(Protocol):
             to_write: they are copied back before the next step.
         """
 
+    def refresh_rest(self) -> None:
+        """Copy all of the replica but its parameters from the model."""
+
 
 class Losses(NamedTuple):
     """The sum of some steps' losses, and how long the device still needed for those steps."""

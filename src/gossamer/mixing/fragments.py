@@ -10,6 +10,7 @@ import itertools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Literal
 
 from gossamer.errors import ConfigError
@@ -91,6 +92,7 @@ def fragments_of(
     return tuple(_fragment(index, group) for index, group in enumerate(groups))
 
 
+@lru_cache(maxsize=4)  # a learner asks in each round
 def equal_fragments(layout: ParameterLayout, count: int) -> tuple[Fragment, ...]:
     """Partition a model into `count` fragments of about equal size, with fewer than `count` cuts.
 

@@ -761,12 +761,7 @@ class WorkerContext(Outlet, Mail):
         if self.worker in self.syncers:  # a syncer is in no round
             await self._pass_boundary(state)
             return
-        if self._parts is not None:
-            await self._parts.refresh(None)
-        if self._guard is not None:
-            await self._guard.end_round(is_handed_on=self.hands_on is None or self.hands_on(state))
-        elif self._parts is not None and self._is_in_parts:
-            await self._parts.check_finite()
+        await self._end_training(state)
         progress = self.progress
         self.round_index = state.rounds_completed
         self.round_loss = self._loss_sum / self._loss_steps if self._loss_steps else None
@@ -791,7 +786,30 @@ class WorkerContext(Outlet, Mail):
         if state.rounds_completed < self.num_rounds:
             self.left_out = []
             progress.round_started = state.rounds_completed
+        else:
+            await self.complete_boundary()
         self._report()
+
+    async def _end_training(self, state: MethodState) -> None:
+        """Take the round's result from the model, and check it.
+
+        The parameters stay in the model if nothing is known to need them; see `complete_boundary`.
+        """
+        parts, guard = self._parts, self._guard
+        is_handed_on = self.hands_on is None or self.hands_on(state)
+        is_needed = is_handed_on or self.is_replayable
+        if parts is not None:
+            is_spared = not is_needed and guard is not None and guard.estimates_round()
+            await (parts.refresh_rest() if is_spared else parts.refresh(None))
+        if guard is not None:
+            await guard.end_round(is_handed_on=is_handed_on)
+        elif parts is not None and self._is_in_parts:
+            await parts.check_finite()
+
+    async def complete_boundary(self) -> None:
+        """Bring the replica's parameters up to date, before they are read at a boundary."""
+        if self._parts is not None:
+            await self._parts.complete_boundary()
 
     async def _pass_boundary(self, state: MethodState) -> None:
         if self.recorder is None:

@@ -32,7 +32,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Tensor, bool]]:
     """Treat the model as large; each answer's payload, and whether it left during a step."""
     monkeypatch.setattr(trainer, "LARGE_MODEL_BYTES", 0)
     monkeypatch.setattr(base, "LONG_VECTOR", 0)
-    monkeypatch.setattr(updates, "_SAMPLED_MIN", 0)
+    monkeypatch.setattr(updates, "_ESTIMATED_MIN", 0)
     found, dispatch = [], WorkerContext.dispatch_letter
 
     def noted(ctx: WorkerContext, letter: Outgoing) -> None:
@@ -100,10 +100,3 @@ def test_a_value_that_is_not_finite_ends_the_learner_unsent(
     with pytest.raises(NonFiniteError):
         learn(tmp_path, lambda step, own: step >= 2 * H and own[5000].fill_(math.nan))
     assert all(payload.isfinite().all() for payload, _ in answers)
-
-
-def test_a_sample_gives_the_norm_of_unequal_layers() -> None:
-    update = torch.randn(8, 1 << 19, generator=torch.Generator().manual_seed(0))
-    update = update.mul_(torch.arange(8.0)[:, None]).flatten()
-    estimate = updates._sampled_distance(update + 1, torch.ones_like(update))
-    assert estimate == pytest.approx(float(update.double().norm()), rel=0.03)

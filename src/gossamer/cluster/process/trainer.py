@@ -300,6 +300,7 @@ class ThreadTrainer:
         self.takes_turns = self._turns is not None
         self._on_losses: Callable[[float, int], None] | None = None  # set by the first `take_turn`
         self._is_in_parts = False  # the last steps ran by `train_in_parts` or `take_turn`
+        self._lacks_parameters = False  # at this boundary; see `refresh_rest`
         if self._parts is not None:
             self._parts.begin_method()
 
@@ -406,12 +407,12 @@ class ThreadTrainer:
     async def train(self, num_steps: int) -> TrainReport:
         report = await self._train(num_steps)
         self._is_in_parts = False
-        if self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:  # the method allocates next
-            await self._in_thread(return_unused_memory)
+        await self._return_memory()  # the method allocates next
         return report
 
     async def train_in_parts(self, num_steps: int) -> TrainReport:
         self._is_in_parts = True
+        self._lacks_parameters = False
         if self._parts is None:
             return await self._train(num_steps)
         steps = partial(self._parts.train_in_parts, num_steps, self._pacer())
@@ -428,6 +429,7 @@ class ThreadTrainer:
         news = asyncio.Queue[Queued | TrainReport | None]()
         aside_s = progress.aside_s
         self._is_in_parts |= turn.limit > 0
+        self._lacks_parameters = False
         self._on_losses = on_losses
 
         def tell(item: Queued | TrainReport | None) -> None:
@@ -475,12 +477,31 @@ class ThreadTrainer:
     async def refresh(self, slices: Sequence[slice] | None, *, to_write: bool = False) -> None:
         if not self._is_in_parts or self._parts is None:
             return
-        await self._in_thread(partial(self._parts.refresh, slices, to_write=to_write))
+        await self._refresh_by(partial(self._parts.refresh, slices, to_write=to_write))
+        if slices is None:
+            self._lacks_parameters = False
+            await self._return_memory()
+
+    async def refresh_rest(self) -> None:
+        if self._is_in_parts and self._parts is not None:
+            await self._refresh_by(self._parts.refresh_rest)
+            self._lacks_parameters = True
+            await self._return_memory()
+
+    async def complete_boundary(self) -> None:
+        if self._lacks_parameters:
+            await self.refresh(None)
+            await self.check_finite()
+
+    async def _refresh_by(self, work: Callable[[], None]) -> None:
+        await self._in_thread(work)
         if self._turns is not None and self._on_losses is not None:
             losses = self._turns.take_losses()
             self._progress.train_ns += round(1e9 * losses.waited_s)
             self._on_losses(losses.total, losses.num_steps)
-        if slices is None and self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:
+
+    async def _return_memory(self) -> None:
+        if self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:
             await self._in_thread(return_unused_memory)
 
     async def check_finite(self, slices: Sequence[slice] | None = None) -> None:

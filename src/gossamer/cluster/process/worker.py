@@ -695,16 +695,21 @@ class WorkerProcess(Process, Worker):
 
     async def _event_digest(self, state: MethodState) -> str | None:
         """Return the checksum of the training state for an event; None if checksums are off."""
-        return (
-            await self._compute_in_thread(lambda: self.state_digest(state))
-            if self._digests
-            else None
-        )
+        if not self._digests:
+            return None
+        await self._complete_boundary()
+        return await self._compute_in_thread(lambda: self.state_digest(state))
 
     # ----------------------------------------------------------------------------------- boundaries
 
+    async def _complete_boundary(self) -> None:
+        """Make sure that the replica has the model's parameters, before they are read."""
+        if self._ctx is not None:
+            await self._ctx.complete_boundary()
+
     async def _pack_in_thread(self, state: MethodState) -> Donation:
         """Snapshot the training state for a joining worker, in the training thread."""
+        await self._complete_boundary()
         copy = partial(pack_for_joiner, self.job, self._replica, state, self.root)
         return await self._in_thread("copying its state for a joiner", copy)
 
@@ -818,6 +823,7 @@ class WorkerProcess(Process, Worker):
             self._hold(index, 0.0)  # for the launcher, which evaluates the oldest first
         if not self._evaluates or index == self._entered.round:
             return
+        await self._complete_boundary()
         if self.has_own_replica:
             await self._evaluator.sketch(index)
         if not (is_end and self._ends_with_average):  # the final average is evaluated instead
@@ -850,6 +856,7 @@ class WorkerProcess(Process, Worker):
     async def _pass_unsaved(self, state: MethodState) -> None:
         """After a round without a checkpoint, copy the state to memory if SIGTERM would need it."""
         if self._saver is not None and self._holds_copies:
+            await self._complete_boundary()
             take = partial(self._snapshot, state, self.left_out)
             await self._saver.hold(take, self._workers_here())
 
@@ -889,6 +896,7 @@ class WorkerProcess(Process, Worker):
 
     async def _save(self, state: MethodState, *, may_overlap: bool, is_last: bool = False) -> None:
         """Write a checkpoint, if this worker has a folder; in the background if `may_overlap`."""
+        await self._complete_boundary()  # also for a program that ends here without a folder
         if self._saver is None:
             return
         take = partial(self._snapshot, state, self.left_out)

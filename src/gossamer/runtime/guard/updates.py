@@ -38,7 +38,6 @@ from gossamer.sharding import (
 )
 from gossamer.training.layout import (
     blocks_of,
-    has_blocks,
     in_one_piece,
     new_like,
     temporary,
@@ -48,9 +47,7 @@ from gossamer.utils.tensors import as_one_call, is_finite
 
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
 _OVERFLOW = 1e19  # the norm whose square fp32 can just hold
-_SAMPLED_MIN = 1 << 22  # values, of which a sample gives the norm
-_STRIDE = 32_749  # a prime meets all columns
-_RUN = 1024  # the values of a sample in each stride
+_ESTIMATED_MIN = 1 << 22  # values, from which checked copies give a round's norm
 
 
 class GuardedContext(Context, Protocol):
@@ -95,6 +92,7 @@ class UpdateGuard:
         self._trainings = 0  # in this round
         self._is_in_parts = False  # the newest training
         self._checks_copies = False  # in this round
+        self._copies: dict[int, tuple[float, int]] = {}  # their norms and sizes, by first position
         self._keeps_updates = False  # the method asks for them, so it has the scratch vector anyway
         self._kept_from: Tensor | None = None  # the base of the update that lies there
 
@@ -193,8 +191,11 @@ class UpdateGuard:
         self._checks_copies = True
 
         def norm() -> float:
-            measured = None if measure is None else measure()
-            return _distance_of_copy(values, base, slices) if measured is None else measured
+            found = None if measure is None else measure()
+            if found is None:
+                found = _distance_of_copy(values, base, slices)
+            self._copies[slices[0].start] = found, values.numel()
+            return found
 
         return bool(await self._verdict(self._suspects(norm, values.numel(), base)))
 
@@ -227,23 +228,31 @@ class UpdateGuard:
                 await self._ctx.compute(gradient.zero_)
             self._restore_buffers()
 
+    def estimates_round(self) -> bool:
+        """Return whether this round's checked copies can give its norm."""
+        return bool(self._copies) and self._replica.parameters.numel() >= _ESTIMATED_MIN
+
     async def end_round(self, *, is_handed_on: bool = True) -> None:
         """Check what was trained in parts, before it is saved or given to a joiner.
 
-        If only checked copies leave the worker, a sample that is not suspect gives the norm.
+        If only checked copies leave the worker, no parameter is read unless they are suspect.
         """
         base = self._base if self._checks_copies else None
         if base is not None and not await self._verdict(self._needs_all(base, is_handed_on)):
             self._base = None
+        elif self._parts is not None:
+            await self._parts.complete_boundary()
         await self.check_parameters()
         self._trainings = 0
         self._checks_copies = False
+        self._copies = {}
 
     async def _needs_all(self, base: Tensor, is_handed_on: bool) -> int:
-        if is_handed_on or base.numel() < _SAMPLED_MIN or not has_blocks(base):
+        if is_handed_on or not self.estimates_round():
             return 1
-        norm = partial(_sampled_distance, self._replica.parameters, base)
-        return await self._suspects(norm, base.numel(), base)
+        norms, sizes = zip(*self._copies.values(), strict=True)
+        norm = math.hypot(*norms) * math.sqrt(base.numel() / sum(sizes))
+        return await self._suspects(lambda: norm, base.numel(), base)
 
     async def _verdict(self, work: Awaitable[int]) -> int:
         recorder = self._ctx.recorder
@@ -276,6 +285,7 @@ class UpdateGuard:
     def _restore(self, base: Tensor) -> None:
         replica = self._replica
         replica.parameters.copy_(base)
+        self._copies = {}
         self._kept_from = None
         self._restore_buffers()
         if replica.optimizer is not None:
@@ -323,14 +333,6 @@ def _distance_from_parts(values: Tensor, parts: Sequence[Tensor]) -> float:
     if kernels is None:
         return distance(values, in_one_piece(parts))
     return _root_of(kernels.squared_distance([values], parts), values)
-
-
-def _sampled_distance(vector: Tensor, base: Tensor) -> float:
-    """Return an estimate of `distance` from a thirty-second of the values."""
-    runs = [each.unfold(0, _RUN, _STRIDE) for each in (vector, base)]
-    groups = zip(*(torch.split(each, 64) for each in runs), strict=True)  # that fit the cache
-    norm = math.hypot(*(float(torch.dist(now, then)) for now, then in groups))
-    return norm * math.sqrt(vector.numel() / runs[0].numel()) if norm < math.inf else math.nan
 
 
 @elementwise(sum)

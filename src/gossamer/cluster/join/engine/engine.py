@@ -286,6 +286,10 @@ class UserEngine:
         slots = None if slices is None else self.layout.slots_in(slices)
         self._ask(SiteCommand("refresh", slots=slots, to_write=to_write))
 
+    def refresh_rest(self) -> None:
+        """Copy what `refresh` does at a round's end, except the parameters."""
+        self._ask(SiteCommand("refresh", spares_parameters=True))
+
     def begin_method(self) -> None:
         """Mark the flat vector as current, so that it overwrites the model before the next step."""
         self._method_is_new = True
@@ -701,11 +705,7 @@ class UserEngine:
     def _serve(self, command: SiteCommand) -> None:
         """Answer a request of the network thread that needs no training, such as an evaluation."""
         if command.what == "refresh":
-            with self.copying():
-                self._refresh(command.slots, to_write=command.to_write)
-            if command.slots is None and self.optimizer is not None:
-                self.optimizer.check()
-            self._answer(None)
+            self._serve_refresh(command)
         if command.what == "moments":
             assert self.optimizer is not None
             with self.copying():
@@ -746,6 +746,17 @@ class UserEngine:
             stream = replica.worker, replica.skipped_steps, replica.steps_completed
             self.user_state.load(self._to_load, stream)
             self._answer(None)
+
+    def _serve_refresh(self, command: SiteCommand) -> None:
+        with self.copying():
+            if command.spares_parameters:
+                self._copies.check_weights(self._behind)
+                self._refresh_rest()
+            else:
+                self._refresh(command.slots, to_write=command.to_write)
+        if command.slots is None and self.optimizer is not None:
+            self.optimizer.check()
+        self._answer(None)
 
     def _answer(self, value: object) -> None:
         """Send the network thread its answer, once all ranks have finished their device work.
@@ -944,10 +955,14 @@ class UserEngine:
             self._written |= self.values.rounded()
         self.values.take_parameters(wanted & self._behind)
         self._behind -= wanted
-        if slots is None and self._kept is not None:
+        if slots is None:
+            self._refresh_rest()
+
+    def _refresh_rest(self) -> None:
+        if self._kept is not None:
             self._own_kept = self._kept.take()
             self.replica.kept = self._own_kept
-        if slots is None and self.optimizer is not None:
+        if self.optimizer is not None:
             state = self.rates.state(self.replica.worker) | self._scaling.state()
             self.replica.schedule = state
             self._own_schedule = state

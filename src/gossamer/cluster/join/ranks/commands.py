@@ -42,6 +42,7 @@ class SiteCommand:
         names: the frozen parameters that are to be saved, and sent to workers that join.
         slots, to_write: the indices of the parameters to copy from the model (None: all), and
             whether the method will change them; see `Context.refresh_parameters`.
+        spares_parameters: a refresh of everything leaves the parameters out.
         share_of_run: the fraction of the token budget that is used; None without a budget.
         speedup: the run's throughput ratio (`StepPlan.speedup`); None if the method does no
             learning-rate scaling.
@@ -64,6 +65,7 @@ class SiteCommand:
     # "refresh"
     slots: Sequence[int] | None = None
     to_write: bool = False
+    spares_parameters: bool = False
     # "train" and "over"
     rounds_completed: int = 0
     steps_completed: int = 0
