@@ -125,11 +125,11 @@ class UserSyncerProcess(SyncerProcess):
     async def _first_state(self, *, needs_values: bool) -> MethodState:
         layout, _ = await self._from_learners().fetch_layout()
         self._is_large = layout.numel >= LONG_VECTOR
+        await self._prepare_kernels(layout.numel)  # first, so that the check counts Numba's memory
         # After an eviction the memory of its earlier state may not be free yet.
         blank = self._take_share(layout, free_host_bytes() if self._share is None else None)
         if blank is None:
             values = torch.zeros(layout.numel, dtype=layout.dtype, device="cpu")
             blank = replica_of(layout, values)
         self._replica = blank
-        await self._prepare_kernels(layout.numel)
         return await (self._fetched_state() if needs_values else self._new_state())
