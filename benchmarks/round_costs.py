@@ -67,6 +67,7 @@ class System(NamedTuple):
     method: str
     workers: int
     parameters: int
+    run_rounds: int = 10_000  # the planned length, which decides the default's codec and interval
 
     @classmethod
     def named(cls, name: str, millions: float) -> System:
@@ -94,7 +95,8 @@ def commands(system: System, folder: Path, arguments: argparse.Namespace) -> lis
     if system.method == "torchft":
         return torchft_commands(arguments.torchft, system.workers, worker)
     steps = f"{',' if ':' in system.method else ':'}inner_steps={round_worker.INNER_STEPS}"
-    launch = ["-m", "gossamer", "launch", "--method", system.method + steps, "--rounds", "10000"]
+    launch = ["-m", "gossamer", "launch", "--method", system.method + steps]
+    launch += ["--rounds", str(system.run_rounds)]
     launch += ["--workers", str(system.workers), "--out", str(folder / "run")]
     if not arguments.minutes:
         launch += ["--set", "cluster.checkpoint_every=0"]
@@ -153,7 +155,8 @@ def rounds_of(system: System, arguments: argparse.Namespace) -> list[Figures]:
             if len(rows) == system.workers:
                 means = {name: statistics.mean(row[name] for row in rows) for name in rows[0]}
                 totals.append(means | machine_totals(system))
-        peak = {"syncer_gb": sum(map(peak_gb, syncers()))}
+        others = set(psutil.Process().children(recursive=True)).difference(syncers())
+        peak = {"syncer_gb": sum(map(peak_gb, syncers())), "worker_gb": max(map(peak_gb, others))}
     return [{name: b[name] - a[name] for name in a} | peak for a, b in pairwise(totals)]
 
 

@@ -2,6 +2,7 @@
 
 It appends a line of totals to its file in the middle of each round, so that the time between two
 lines holds one whole end of a round, with the work that continues beside the next steps.
+Merges of the whole model are counted by each tensor's first row, which every step changes.
 """
 
 from __future__ import annotations
@@ -37,23 +38,30 @@ class PacedLoop:
             parameter.grad = self._gradient
         return torch.ones(())
 
+    def _probes(self) -> torch.Tensor:
+        return torch.stack([parameter.detach()[0] for parameter in self.model])
+
     def run(self, worker: int, after_step: Callable[[], object]) -> None:
         """Take steps until the process is ended."""
-        blocked_s = own_cpu_s = 0.0
+        blocked_s = own_cpu_s = merges = 0.0
         for step in range(sys.maxsize):
             part = step % INNER_STEPS
             began_s, cpu_s = time.perf_counter(), time.thread_time()
             for parameter in self.model:
                 rows = parameter.detach()[part::INNER_STEPS]
                 rows.sub_(self._gradient[part::INNER_STEPS], alpha=1e-2)
+                parameter.detach()[0].sub_(self._gradient[part], alpha=1e-2)
+            probes = self._probes()
             own_cpu_s += time.thread_time() - cpu_s
             time.sleep(max(0.0, began_s + self._step_s - time.perf_counter()))
             began_s = time.perf_counter()
             self.optimizer.zero_grad()
             after_step()
             blocked_s += time.perf_counter() - began_s
+            merges += float((self._probes() != probes).any(1).float().mean())
             if part == INNER_STEPS // 2:
-                totals = {"blocked_s": blocked_s, "cpu_s": time.process_time() - own_cpu_s}
+                cpu_s = time.process_time() - own_cpu_s
+                totals = {"blocked_s": blocked_s, "cpu_s": cpu_s, "merges": merges}
                 with (self._folder / f"{worker}.jsonl").open("a", encoding="utf-8") as file:
                     print(json.dumps(totals | {"round_s": time.perf_counter()}), file=file)
 

@@ -437,7 +437,7 @@ class DefaultLearner(Learner):
     async def _send(self, record: FragmentRecord, draft: AnswerDraft) -> None:
         answer = record.answer
         assert answer is not None
-        await self.ctx.spend(MergeWork.ENCODE, part.numel)
+        await self.ctx.spend(MergeWork.ENCODE, draft.weights.numel())
         if self.ctx.encoding.keeps_error:
             sent = payload = await self.ctx.compute(draft.payload, self._codec_for(answer))
         else:

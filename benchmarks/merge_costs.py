@@ -1,0 +1,73 @@
+"""The interval of the default method's merges between real processes, and what one merge costs.
+
+    python benchmarks/merge_costs.py 30 300
+    python benchmarks/merge_costs.py 100 --torchft /path/to/venv/bin/python
+
+For each size, in millions of parameters, two workers of `round_costs.py` run on loopback with one
+thread each, and without checkpoints. Steps sleep for a time in proportion to the size. The run is
+planned for 100 rounds of 24 steps, so the default sends three levels. Costs are the CPU time of a
+whole process, less the loop's own work, for each value and merge. A *copy* is `Tensor.copy_` of
+fp32 values in main memory. With another release first in PYTHONPATH, the script measures that.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import time
+import timeit
+
+import torch
+from round_costs import System, rounds_of, warm_rounds
+from round_worker import INNER_STEPS
+
+WORKERS, RUN_ROUNDS = 2, 100
+COPIED_VALUES = 100_000_000
+HEADER = """\
+| system | millions | step, s | steps between merges | a worker, ns | of these blocked \
+| the syncer, ns | a copy, ns | a worker's peak, GB | the syncer's peak, GB |
+|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|"""
+
+
+def copy_ns() -> float:
+    target, source = torch.ones(2, COPIED_VALUES)
+    times = timeit.repeat(lambda: target.copy_(source), timer=time.thread_time, number=1, repeat=5)
+    return statistics.median(times) * 1e9 / COPIED_VALUES
+
+
+def row_of(method: str, millions: float, given: argparse.Namespace) -> str:
+    system = System(method, WORKERS, round(millions * 1e6), RUN_ROUNDS)
+    step_s = given.step_ms * millions / 1e3
+    options = argparse.Namespace(**vars(given), step_s=step_s, minutes=0)
+    rounds = rounds_of(system, options)[warm_rounds(system) :]
+    merges = sum(figures["merges"] for figures in rounds)
+
+    def ns(name: str) -> float:
+        return 1e9 * sum(figures[name] for figures in rounds) / merges / system.parameters
+
+    interval = INNER_STEPS * len(rounds) / merges
+    costs = ns("cpu_s"), ns("blocked_s"), ns("syncer_cpu_s"), copy_ns()
+    peaks = rounds[-1]["worker_gb"], rounds[-1]["syncer_gb"]
+    cells = " | ".join(f"{figure:.2f}" for figure in (step_s, interval, *costs, *peaks))
+    return f"| `{method}` | {millions:g} | {cells} |"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("millions", type=float, nargs="+")
+    parser.add_argument("--rounds", type=int, default=2, help="measured, after warming up")
+    parser.add_argument("--step-ms", type=float, default=5, help="for each million parameters")
+    parser.add_argument("--torchft", metavar="PYTHON", help="an interpreter that has torchft 0.2")
+    given = parser.parse_args()
+    torch.set_num_threads(1)
+    methods = ["recommended", "torchft"] if given.torchft else ["recommended"]
+    print(HEADER)
+    for millions in given.millions:
+        for method in methods:
+            print(row_of(method, millions, given), flush=True)
+
+
+if __name__ == "__main__":
+    main()
