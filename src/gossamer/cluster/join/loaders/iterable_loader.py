@@ -78,7 +78,8 @@ def _shuffled_turns(items: Iterable[Any], processes: int) -> Iterator[Any]:
 
     Loader workers yield in rotation, so otherwise a site could get the files of only one worker.
     """
-    generator, rest = random.Random(0), (item for item in items)
+    generator = random.Random(0)
+    rest = (item for item in items)
     while turn := list(itertools.islice(rest, processes)):
         yield from generator.sample(turn, len(turn))
 
@@ -151,8 +152,10 @@ class IterableLoader(KeyedLoader):
 
     def _items_at(self, queue: StepQueue, places: list[int]) -> list[Any]:
         """Return the items at these positions of the data order; free cached ones that are done."""
-        division, self._newest = queue.settings.division, places
-        places, parts = [place // self._parts for place in places], self._parts
+        division = queue.settings.division
+        self._newest = places
+        parts = self._parts
+        places = [place // parts for place in places]
         with ExitStack() as stack:
             if queue is self._queue:
                 is_handed_back = self._is_shared and not self._run.is_alone
@@ -186,11 +189,13 @@ class UnshardedLoader(IterableLoader):
     def __init__(self, user: UserLoader, run: LoaderRun, fixed: StreamLoader) -> None:
         self._is_batched = stock_name(user.keys) == BatchSampler.__name__ and not user.of_library
         super().__init__(user, run, user.batch if self._is_batched else 1, shard=True)
-        self._fixed, self.former_cursor = fixed, fixed.cursor or fixed.former_cursor
+        self._fixed = fixed
+        self.former_cursor = fixed.cursor or fixed.former_cursor
         self.examples_per_place = fixed.site_batch // self.site_batch
         self.former_shards_max = fixed.former_shards_max
         self._examples = fixed._examples and -(-fixed._examples // self.examples_per_place)
-        self._drops_last, self._processes = fixed._drops_last, user.loader.num_workers
+        self._drops_last = fixed._drops_last
+        self._processes = user.loader.num_workers
         self._has_key_processes &= user.is_map_style
         self._sample = sample_of_loader(user)  # on every rank, as it may advance a hidden shuffle
 
@@ -217,7 +222,8 @@ class UnshardedLoader(IterableLoader):
 
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
         if not (queue.settings.division.version or self._has_former_order):
-            self._has_former_order, self._first = True, None
+            self._has_former_order = True
+            self._first = None
             self._items.close()
         former = self._former_reader(queue)
         return former._fetch(queue, epoch, first) if former else super()._fetch(queue, epoch, first)
@@ -246,7 +252,8 @@ class UnshardedLoader(IterableLoader):
         self._examples = self._examples or self._fixed._examples
 
     def _batches_of(self, queue: StepQueue, index: int) -> list[list[int]]:
-        batches, step = super()._batches_of(queue, index), queue.peek(index)
+        batches = super()._batches_of(queue, index)
+        step = queue.peek(index)
         if self._parts == 1 or step is None:
             return batches
         # The ranks' parts take turns in the data order.
@@ -279,11 +286,15 @@ class UnshardedLoader(IterableLoader):
             yield in_turn([sampler_at(sampler, epoch, seed, rank) for rank in ranks])
 
     def _stream_passes(self) -> Iterator[Iterable[Any]]:
-        user, processes = self._user, self._processes
+        user = self._user
+        processes = self._processes
         stream = repeatable(user.dataset, is_whole=self._parts == 1)
+        batch_size = user.loader.batch_size
+        if not user.of_library:
+            batch_size = _CHUNK if self._is_batched else 1
         loader = DataLoader(
             stream,
-            user.loader.batch_size if user.of_library else _CHUNK if self._is_batched else 1,
+            batch_size,
             collate_fn=user.loader.collate_fn if user.of_library else _packed,
             drop_last=bool(user.of_library) and self._drops_last,
             generator=torch.Generator().manual_seed(self._seed % (1 << 63)),
@@ -297,7 +308,8 @@ class UnshardedLoader(IterableLoader):
         start_on_cpu(loader)
         if user.of_library is not None:
             pipeline = repeatable(user.of_library)
-            pipeline.pipeline[0], loader = loader, pipeline
+            pipeline.pipeline[0] = loader
+            loader = pipeline
         for epoch in itertools.count():
             set_pass(stream, epoch)
             turns = _shuffled_turns(loader, 1 if self._has_former_order else max(1, processes))
@@ -313,18 +325,22 @@ class BatchesLoader(IterableLoader):
 
     def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
         super().__init__(user, run, 1, shard=shard)
-        self.site_batch, self._share = 1, (0, 1)
-        self._has_key_processes, self.counts_batches = False, True
-        self._examples, self._drops_last = length_of(user.given), False
+        self.site_batch = 1
+        self._share = (0, 1)
+        self._has_key_processes = False
+        self.counts_batches = True
+        self._examples = length_of(user.given)
+        self._drops_last = False
         if self._examples == 0:
             raise ConfigError("run.prepare: the loader has no batches; give it at least one")
         # Ranks that the program has seeded alike stay alike, and the others stay apart.
         states = generator_checksums()
         pairs = zip(states, run.of_all_ranks(states)[0], strict=True)
-        seeds = [derive_seed(self._seed, run.rank * (here != first)) for here, first in pairs]
+        seeds = [derive_seed(self._seed, 0 if here == first else run.rank) for here, first in pairs]
         self._generators = SwappedGenerators(None if run.is_alone else seeds)
         has_ranks = run.ranks > 1 and not run.is_alone
-        if has_ranks and len(set(run.of_all_ranks(repr(self.sample())))) == 1 and run.rank == 1:
+        begin_alike = has_ranks and len(set(run.of_all_ranks(repr(self.sample())))) == 1
+        if begin_alike and run.rank == 1:
             notify(
                 "ranks_read_alike",
                 "the site's ranks begin with the same batch, and only a DataLoader is divided over "
@@ -332,7 +348,8 @@ class BatchesLoader(IterableLoader):
             )
 
     def _key(self, queue: StepQueue, places: list[int]) -> Any:
-        if isinstance(given := self._user.given, Sequence):
+        given = self._user.given
+        if isinstance(given, Sequence):
             return given[places[0] % len(given)]
         return self._items_at(queue, places)[0]
 
@@ -342,7 +359,8 @@ class BatchesLoader(IterableLoader):
     def _adopt_previewed(self, queue: StepQueue, count: int) -> None:
         index, within = divmod(count - 1, self.accumulate)
         if queue.peek(index) and self._batches_of(queue, index)[within] == self._previewed:
-            self._num_drawn, queue.num_drawn = count, index + 1
+            self._num_drawn = count
+            queue.num_drawn = index + 1
         else:
             self._holds_uncounted = True
 
@@ -368,7 +386,8 @@ class IteratorLoader(BatchesLoader):
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         if self._examples is not None:  # a loader that is its own iterator begins again
             self._running = None
-        running = self._running = self._running or super().__iter__()
+        running = self._running or super().__iter__()
+        self._running = running
         for batch in running:  # noqa: UP028 (`yield from` would close it after a `break`)
             yield batch
         self._running = None

@@ -40,7 +40,8 @@ class StreamLoader(PreparedLoader):
         self._stream.has_safe_shards = shards is not None and not shards.obstacle()
         self._examples = None if user.is_map_style else length_of(user.dataset)
         if shards and (shard or user.of_library is not None):
-            self._examples, self.site_batch = shards.examples, shards.batch * run.ranks
+            self._examples = shards.examples
+            self.site_batch = shards.batch * run.ranks
         is_per_rank = is_split and length_of(user.dataset) is None  # as `with_epoch` is
         if self._examples and (run.has_rank_parts or is_per_rank):
             self._examples = max(run.of_all_ranks(self._examples)) * run.ranks
@@ -74,7 +75,8 @@ class StreamLoader(PreparedLoader):
 
     def stand_in_for(self, loader: PreparedLoader) -> None:
         """Copy the batch counters of `loader`, which delegates its reading to this loader."""
-        self.accumulate, self._num_trained = loader.accumulate, loader._num_trained
+        self.accumulate = loader.accumulate
+        self._num_trained = loader._num_trained
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:
         queue.read += self._cursor_batch * self.accumulate
