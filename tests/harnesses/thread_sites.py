@@ -40,9 +40,10 @@ class ThreadSite(GroupSite):
         self._gloo.allreduce([whole]).wait()
         rows.copy_(whole)
 
-    def copy_first(self, vector: Tensor, rank: int = 0) -> None:
-        if vector.numel():
-            self._gloo.broadcast(vector.view(torch.uint8), rank).wait()
+    def copy_each(self, vectors: Any) -> None:
+        for vector, rank in vectors:
+            if vector.numel():
+                self._gloo.broadcast(vector.view(torch.uint8), rank).wait()
 
 
 def thread_sites(size: int) -> list[ThreadSite]:

@@ -115,6 +115,8 @@ class Exchange:
             if not batch.sources:
                 torch.cat(batch.flats, out=out)
                 continue
+            if self._site.read_into(batch.sources, tuple(batch.shapes), out):
+                continue
             now = self._site.read_all(batch.sources, tuple(batch.shapes))
             use = partial(_read_rounded, batch.flats, out) if batch.is_rounded else out.copy_
             self._with_copy(now, use)
@@ -148,6 +150,11 @@ class Exchange:
             return share[within_share(self._site, part.extent)]
         return share
 
+    def _batch_values(self, parameter: Tensor, source: Tensor) -> int:
+        """Return a batch's size: for the cache, or to share kernel launches and ranks' waits."""
+        is_local = parameter.is_cpu and not self._site.moves_values(source)
+        return BLOCK_VALUES if is_local else 4 * SHARDED_BLOCK_VALUES
+
     def _batches(
         self, parts: Sequence[ParameterPart], vector: Tensor
     ) -> Iterator[tuple[_Batch, Tensor]]:
@@ -178,7 +185,7 @@ class Exchange:
                 is_rounded = source is parameter and parameter.dtype.itemsize < values.flat.itemsize
                 batches.append(_Batch([], [], [], [], [], is_rounded))
                 last_kind = kind
-                room = BLOCK_VALUES if parameter.is_cpu else 4 * SHARDED_BLOCK_VALUES
+                room = self._batch_values(parameter, source)
             room -= numel
             batches[-1].slots.append(slot)
             batches[-1].shapes.append(part.extent)

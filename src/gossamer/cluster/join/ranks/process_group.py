@@ -237,6 +237,16 @@ class GroupSite(Site):
         pairs: Iterator[tuple[Tensor, Any]] = zip(tensors, shapes, strict=True)
         return joined([self.read(tensor, shape) for tensor, shape in pairs])
 
+    def moves_values(self, tensor: Tensor) -> bool:
+        return isinstance(tensor, Partitioned) and not self._holds_share(tensor)
+
+    def read_into(self, tensors: Sequence[Tensor], shapes: Shapes, out: Tensor) -> bool:
+        is_alike = tensors[0].device == out.device and tensors[0].dtype is out.dtype
+        if not is_alike or not any(map(self.moves_values, tensors)):
+            return False
+        self._repartition(tensors, shapes, out, writes=False)
+        return True
+
     @torch.no_grad()
     def write_all(self, tensors: Sequence[Tensor], shapes: Shapes, values: Tensor) -> None:
         targets = [local_part(tensor) for tensor in tensors]
@@ -276,8 +286,7 @@ class GroupSite(Site):
         # Every rank has the whole tensor, as with DDP, and needs only the section from the others.
         shares = [tensor.data.view(-1)[rows] for rows in _rows_of_ranks(section, self.size)]
         shares[self.rank].copy_(values)
-        for rank, share in enumerate(shares):
-            self.copy_first(share, rank)
+        self.copy_each([(share, rank) for rank, share in enumerate(shares)])
 
     def _repartition(
         self, tensors: Sequence[Any], shapes: Shapes, shares: Tensor, *, writes: bool
@@ -376,10 +385,14 @@ class GroupSite(Site):
             dist.recv(data, rank, self._control)
         return data
 
-    def copy_first(self, vector: Tensor, rank: int = 0) -> None:
-        if vector.numel():
-            with self._peers_alive():
-                dist.broadcast(vector.view(torch.uint8), self._ranks[rank], self._group_for(vector))
+    def copy_each(self, vectors: Sequence[tuple[Tensor, int]]) -> None:
+        def begin(vector: Tensor, rank: int) -> Any:
+            data = vector.view(torch.uint8)
+            return dist.broadcast(data, self._ranks[rank], self._group_for(vector), async_op=True)
+
+        with self._peers_alive():
+            for transfer in [begin(vector, rank) for vector, rank in vectors if vector.numel()]:
+                transfer.wait()
 
     def barrier(self) -> None:
         if self._shards is not None:

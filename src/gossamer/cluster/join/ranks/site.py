@@ -97,6 +97,14 @@ class Site(ReleasedSiteNames):
         values = joined([local_part(tensor) for tensor in tensors])
         return values[elements_of(shapes[0])]
 
+    def moves_values(self, tensor: Tensor) -> bool:
+        """Return whether the tensor is partitioned otherwise than by rows, as in ZeRO stage 2."""
+        return False
+
+    def read_into(self, tensors: Sequence[Tensor], shapes: Shapes, out: Tensor) -> bool:
+        """Receive what `read_all` returns in `out`, if that saves a copy; return whether it did."""
+        return False
+
     def write_all(self, tensors: Sequence[Tensor], shapes: Shapes, values: Tensor) -> None:
         """Overwrite tensors from each rank's concatenated shards; the inverse of `read_all`."""
         if isinstance(shapes[0], Section):
@@ -137,8 +145,8 @@ class Site(ReleasedSiteNames):
         """Scatter rank 0's byte tensors, one for each rank, and return this rank's."""
         return each[0]
 
-    def copy_first(self, vector: Tensor, rank: int = 0) -> None:
-        """Broadcast a vector in place from `rank` to all ranks of the site."""
+    def copy_each(self, vectors: Sequence[tuple[Tensor, int]]) -> None:
+        """Broadcast each vector in place from its rank, all at the same time."""
 
     def barrier(self) -> None:
         """Wait until all processes have called this."""

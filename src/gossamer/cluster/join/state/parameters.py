@@ -426,8 +426,7 @@ class UserParameters:
     def _broadcast_buffers(self, vectors: Sequence[Tensor]) -> list[Tensor]:
         """Return rank 0's flat vectors of buffers, on the device of the model's buffers."""
         self._buffers = self._buffers.moved_with(self.model)
-        for vector in vectors:
-            self._site.copy_first(vector)
+        self._site.copy_each([(vector, 0) for vector in vectors])
         # In one piece, as each copy from the host would wait for the device.
         device = next(iter(self._buffers.floats.values()), self.floats).device
         return [queue_copy(vector, device) if vector.is_cpu else vector for vector in vectors]

@@ -122,6 +122,7 @@ class ZeroParameters(UserParameters):
 
         Each rank rounds the partition that it owns, so `shares` need not be sent again.
         """
+        rounded = []
         for slot, elements in zip(slots, map(elements_of, shapes), strict=True):
             master, weight = self._master_views[slot], local_part(self._by_slot[slot])
             if self._is_partitioned or not isinstance(master, Partitioned):
@@ -133,8 +134,8 @@ class ZeroParameters(UserParameters):
             master = master.within(elements, self._site.rank)
             parts = [weight.view(-1)[part] for part in master.ranges]
             parts[self._site.rank].copy_(master.local)
-            for rank, part in enumerate(parts):
-                self._site.copy_first(part, rank)
+            rounded += [(part, rank) for rank, part in enumerate(parts)]
+        self._site.copy_each(rounded)
 
     def _restorer(self, slot: int) -> Callable[[], object]:
         if slot in self.master_tensors():
