@@ -29,7 +29,8 @@ def allocated(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_a_block_is_lent_again_only_after_its_last_view_has_gone(allocated: list[int]) -> None:
     blocks = PinnedBlocks()
     assert blocks.borrow(NUMEL, torch.float32) is None
-    blocks.provide(4 * NUMEL)
+    blocks.provide(4 * NUMEL, 2**30)
+    blocks.provide(4 * NUMEL, 2**30)  # the first is still free
     view = blocks.borrow(NUMEL, torch.float32)[:10]
     address = view.data_ptr()
     assert blocks.borrow(NUMEL, torch.float32) is None
@@ -41,12 +42,13 @@ def test_a_block_is_lent_again_only_after_its_last_view_has_gone(allocated: list
 
 def test_few_blocks_are_pinned_and_none_outlasts_its_run(allocated: list[int]) -> None:
     blocks = PinnedBlocks()
-    blocks.provide(BYTES_LEAST - 1)
+    blocks.provide(BYTES_LEAST - 1, 2**30)
     assert not allocated
+    lent = []
     for _ in range(10):
-        blocks.provide(4 * NUMEL)
+        blocks.provide(4 * NUMEL, 12 * NUMEL)
+        lent.append(blocks.borrow(NUMEL, torch.float32))
     assert len(allocated) == 3
-    lent = blocks.borrow(NUMEL, torch.float32)
     blocks.clear()
     del lent
     assert blocks.borrow(NUMEL, torch.float32) is None

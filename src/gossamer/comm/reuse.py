@@ -18,8 +18,6 @@ from gossamer.mixing.fragments import Fragment
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, elementwise, on_ranks
 from gossamer.utils.host_memory import keep_blocks, keeping_blocks
 
-_FRAGMENTS_KEPT = 3  # copies and updates that are usually under way at once
-
 
 @contextmanager
 def reusing_memory(
@@ -48,19 +46,29 @@ def reusing_memory(
         yield
 
 
+def _fragments_under_way(num_fragments: int) -> int:
+    """Return how many copies and updates a learner usually holds at once.
+
+    Where merges are a few steps apart, each step copies and updates several fragments. Memory is
+    kept only for as many as there have been.
+    """
+    return max(3, num_fragments // 2)
+
+
 @contextmanager
 def reusing_fragments(anchor: Tensor, fragments: Sequence[Fragment]) -> Iterator[None]:
     """Let a large model's learner copy and decode fragments into the memory of earlier ones."""
+    count = _fragments_under_way(len(fragments))
     if anchor.numel() < LARGE_VALUES:
         yield
     elif isinstance(anchor, ShardedTensor):
         ranges = [[(piece.start, piece.stop) for piece in part.slices] for part in fragments]
-        anchor.group.post(_keep_fragments, anchor, ranges, _FRAGMENTS_KEPT)
+        anchor.group.post(_keep_fragments, anchor, ranges, count)
         yield  # after an error the ranks may be gone
         anchor.group.post(_keep_fragments, anchor, ranges, 0)
     else:
         largest = max(part.numel for part in fragments)
-        with keeping_blocks([largest * anchor.itemsize] * _FRAGMENTS_KEPT):
+        with keeping_blocks([largest * anchor.itemsize] * count):
             yield
 
 

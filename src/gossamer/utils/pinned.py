@@ -18,7 +18,6 @@ from torch import Tensor
 BYTES_LEAST = 1 << 20
 """The size from which an update is worth a block."""
 
-_BLOCKS_MAX = 3  # updates that are usually under way at once
 _SLACK = 1.125  # a model's fragments differ by a tenth at most
 
 
@@ -27,15 +26,17 @@ class PinnedBlocks:
 
     def __init__(self) -> None:
         self._free = deque[NDArray[np.uint8]]()  # the garbage collector adds them, in any thread
-        self._count = 0
+        self._bytes = 0
 
-    def provide(self, num_bytes: int) -> None:
-        """Pin one more block for updates of this size, unless there are enough."""
-        if num_bytes >= BYTES_LEAST and self._count < _BLOCKS_MAX:
-            size = round(num_bytes * _SLACK)
-            block = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
-            self._free.append(block.numpy())
-            self._count += 1
+    def provide(self, num_bytes: int, bytes_max: int) -> None:
+        """Pin a block for updates of this size, unless one is free, or all have `bytes_max`."""
+        has_free = any(len(block) >= num_bytes for block in self._free.copy())
+        if num_bytes < BYTES_LEAST or has_free or self._bytes >= bytes_max:
+            return
+        size = round(num_bytes * _SLACK)
+        block = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
+        self._free.append(block.numpy())
+        self._bytes += size
 
     def borrow(self, numel: int, dtype: torch.dtype) -> Tensor | None:
         """Return a flat tensor in a free block; None if there is none of this size.
@@ -56,7 +57,7 @@ class PinnedBlocks:
     def clear(self) -> None:
         """Give up all blocks, as the run has ended."""
         self._free = deque()
-        self._count = 0
+        self._bytes = 0
 
 
 pinned_blocks = PinnedBlocks()

@@ -45,7 +45,7 @@ from gossamer.comm.syncers.precision import precise_codec
 from gossamer.comm.syncers.shards import Merging
 from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.fragments import Fragment
-from gossamer.training.layout import gather, scatter, views_of
+from gossamer.training.layout import gather, new_like, scatter, views_of
 from gossamer.utils.tensors import as_one_call
 
 UPDATES = {update.kind: update for update in (ExactUpdate, StepUpdate, EmptyUpdate)}
@@ -131,7 +131,7 @@ class UpdateSender:
         if not self._ctx.encoding.keeps_error_down or like.is_meta:
             residuals.pop(name, None)  # as after a resume with another codec
         elif name not in residuals:
-            residuals[name] = torch.zeros_like(like, dtype=torch.bfloat16)
+            residuals[name] = new_like(like, torch.bfloat16).zero_()  # huge pages come faster
         return residuals.get(name)
 
     @as_one_call

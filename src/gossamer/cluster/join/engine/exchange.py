@@ -76,7 +76,7 @@ class Exchange:
             if values.is_pinned():
                 self._uploaded.append(values)
             else:  # this update is staged below; later ones are decoded into pinned memory
-                pinned_blocks.provide(values.nbytes)
+                pinned_blocks.provide(values.nbytes, bytes_max=self._values.flat.nbytes // 2)
         for batch, given in self._batches(parts, values):
             shapes = tuple(batch.shapes)
             if not batch.sources:
