@@ -221,7 +221,8 @@ class BlockCodec:
         """
         stored, packed = self._sections(payload, like.numel())
         all_scales = from_bytes(stored, self.scale_dtype).view(-1, 1)
-        scratch_for, room_for = _scratches(like.device), cache(like.new_empty)
+        scratch_for = _scratches(like.device)
+        room_for = cache(like.new_empty)
         for piece, scales, codes in self._pieces(like, all_scales, packed):
             out = piece if writes else room_for(piece.numel())
             self._read_codes(codes, scales, scratch_for((scales.numel(), self.block)), out, factor)
@@ -259,8 +260,10 @@ class BlockCodec:
 
         def decode(payload: Tensor, span: slice) -> Tensor:
             nonlocal room
-            first, last = span.start // self.block, -(-span.stop // self.block)
-            start, stop = first * self.block, min(last * self.block, like.numel())
+            first = span.start // self.block
+            last = -(-span.stop // self.block)
+            start = first * self.block
+            stop = min(last * self.block, like.numel())
             if room.numel() < stop - start:
                 room = returned_memory((stop - start) * like.element_size()).view(like.dtype)
             stored, packed = self._sections(payload, like.numel())

@@ -176,7 +176,8 @@ class ChunkFormat:
         if not is_finite(message.numbers):
             raise EncodingError("a sparse message has values that are not finite")
         for block in self._blocks:
-            chunks, indices = _chunks_of(block.bands, payload.device), message.indices(block)
+            chunks = _chunks_of(block.bands, payload.device)
+            indices = message.indices(block)
             ascends = (indices.diff() > 0) | (chunks.origin.diff() != 0)
             if not bool(ascends.all() & (indices < chunks.size).all()):
                 raise EncodingError(
@@ -224,7 +225,8 @@ class ChunkFormat:
         for block in self._blocks:
             chunks = _chunks_of(block.bands, vector.device)
             with _edited(vector, block) as part:
-                total, senders = torch.zeros_like(part), torch.zeros_like(part)
+                total = torch.zeros_like(part)
+                senders = torch.zeros_like(part)
                 for message, has, weight, factor in zip(
                     messages, held, weights, factors, strict=True
                 ):
@@ -280,7 +282,8 @@ def _band_of(number: int, slot: Slot, top_k: int) -> _Band:
     else has a row for each index of its first dimension (convolutions).
     """
     if len(slot.shape) < 2:
-        columns, height = _side(slot.numel), 1
+        columns = _side(slot.numel)
+        height = 1
     else:
         columns = slot.shape[-1] if slot.shape[-1] >= SIDE else slot.numel // slot.shape[0]
         height = _side(slot.numel // columns)
@@ -295,7 +298,8 @@ def _side(length: int) -> int:
 
 @lru_cache(maxsize=2)  # a small model has one block, which all messages of all rounds share
 def _chunks_of(bands: tuple[_Band, ...], device: torch.device) -> _Chunks:
-    origins, described = [], []
+    origins = []
+    described = []
     for band in bands:
         first = band.start - bands[0].start
         tops = torch.arange(first, first + band.numel, band.height * band.columns, device=device)

@@ -98,7 +98,9 @@ def _prefetch(typing, address):
         line = builder.inttoptr(arguments[0], ir.IntType(8).as_pointer())
         form = ir.FunctionType(ir.VoidType(), [line.type, number, number, number])
         function = builder.module.declare_intrinsic("llvm.prefetch", [line.type], form)
-        for_reading, into_all_caches, as_data = number(0), number(3), number(1)
+        for_reading = number(0)
+        into_all_caches = number(3)
+        as_data = number(1)
         builder.call(function, [line, for_reading, into_all_caches, as_data])
 
     return types.none(types.intp), generate

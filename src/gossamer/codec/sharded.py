@@ -33,7 +33,8 @@ _DIGIT_BITS = 11
 
 def encode_sharded(values: ShardedTensor, name: str) -> Tensor:
     """Return the payload of a codec, sharded too. Raises as `Codec.encode` does."""
-    codec, group = codec_of(name), values.group
+    codec = codec_of(name)
+    group = values.group
     if not values.numel():
         return codec.encode(gathered(values))
     if isinstance(codec, TopKCodec):
@@ -44,7 +45,8 @@ def encode_sharded(values: ShardedTensor, name: str) -> Tensor:
 
 def decode_sharded(payload: Tensor, name: str, out: ShardedTensor) -> None:
     """Write the values of a plain or sharded payload to `out`. Raises as `Codec.decode` does."""
-    codec, group = codec_of(name), out.group
+    codec = codec_of(name)
+    group = out.group
     check_payload(payload, out.numel(), codec)
     if not out.numel():
         return
@@ -75,7 +77,8 @@ def block_placement(values: Placement, name: str) -> Placement:
 
 def payload_placement(blocks: Placement, name: str) -> Placement:
     """Return the placement of a payload, of which each rank has that of its own blocks."""
-    codec, lengths = codec_of(name), blocks.lengths
+    codec = codec_of(name)
+    lengths = blocks.lengths
     if isinstance(codec, FloatCodec):
         return _sections(blocks, lengths * codec.dtype.itemsize)
     assert isinstance(codec, BlockCodec)

@@ -79,8 +79,10 @@ class TernaryCodec(BlockCodec):
 
     def _groups(self, levels: Tensor, packed: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield views of levels [5, blocks, w] and bytes [blocks, w]: whole blocks, then a rest."""
-        levels, packed = levels.view(-1), packed.view(torch.int8)
-        size, full_width = len(packed), self.block // DIGITS
+        levels = levels.view(-1)
+        packed = packed.view(torch.int8)
+        size = len(packed)
+        full_width = self.block // DIGITS
         whole = size - size % full_width
         for start, stop, width in ((0, whole, full_width), (whole, size, size - whole)):
             if start < stop:

@@ -48,7 +48,8 @@ def connect_channels(backend: Any, tag: int) -> dict[int, Channel]:
     if backend.rank():
         return {0: _dial(_GlooChannel(backend, 0, tag))}
     with ExitStack() as stack:
-        listener, path = None, ""
+        listener = None
+        path = ""
         with suppress(OSError):  # no temporary folder, or its path is too long: gloo will do
             folder = stack.enter_context(tempfile.TemporaryDirectory())  # only this user's
             listener = stack.enter_context(socket.socket(socket.AF_UNIX))

@@ -512,7 +512,8 @@ def _move(group: ShardGroup, pairs: Sequence[tuple[LocalShard, LocalShard]]) -> 
 
 @on_ranks
 def _begin_job(group: ShardGroup, number: int, name: str, args: list[Any]) -> None:
-    function, done = _function(name), Future[Any]()
+    function = _function(name)
+    done = Future[Any]()
     group._jobs[number] = done
     stream = group._stream_for(function, args)
 

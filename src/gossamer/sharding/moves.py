@@ -21,7 +21,8 @@ def move_values(backend: Any, tag: int, source: LocalShard, target: LocalShard) 
         backend, tag: a gloo group, and a tag that nothing else uses in it.
     """
     rank = backend.rank()
-    sent, received = defaultdict[int, list[Tensor]](list), defaultdict[int, list[Tensor]](list)
+    sent = defaultdict[int, list[Tensor]](list)
+    received = defaultdict[int, list[Tensor]](list)
     read = written = 0
     for length, sender, receiver in source.placement.moves(target.placement, rank):
         if sender == rank:
@@ -31,9 +32,11 @@ def move_values(backend: Any, tag: int, source: LocalShard, target: LocalShard) 
             received[sender].append(target.local[written : written + length])
             written += length
     own = zip(sent.pop(rank, ()), received.pop(rank, ()), strict=True)
-    transfers, staged = [], list[tuple[Tensor, Tensor]]()
+    transfers = []
+    staged = list[tuple[Tensor, Tensor]]()
     for sender, rooms in _messages(received):
-        host, lengths = rooms[0], [room.numel() for room in rooms]
+        host = rooms[0]
+        lengths = [room.numel() for room in rooms]
         if len(rooms) > 1 or not host.is_cpu:
             host = torch.empty(sum(lengths), dtype=host.dtype, device="cpu")
             staged += zip(torch.split(host, lengths), rooms, strict=True)

@@ -23,7 +23,8 @@ _IN_USE: WeakValueDictionary[bytes, Placement] = WeakValueDictionary()  # by the
 def rows_of_rank(shape: Sequence[int], rank: int, num_ranks: int) -> slice:
     """Return a rank's elements of a flattened tensor: its rows, as `fully_shard` cuts them."""
     rows = shape[0] if shape else 1
-    each, width = -(-rows // num_ranks), math.prod(shape[1:])
+    each = -(-rows // num_ranks)
+    width = math.prod(shape[1:])
     return slice(min(rank * each, rows) * width, min((rank + 1) * each, rows) * width)
 
 
@@ -59,7 +60,8 @@ class Placement:
     @classmethod
     def of(cls, lengths: ArrayLike, ranks: ArrayLike) -> Placement:
         """Return these runs without empty ones, and with neighbours of one rank joined."""
-        sizes, owners = np.asarray(lengths, np.int64), np.asarray(ranks, np.int64)
+        sizes = np.asarray(lengths, np.int64)
+        owners = np.asarray(ranks, np.int64)
         if (known := _IN_USE.get(sizes.tobytes() + owners.tobytes())) is not None:
             return known
         sizes, owners = sizes[sizes > 0], owners[sizes > 0]
@@ -108,7 +110,8 @@ class Placement:
     def local_range(self, rank: int, start: int, stop: int) -> slice:
         """Return where a rank's elements from `start` to `stop` lie in its local tensor."""
         own = self.ranks == rank
-        firsts, lengths = self.edges[:-1][own], self.lengths[own]
+        firsts = self.edges[:-1][own]
+        lengths = self.lengths[own]
         return slice(*(int((edge - firsts).clip(0, lengths).sum()) for edge in (start, stop)))
 
     @_remembered
@@ -128,7 +131,8 @@ class Placement:
 
     def runs(self, rank: int) -> Iterator[tuple[slice, slice]]:
         """Yield each run of a rank: where it lies in the whole, and in the local tensor."""
-        own, local = self.ranks == rank, 0
+        own = self.ranks == rank
+        local = 0
         for start, length in zip(
             *(v[own].tolist() for v in (self.edges[:-1], self.lengths)), strict=True
         ):

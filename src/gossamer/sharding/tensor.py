@@ -304,8 +304,10 @@ def _for_ranks(named: dict[str, Any]) -> dict[str, Any]:
 
 def _new(named: dict[str, Any], value: float | None) -> Tensor:
     """Return a new tensor: placed like one or several of `self`, or else by its rows."""
-    like, shape = named["self"], named["size"]
-    dtype, numel = named.get("dtype") or like.dtype, math.prod(shape)
+    like = named["self"]
+    shape = named["size"]
+    dtype = named.get("dtype") or like.dtype
+    numel = math.prod(shape)
     if len(shape) == 1 and like.numel() and numel and numel % like.numel() == 0:
         placement = Placement.joined([like.placement] * (numel // like.numel()))
     elif numel < FEW_VALUES:
@@ -334,7 +336,8 @@ def _mean(named: dict[str, Any]) -> Any:
 
 def _reduced(op: OpOverload, named: dict[str, Any]) -> Any:
     """Return a reduction of all elements, from one number of each rank."""
-    name, values = op.overloadpacket.__name__, named.get("self")
+    name = op.overloadpacket.__name__
+    values = named.get("self")
     is_pair = name in ("dot", "equal")
     is_known = is_pair or name == "aminmax" or (name in _REPEATABLE and named.get("ord") != 0)
     is_whole = named.get("dim") in (None, []) and not named.get("keepdim")

@@ -390,7 +390,8 @@ class Process(Participant):
                 if self.role == "syncer":  # it saves first: the run may end once it has left
                     await asyncio.wait([main])
             with suppress(OutOfSync):
-                cause, reason = self.cause_of(error), self._reason_for_others(error)
+                cause = self.cause_of(error)
+                reason = self._reason_for_others(error)
                 await self._client.leave(cause, reason, effort=self.progress.effort())
             raise
         finally:

@@ -72,7 +72,8 @@ def check_fragments(job: Work, changes: Changes, layout: ParameterLayout) -> Non
     if not names or not isinstance(method, DecoupledDiLoCo):
         return
     former = method.model_copy(update={name: changes[f"method.{name}"][0] for name in names})
-    before, now = len(former.cut(layout)), len(method.cut(layout))
+    before = len(former.cut(layout))
+    now = len(method.cut(layout))
     if before != now:
         raise ConfigError(
             f"method.{names[-1]} = {getattr(method, names[-1])} gives {now} fragments, and the "

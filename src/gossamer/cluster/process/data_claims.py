@@ -187,7 +187,8 @@ class DataClaims:
 
         An asynchronous site that has misjudged the global step sends its next report sooner.
         """
-        now_s, expected = self._loop.time(), self.account.run_step()
+        now_s = self._loop.time()
+        expected = self.account.run_step()
         self.account.take(answer)
         if self.account.claim.is_asynchronous:
             error = max(1, abs(self.account.run_step() - expected)) / max(SLACK_LEAST, self._steps)

@@ -89,7 +89,8 @@ class ModelDelivery:
 
         Returns why the model was not delivered, or "" if there was no failure.
         """
-        loop, heard_s = asyncio.get_running_loop(), time.monotonic()
+        loop = asyncio.get_running_loop()
+        heard_s = time.monotonic()
         while not self._hello.is_ending or time.monotonic() < heard_s + collector.RECONNECT_S:
             self._call = self._channel.stream_stream(f"/{collector.MODELS}/Serve")()
             await self._write(HELLO + self._hello.model_dump_json().encode())

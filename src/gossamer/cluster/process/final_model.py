@@ -98,7 +98,9 @@ class FinalModel:
 
         Also ask the coordinator who else has, and warn once if the wait for the rest is long.
         """
-        member, ctx, began_s = self._member, self._ctx, time.monotonic()
+        member = self._member
+        ctx = self._ctx
+        began_s = time.monotonic()
         while ctx.syncers:
             self._done.announce([*self._others(), *ctx.present_syncers()], member.incarnation)
             await asyncio.sleep(member.report_every_s)
@@ -188,8 +190,10 @@ class FinalModel:
 
         Returns False at the timeout, or if a site has finished or moved on without sending it.
         """
-        member, until_s = self._member, time.monotonic() + timeout_s
-        transport, ready = member.transport, {member.worker}
+        member = self._member
+        until_s = time.monotonic() + timeout_s
+        transport = member.transport
+        ready = {member.worker}
         while not finished_workers(member.view()) and time.monotonic() < until_s:
             for worker in (others := {*member.view().running_workers()} - {member.worker}):
                 send(transport, worker, message(step=time.monotonic_ns()))

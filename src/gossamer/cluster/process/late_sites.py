@@ -101,7 +101,9 @@ async def hand_out(member: Member, ctx: WorkerContext) -> None:
     Only the running or finished worker with the lowest index does so. Returns when those sites have
     the model, or when the transfers have stalled for one failure timeout.
     """
-    view, transport, replica = member.view(), member.transport, ctx.replica
+    view = member.view()
+    transport = member.transport
+    replica = ctx.replica
     ending = [*view.running_workers(), *(peer.worker for peer in finished_workers(view))]
     if min(ending, default=None) != member.worker or not (lacking := waiting_in(view)):
         return
@@ -109,7 +111,9 @@ async def hand_out(member: Member, ctx: WorkerContext) -> None:
     for worker in sorted(lacking):
         send(transport, worker, Remainder(step=time.monotonic_ns(), payload=content))
     pieces = pieces_of(member.job.method, replica.layout)
-    seen, sent, moved_s = 0, 0, time.monotonic()
+    seen = 0
+    sent = 0
+    moved_s = time.monotonic()
     with in_background(serve(ctx.outside_method(), lambda: replica.parameters, pieces)):
         while lacking and time.monotonic() < moved_s + ctx.deadline:
             member.progress.count()  # waiting for others must not look like a hang
@@ -117,7 +121,8 @@ async def hand_out(member: Member, ctx: WorkerContext) -> None:
             lacking -= {receipt.sender for receipt in read_all(transport, HasFinalModel)}
             lacking &= waiting_in(member.view())
             if transport.counters.bytes_sent > sent:
-                sent, moved_s = transport.counters.bytes_sent, time.monotonic()
+                sent = transport.counters.bytes_sent
+                moved_s = time.monotonic()
 
 
 async def _receive(
@@ -127,7 +132,8 @@ async def _receive(
 
     Returns the offer, which holds the rest of the state (buffers, counters), and the weights.
     """
-    transport, seen = member.transport, 0
+    transport = member.transport
+    seen = 0
     while True:
         seen = await transport.mail(seen)
         for offer in read_all(transport, Remainder):

@@ -234,7 +234,8 @@ class Position:
 
     def _check_stream(self, old: Batching, done: Ranges) -> None:
         """Warn if a resumed stream is split differently, which repeats or skips examples."""
-        plan, first = self.data_plan, first_place(self.data_plan.shards)
+        plan = self.data_plan
+        first = first_place(self.data_plan.shards)
         is_regrouped = cursors_in(done) and not done & Ranges.between(first, first + STREAM)
         is_reordered = old.is_interleaved != plan.batching.is_interleaved
         is_reordered |= old.readers not in ((), plan.batching.readers)
@@ -248,7 +249,8 @@ class Position:
 
     def _check_size(self, worker: int, batching: Batching) -> None:
         """Warn if a synchronous site's batch size does not fit the run's division of the data."""
-        plan, is_newcomer = self.data_plan, worker >= len(batching.sizes)
+        plan = self.data_plan
+        is_newcomer = worker >= len(batching.sizes)
         if plan.is_asynchronous:
             return
         if (planned := batching.size_of(worker)) != plan.size:
@@ -416,7 +418,8 @@ class Position:
             entry: the result of `take_entry`. After a join it replaces the queue.
             step: the global step that the method has reached.
         """
-        plan, entry = self.data_plan, dict(entry or {})
+        plan = self.data_plan
+        entry = dict(entry or {})
         run_step = entry.pop("run_step", None)
         if entry:
             self._origin = tuple(entry.pop("origin"))

@@ -184,10 +184,12 @@ class Keeper:
         if milestone_every:
             milestones += num_rounds // milestone_every - last // milestone_every
         to_come = -((last - num_rounds) // every) if every else 0  # with the last round
-        newest_given, newest = newest, min(newest, len(labels) + to_come)
+        newest_given = newest
+        newest = min(newest, len(labels) + to_come)
         count = newest + len(older) + bool(best) + milestones + 1  # one is being written
         with suppress(OSError):  # the next checkpoint says what is wrong with the disk
-            size, free = checkpoints.size_of(last), shutil.disk_usage(checkpoints.root).free
+            size = checkpoints.size_of(last)
+            free = shutil.disk_usage(checkpoints.root).free
             self._told_older = len(older)
             also = f", {len(older)} older" if older else ""
             also += ", the best" if best else ""

@@ -92,7 +92,8 @@ class Results:
             may_revise: the worker's program may yet change the final model.
         """
         delivery, self._delivery = self._delivery, None
-        is_copied, failure = bool(self._copies and self._copies.is_complete), ""
+        is_copied = bool(self._copies and self._copies.is_complete)
+        failure = ""
         if delivery is not None:
             comes_again = may_revise and delivery.is_wanted and not is_copied
             async with aclosing(delivery):
@@ -129,7 +130,8 @@ class Results:
         """Return the file with the final averaged model, if this worker has finished before."""
         if self._root is None or state.rounds_completed < member.last_round:
             return None
-        summary, path = read_summary(self._root), self._root / FINAL
+        summary = read_summary(self._root)
+        path = self._root / FINAL
         if "generation" not in summary:  # the first release saved the worker's own weights there
             return None
         is_same_run = summary.get("run_id") == member.run_id

@@ -125,7 +125,8 @@ class Shutdown:
 
     def _tell_syncers(self, *, needs_merge: bool) -> None:
         """Tell the syncers that this worker is stopping, and whether it needs a last merge."""
-        member, step = self.member(), time.monotonic_ns()
+        member = self.member()
+        step = time.monotonic_ns()
         message = Stopping(step=step, incarnation=member.incarnation if needs_merge else None)
         for syncer in member.view().running_syncers():
             send(member.transport, syncer, message)

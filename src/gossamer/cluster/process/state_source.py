@@ -120,7 +120,9 @@ class StateFetcher:
         A syncer sends its saved state; another worker's checkpoint is read from the bucket. This
         worker's own checkpoints of later rounds are moved aside.
         """
-        member, saved, round_index = self._member, self._saved, self._entry.round
+        member = self._member
+        saved = self._saved
+        round_index = self._entry.round
         if lender in ctx.syncers:
             state = await self._fetch_saved(ctx, syncers, lender)
             if state.rounds_completed != round_index:
@@ -177,7 +179,8 @@ class StateFetcher:
         """Load the user's `state=` objects from a checkpoint, or from a newer copy."""
         # A process that has trained is further in its data than its checkpoints are.
         if self._program is not None and not self._program.steps_here:
-            member, folder = self._member, None
+            member = self._member
+            folder = None
             if self._saved is not None:
                 folder = await member.in_thread(_READING, self._user_state_folder, None)
             saved_round = -1 if folder is None else int(folder.name.rpartition("-")[2])

@@ -167,7 +167,8 @@ class SyncerProcess(Process):
 
         Then, or when most of the grace period has passed, call `stop`.
         """
-        began_s, stopping = time.monotonic(), dict[int, int | None]()
+        began_s = time.monotonic()
+        stopping = dict[int, int | None]()
         while (waited_s := time.monotonic() - began_s) < MERGE_SHARE * grace_s:
             learners = [
                 p for p in self._newest_view().peers if (p.role, p.phase) == ("worker", "running")
@@ -484,7 +485,8 @@ class SyncerProcess(Process):
     def _note_rounds(self) -> None:
         """Read which rounds the workers have completed, to know which need a syncer checkpoint."""
         self._note_remainder()
-        view, last = self._newest_view(), self.job.training.rounds
+        view = self._newest_view()
+        last = self.job.training.rounds
         messages = (read(self._transport, RoundPassed, m) for m in view.running_workers())
         passed = {m.sender: (m.step, m.checkpoint_every) for m in messages if m and m.step <= last}
         self._intervals |= {learner: every for learner, (_, every) in passed.items()}

@@ -75,7 +75,8 @@ def check_room(
     state = method.init_syncer(replica_of(layout, values), num_workers)
     parts = filter(share.holds, method.syncer_parts(state, layout).values())
     largest = max((sum(s.stop - s.start for s in part) for part in parts), default=share.numel)
-    encoding, fragment = method.encoding(state), largest * layout.dtype.itemsize
+    encoding = method.encoding(state)
+    fragment = largest * layout.dtype.itemsize
     widest = precise_codec(encoding.codec, largest) if encoding.keeps_error else encoding.codec
     codec = block_codec_of(widest)  # other answers are decoded whole
     held = sum(tensor.nbytes for tensor in state_tensors(state).values())

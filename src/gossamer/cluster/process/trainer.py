@@ -425,7 +425,8 @@ class ThreadTrainer:
         on_losses: Callable[[float, int], None],
     ) -> None:
         assert self._turns is not None
-        loop, progress = asyncio.get_running_loop(), self._progress
+        loop = asyncio.get_running_loop()
+        progress = self._progress
         news = asyncio.Queue[Queued | TrainReport | None]()
         aside_s = progress.aside_s
         self._is_in_parts |= turn.limit > 0
@@ -442,7 +443,9 @@ class ThreadTrainer:
 
         def count(report: TrainReport) -> None:
             nonlocal aside_s
-            seconds, before_s, aside_s = report.useful_s or 0.0, aside_s, progress.aside_s
+            seconds = report.useful_s or 0.0
+            before_s = aside_s
+            aside_s = progress.aside_s
             on_steps(replace(report, useful_s=max(0.0, seconds - aside_s + before_s)), seconds)
 
         with self._training() if turn.limit else nullcontext():
@@ -511,7 +514,8 @@ class ThreadTrainer:
             await self._in_thread(partial(self._parts.check_finite, parts))
 
     async def gradient(self) -> tuple[Tensor, TrainReport]:
-        engine, pacer = self._own_steps, self._pacer()
+        engine = self._own_steps
+        pacer = self._pacer()
 
         def work() -> tuple[Tensor, TrainReport]:
             result = engine.gradient(self._replica)

@@ -77,7 +77,8 @@ class UserWorkerProcess(WorkerProcess):
         """
         if any(until_s > time.monotonic() for until_s in dict(self.progress.busy_works).values()):
             return False
-        view, has_saved = self._view, self._saver is not None and self._saver.saved_round > 0
+        view = self._view
+        has_saved = self._saver is not None and self._saver.saved_round > 0
         is_overdue = view is not None and self.peer_id in view.overdue
         return self._out_of_sync is not None or (is_overdue and has_saved)
 
@@ -272,7 +273,8 @@ class UserWorkerProcess(WorkerProcess):
         self, position: Position, ctx: WorkerContext, state: MethodState
     ) -> None:
         """Record a completed round in the program's data position, before the checkpoint."""
-        leaves, is_end = self._is_last(state), state.rounds_completed >= ctx.num_rounds
+        leaves = self._is_last(state)
+        is_end = state.rounds_completed >= ctx.num_rounds
         # Unmerged steps count as trained if the replicas are about to be averaged, or if the site
         # has its own data, which resumes only from this checkpoint.
         is_averaged = is_end and not self._method.starts_from_syncers(ctx.num_workers)

@@ -291,7 +291,8 @@ class WorkerProcess(Process, Worker):
         self._measure_every = status.measure_every
         self._others_train = status.phase == "running"
         if self._home is not None:
-            name, stem = worker_name(self.peer_id), WorkerCheckpoints.stem
+            name = worker_name(self.peer_id)
+            stem = WorkerCheckpoints.stem
             root = self._use_folder(self._home, name, stem=stem)
             self._checkpoints = WorkerCheckpoints(root, self.run_id)
             self._keep(self._checkpoints)
@@ -632,7 +633,8 @@ class WorkerProcess(Process, Worker):
 
         It may be saved as a checkpoint, sent to a joining worker, or be the final result.
         """
-        index, view = state.rounds_completed, self._newest_view()
+        index = state.rounds_completed
+        view = self._newest_view()
         may_end = self._is_last(state) or self.ending.is_possible
         is_kept = index >= self._last_round or self._is_due(index) or self._holds_copies
         return bool(may_end or is_kept or view.joining_workers())

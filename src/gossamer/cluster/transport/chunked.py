@@ -197,7 +197,8 @@ class ChunkReader:
     async def _put(self, raw: Tensor, chunk: bytes) -> None:
         """Check a chunk, and append it to the payload."""
         entry, header = self.entry, self.entry.header
-        start, end = entry.received, entry.received + len(chunk)
+        start = entry.received
+        end = entry.received + len(chunk)
         if len(chunk) > CHUNK_BYTES_MAX or end > header.num_bytes:
             raise Refused(Reason.SIZE, f"a chunk of {len(chunk)} bytes at {start}")
         raw.numpy()[start:end] = np.frombuffer(chunk, np.uint8)

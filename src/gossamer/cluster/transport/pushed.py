@@ -179,7 +179,9 @@ class PushReader:
 
     async def _expect(self) -> Arrival:
         """Read the manifest and say "go"; return a new arrival, or an earlier attempt's."""
-        stream, entry, route = self.stream, self.entry, self.stream.route
+        stream = self.stream
+        entry = self.entry
+        route = self.stream.route
 
         async def show_life() -> None:
             stream.watchdog.feed()

@@ -152,7 +152,8 @@ def push(group: ShardGroup, name: str, payload: LocalShard, order: dict[str, Any
     """Begin to push this rank's part of a payload, to where `expect` puts it. Raises `OSError`."""
     rank: Rank = group.kept[name]
     end(group, name, order["ended"])
-    grant, server = parse_grant(bytes.fromhex(order["grant"])), Server(**order["server"])
+    grant = parse_grant(bytes.fromhex(order["grant"]))
+    server = Server(**order["server"])
     target = payload.placement.for_ranks(group.size, len(grant.ports))
 
     def report(trouble: Refused | None) -> None:

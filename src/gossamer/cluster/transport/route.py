@@ -130,7 +130,8 @@ class Route:
         if control not in self._channels:
             if control:
                 self._connects_since = asyncio.get_running_loop().time()
-            kind, way = "control" if control else "payload", "tunnel" if detour else "direct"
+            kind = "control" if control else "payload"
+            way = "tunnel" if detour else "direct"
             _log.debug("%s channel to %s at %s: %s", kind, self.name, self.address, way)
             self._channels[control] = open_channel(
                 detour or self.address,

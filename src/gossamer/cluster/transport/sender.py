@@ -333,7 +333,8 @@ class Sending:
 
     async def _call(self, channel: aio.Channel, header: Header) -> Reply:
         """Send a bare letter in one call, which costs both ends much less than a stream."""
-        frame, counters = pack_header(header), self._sender.counters
+        frame = pack_header(header)
+        counters = self._sender.counters
         self._sender.limiter.charge(len(frame), self._attempted_at)
         method: aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(
             f"/{SERVICE}/{BARE}"
@@ -359,7 +360,8 @@ class Sending:
         )
         call: aio.StreamStreamCall[bytes, bytes] = method()
         assert self._watchdog is not None
-        put, period_s = partial(self._put, call), self._sender.keepalive_s / 4
+        put = partial(self._put, call)
+        period_s = self._sender.keepalive_s / 4
         stream = SendingStream(header, put, call.cancel, self._watchdog, period_s)
         writer = asyncio.get_running_loop().create_task(self._write(stream))
         verdict: Reply | None = None

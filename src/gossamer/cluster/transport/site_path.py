@@ -144,7 +144,8 @@ class SitePath(DataPath):
         manifest = super().manifest(payload, route)
         if not isinstance(payload, ShardedTensor):
             return manifest
-        lengths, owners = payload.placement.lengths.tolist(), payload.placement.ranks.tolist()
+        lengths = payload.placement.lengths.tolist()
+        owners = payload.placement.ranks.tolist()
         size = self._group.size
         return replace(manifest, num_ranks=size, lengths=tuple(lengths), ranks=tuple(owners))
 
@@ -295,12 +296,14 @@ class SitePath(DataPath):
         """See `OnNotice`. A success waits for the other ranks', unless they share a rate."""
         heard = [(rank, notice, time.monotonic())]
         about: _SitePush | _SiteArrival | None = None
-        is_last, error = True, None
+        is_last = True
+        error = None
         match notice:
             case [ranks.PUSHED, token, error, _]:
                 about = self._pushes.get(token)
             case [ranks.TAKEN, token, numbers, error]:
-                about, is_last = self._arrivals.get(token), Progress(*numbers).is_over
+                about = self._arrivals.get(token)
+                is_last = Progress(*numbers).is_over
         with self._hearing:
             if about is not None and self._rate is None:
                 notices = about.notices

@@ -406,7 +406,8 @@ def pack_reply(reply: Reply) -> bytes:
 
 def parse_reply(frame: bytes) -> Reply:
     """Return the reply in `frame`. Raises `Refused` if it is malformed."""
-    kind, rest = frame[:1], frame[1:]
+    kind = frame[:1]
+    rest = frame[1:]
     if kind == b"G" and len(rest) >= 8 + ID_BYTES:
         num_bytes, process_id = struct.unpack_from(">Q16s", rest)
         return Reply("go", num_bytes, process_id, grant=rest[8 + ID_BYTES :])

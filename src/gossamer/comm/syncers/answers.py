@@ -174,7 +174,8 @@ def _encode_by_kernel(base: Runs, weights: Runs, name: str) -> tuple[Tensor | No
 
 def _subtract(base: Runs, update: Tensor, name: str, out: Runs) -> int | None:
     """Write `base` less an update's values to `out`; a kernel returns the sum of its words."""
-    if found := kernels_with(name, base, out):
+    found = kernels_with(name, base, out)
+    if found is not None:
         kernels, codec = found
         numel = numel_of(base)
         if codec.largest_decoded(update, numel) <= torch.finfo(torch.float32).max:
@@ -185,7 +186,8 @@ def _subtract(base: Runs, update: Tensor, name: str, out: Runs) -> int | None:
 
 
 def _advance(base: Runs, answer: Tensor, name: str, merged: Runs) -> None:
-    if found := kernels_with(name, base, merged):
+    found = kernels_with(name, base, merged)
+    if found is not None:
         kernels, codec = found
         kernels.advance(base, codec.sections(answer, numel_of(base)), merged)
         return

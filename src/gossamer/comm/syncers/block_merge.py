@@ -78,7 +78,8 @@ def difference_readers(
     starts = [0, *accumulate(piece.stop - piece.start for piece in slices)]
 
     def read(vector: Tensor, span: slice) -> Tensor:
-        first, size = bisect(starts, span.start) - 1, span.stop - span.start
+        first = bisect(starts, span.start) - 1
+        size = span.stop - span.start
         touched = slices[first : bisect(starts, span.stop)]
         _, pieces = cut_slices(touched, [span.start - starts[first], size])
         out = room[:size]
@@ -196,14 +197,16 @@ def _merge_row(
 
     This is the Radial-Directional Average. The span may have any length, and has a single norm.
     """
-    spans, least = list(_cut(span, _BLOCK)), torch.finfo(out.dtype).tiny
+    spans = list(_cut(span, _BLOCK))
+    least = torch.finfo(out.dtype).tiny
     sums = [out[block] for block in spans]
 
     def write_mean(*, is_plain: bool) -> float:
         radius = 0.0
         for index, read in enumerate(readers):
             kept = [read(span)] if len(spans) == 1 else None  # else it is read twice
-            share, norm = shares[index] / sum(shares), _norm(kept or map(read, spans))
+            share = shares[index] / sum(shares)
+            norm = _norm(kept or map(read, spans))
             radius += share * norm
             scale = share if is_plain else share / max(norm, least)
             for total, block in zip(sums, kept or map(read, spans), strict=True):
@@ -231,10 +234,12 @@ def _merge_rows(
     """
 
     def write_mean(is_plain: NDArray[np.bool_]) -> _Column:
-        radius, least = np.zeros((len(out), 1)), torch.finfo(out.dtype).tiny
+        radius = np.zeros((len(out), 1))
+        least = torch.finfo(out.dtype).tiny
         for index, read in enumerate(readers):
             block = read(span).view(out.shape)
-            share, norms = shares[index] / sum(shares), _norms(block)
+            share = shares[index] / sum(shares)
+            norms = _norms(block)
             radius += share * norms
             scales = out.new_tensor(share / np.where(is_plain, 1.0, np.maximum(norms, least)))
             if index == 0:

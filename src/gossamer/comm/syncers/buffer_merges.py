@@ -51,7 +51,9 @@ class LearnerBuffers:
 
     async def send(self) -> None:
         """At a round's start, send the syncer each changed chunk of the model's buffers."""
-        ctx, state, step = self._ctx, self._state, self._state.step
+        ctx = self._ctx
+        state = self._state
+        step = self._state.step
         for index, chunk in enumerate(self._chunks):
             digest = await ctx.compute(checksum, chunk)
             first = {"mark": digest, "counts": 1, "step": -1, "next": 0}
@@ -73,7 +75,8 @@ class LearnerBuffers:
         write = await ctx.compute(BufferWrite.blank, ctx.replica.buffers, ctx.replica.counters)
         targets = _chunks_of(*write)
         for mean in read_all(ctx, MergedBuffers):
-            index, known = mean.part, state.buffers_sent.get(str(mean.part))
+            index = mean.part
+            known = state.buffers_sent.get(str(mean.part))
             if known and mean.step == known["step"] and _fits(mean.payload, self._chunks[index]):
                 sent = state.residuals.pop(f"{_SENT}{index}")
                 await ctx.compute(_enter, targets[index], mean.payload, sent)

@@ -185,7 +185,8 @@ class DefaultLearner(Learner):
         )
         asked: dict[int, int] = {}
         since_s = began_s = ctx.now()
-        seen, report_at_s = 0, began_s + idle_steps * step_s
+        seen = 0
+        report_at_s = began_s + idle_steps * step_s
         self._is_idle = True
         while ctx.ends_at(boundary):
             tokens = int(state.tokens.sum())
@@ -194,7 +195,8 @@ class DefaultLearner(Learner):
             await self._finish_work()
             now_s = ctx.now()
             since_s = now_s if state.tokens.sum() < tokens else since_s
-            unmerged, others_train = self._awaited_versions(), False
+            unmerged = self._awaited_versions()
+            others_train = False
             is_leaving = boundary < ctx.num_rounds or ctx.ends_at(boundary - 1)  # as at a signal
             outage = self._outage if state.tokens.any() and not is_leaving else None
             if outage and (not unmerged or now_s > since_s + ctx.deadline / 2):
@@ -210,7 +212,8 @@ class DefaultLearner(Learner):
             if now_s >= report_at_s:  # a syncer measures its timeouts in reported steps
                 state.step += idle_steps
                 self._report()
-                asked, report_at_s = {}, now_s + idle_steps * step_s
+                asked = {}
+                report_at_s = now_s + idle_steps * step_s
             self._ask_for_merges(sorted(unmerged.items() - asked.items()))
             asked = unmerged
             seen = await ctx.mail(seen, max(report_at_s - now_s, 1e-6))
@@ -219,7 +222,8 @@ class DefaultLearner(Learner):
 
     def _awaited_versions(self) -> dict[int, int]:
         """Map each fragment with unmerged steps and a connected syncer to its current version."""
-        state, present = self.state, set(self.ctx.present_syncers())
+        state = self.state
+        present = set(self.ctx.present_syncers())
         return {
             part.index: int(state.versions[part.index])
             for part in self.fragments
@@ -236,7 +240,8 @@ class DefaultLearner(Learner):
 
     async def _take_turn(self, limit: int) -> None:
         """Let the trainer apply updates, copy requested fragments, and do up to `limit` steps."""
-        state, buffers = self.state, None
+        state = self.state
+        buffers = None
         if limit and self._has_buffers:
             buffers = await self._buffers.receive()
             self._has_buffers = self._buffers.have_come()
@@ -322,7 +327,8 @@ class DefaultLearner(Learner):
         return merge_interval(period, self.ctx.num_rounds, self._cost.seconds / self._step_s)
 
     def _report(self) -> None:
-        ctx, report = self.ctx, Report(step=self.state.step, step_ns=round(self._step_s * 1e9))
+        ctx = self.ctx
+        report = Report(step=self.state.step, step_ns=round(self._step_s * 1e9))
         if self.rule.is_frequent or self.rule.tells_rates:
             run_steps = ctx.num_rounds * self.rule.schedule.period
             share = ctx.replica.share_of_run or ctx.replica.steps_completed / run_steps
@@ -346,7 +352,8 @@ class DefaultLearner(Learner):
 
         Reports are sent at regular times, and whenever a fragment is due for a merge.
         """
-        step, schedule = self.state.step, Schedule(len(self.fragments), self._interval)
+        step = self.state.step
+        schedule = Schedule(len(self.fragments), self._interval)
         if not self.state.step_times:
             return 1
         every = math.ceil(_REPORT_S / self._step_s)
@@ -456,7 +463,9 @@ class DefaultLearner(Learner):
 
         Only the learner's last merge, or one that is overdue, may need more bits.
         """
-        ctx, pull, period = self.ctx, answer.pull, self.rule.schedule.period
+        ctx = self.ctx
+        pull = answer.pull
+        period = self.rule.schedule.period
         usual = self.state.merge_gaps.get(str(pull.part), 0)
         # Many local steps alone may mean a straggler, which more bits would delay further.
         steps = min(answer.message.steps, pull.step - pull.version)
@@ -490,13 +499,17 @@ class DefaultLearner(Learner):
 
         Local steps that the update lacks are kept, unless they are too old.
         """
-        state, p, record = self.state, part.index, self.records[part.index]
+        state = self.state
+        p = part.index
+        record = self.records[part.index]
         record.update_step, record.answered_at = update.step, -1
         if update.version <= int(state.versions[p]):
             return
         await self.ctx.spend(MergeWork.APPLY, part.numel)
-        merged, steps = self._merged_tokens(update), int(state.steps[p])
-        sent, work = state.residuals.pop(f"{SENT}{p}", None), record.sent
+        merged = self._merged_tokens(update)
+        steps = int(state.steps[p])
+        sent = state.residuals.pop(f"{SENT}{p}", None)
+        work = record.sent
         drops_stale = self.ctx.rules.drops_stale_steps
         num_rounds = self.ctx.num_rounds if drops_stale else math.inf
         age_max = kept_age_max(self.rule.schedule.period, num_rounds)
@@ -506,7 +519,8 @@ class DefaultLearner(Learner):
             # The steps are kept for the next merge. After a restart the update may have some of
             # them already, which then count twice.
             age = max(steps, update.version - int(state.versions[p]))  # as after a pause
-            sent, work = None, Work(0, 0, state.settled_s[p]) if age <= age_max else None
+            sent = None
+            work = Work(0, 0, state.settled_s[p]) if age <= age_max else None
         replaces = work is None or not (is_training or self.rule.blend or steps > work.steps)
         write = await self.ctx.compute(self._move_anchor, part, update.payload, sent, replaces)
         record.update = PendingUpdate(update.version, write, merged, work)

@@ -127,7 +127,8 @@ class UpdateSender:
 
     def _kept_error(self, part: Fragment, like: Tensor) -> Tensor | None:
         """Return a fragment's accumulated rounding error; None if the run does not keep it."""
-        residuals, name = self._state.residuals, f"{KEPT_ERROR}{part.index}"
+        residuals = self._state.residuals
+        name = f"{KEPT_ERROR}{part.index}"
         if not self._ctx.encoding.keeps_error_down or like.is_meta:
             residuals.pop(name, None)  # as after a resume with another codec
         elif name not in residuals:
@@ -187,7 +188,8 @@ class UpdateSender:
             error = state.residuals[name]
             error.copy_(values.add_(error))
         vector = Coding(codec).of(values)
-        if (kept := self._kept_error(part, values)) is None:
+        kept = self._kept_error(part, values)
+        if kept is None:
             payload = vector.round_step(before)
         else:
             step = torch.sub(before, values).add_(kept)
@@ -236,7 +238,8 @@ class UpdateSender:
         payloads: dict[int, Tensor] = {}
         for request in read_all(ctx, WeightsRequest) if self._sends_steps else ():
             learner, p = request.sender, request.part
-            if p >= len(self._fragments) or (version := int(state.versions[p])) == LOST:
+            version = int(state.versions[p]) if p < len(self._fragments) else LOST
+            if version == LOST:
                 continue
             if p not in payloads:
                 payloads[p] = await ctx.compute(gather, state.point, self._fragments[p].slices)
@@ -260,8 +263,11 @@ class StepReceiver:
         Return None if the update is missing or unusable. A compressed update that is no newer than
         the learner's version is returned without decoding.
         """
-        ctx, state, p = self._ctx, self._state, part.index
-        like, record = state.anchor[: part.numel], self._records[p]
+        ctx = self._ctx
+        state = self._state
+        p = part.index
+        like = state.anchor[: part.numel]
+        record = self._records[p]
         if not sends_steps(ctx):
             return await decode(ctx, read(ctx, Update, syncer, p), like)
         if kind == ExactUpdate.kind:
@@ -270,7 +276,8 @@ class StepReceiver:
         earlier = {ExactUpdate.kind, StepUpdate.kind} - {kind}
         if {(syncer, other, p) for other in earlier} & set(ctx.arriving()):
             return None  # this update has overtaken the weights that it follows from
-        update, version = read(ctx, UPDATES[kind], syncer, p), int(state.versions[p])
+        update = read(ctx, UPDATES[kind], syncer, p)
+        version = int(state.versions[p])
         if update is None or update.version <= version:
             return update
         if isinstance(update, StepUpdate) and update.base_version == version:

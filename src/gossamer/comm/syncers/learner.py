@@ -103,7 +103,8 @@ class LearnerState(MethodState):
     def records(self) -> Iterator[FragmentRecord]:
         """Yield each fragment's `FragmentRecord`, rebuilt from the checkpoint's fields."""
         for p in range(len(self.versions)):
-            name, pull = str(p), None
+            name = str(p)
+            pull = None
             if name in self.owed:
                 syncer, step, version, delay_max = self.owed[name]
                 pull = Pull(sender=syncer, step=step, part=p, version=version, delay_max=delay_max)
@@ -280,7 +281,8 @@ class Learner(ABC):
 
         The fragment's record is updated to say that its weights are read at the current local step.
         """
-        state, record = self.state, self.records[p]
+        state = self.state
+        record = self.records[p]
         record.answered_at = state.step
         # The steps of a syncer that is back from an old checkpoint begin there.
         is_earlier = step < record.first_pull_step and self.ctx.rules.restores_any_merge
@@ -320,7 +322,8 @@ class Learner(ABC):
         ctx, state = self.ctx, self.state
         if (request := read(ctx, RestoreRequest, syncer)) and self._accept(request):
             p = request.fragment
-            version, total = int(state.versions[p]), state.trained
+            version = int(state.versions[p])
+            total = state.trained
             weights = await ctx.compute(gather, state.anchor, self.fragments[p].slices)
             restored = RestoredWeights(
                 step=request.step, part=p, payload=weights, version=version, total_tokens=total

@@ -65,10 +65,12 @@ class Message:
     @classmethod
     def of(cls, letter: Letter, part: int = 0) -> Self:
         """Parse a received `Letter` as this class; an invalid header raises `PayloadCorrupt`."""
-        declared, header = cls._header_fields(), letter.note
+        declared = cls._header_fields()
+        header = letter.note
         singles = [field.name for field in declared if field.default != ()]
         values: dict[str, Any] = dict(zip(singles, header, strict=False))
-        rest, tuples = header[len(singles) :], declared[len(singles) :]
+        rest = header[len(singles) :]
+        tuples = declared[len(singles) :]
         length = len(rest) // max(1, len(tuples))
         for field in tuples:
             values[field.name], rest = rest[:length], rest[length:]
@@ -83,7 +85,10 @@ M = TypeVar("M", bound=Message)
 
 def send(mail: Mail, receiver: int, message: Message) -> None:
     """Start sending a message to the peer `receiver`, without waiting for delivery."""
-    kind, step, part, header = message.kind, message.step, message.part, message.header()
+    kind = message.kind
+    step = message.step
+    part = message.part
+    header = message.header()
     mail.post(
         receiver, kind, message.payload, step=step, part=part, note=header, traffic=message.traffic
     )

@@ -68,7 +68,10 @@ class OverlappedPulls:
             await self.reports.wait()
 
     def _pull_due(self) -> None:
-        ctx, policy, shards, fragments = self.ctx, self.policy, self.shards, self.fragments
+        ctx = self.ctx
+        policy = self.policy
+        shards = self.shards
+        fragments = self.fragments
         for event in self.reports.collect():
             policy.handle(event)
         in_charge = _LazySet(lambda p: p < len(fragments) and shards.merges(fragments[p]))
@@ -98,7 +101,9 @@ class OverlappedPulls:
     async def _close_if_complete(
         self, part: Fragment, step: int, arrived: set[tuple[int, str, int]]
     ) -> Pulled | None:
-        ctx, shards, p = self.ctx, self.shards, part.index
+        ctx = self.ctx
+        shards = self.shards
+        p = part.index
         begun = _LazySet(lambda learner: shards.answer_key(learner, part) in ctx.arriving())
 
         def has_answered(learner: int) -> bool:

@@ -139,7 +139,9 @@ class PaperLearner(Learner):
 
     async def _apply(self, part: Fragment, update: Update) -> None:
         """Record a syncer's update, and write its weights to the model if they are newer."""
-        ctx, state, p = self.ctx, self.state, part.index
+        ctx = self.ctx
+        state = self.state
+        p = part.index
         # A syncer that is back from an old checkpoint repeats steps that nobody waits for.
         is_monotonic = self.rule.in_step and ctx.rules.restores_any_merge
         record = self.records[p]
@@ -168,7 +170,8 @@ class PaperLearner(Learner):
             scatter(self.copy, part.slices, values)
 
     def _is_early(self, p: int) -> bool:
-        due_steps, step = self.rule.due_steps or 0, self.state.step + self._steps_ahead
+        due_steps = self.rule.due_steps or 0
+        step = self.state.step + self._steps_ahead
         if self.rule.in_step:
             return self.rule.schedule.steps_since(p, step) < due_steps
         pulled = self.records[p].answered_at
@@ -184,7 +187,8 @@ class PaperLearner(Learner):
         pause_s = max(_REPEAT_S, ctx.deadline / _REPEATS_MAX)
         p = self.rule.schedule.due(step)
         while p is not None and self.records[p].update_step < step and ctx.now() < until_s:
-            before, seen = seen, await ctx.mail(seen, min(pause_s, until_s - ctx.now()))
+            before = seen
+            seen = await ctx.mail(seen, min(pause_s, until_s - ctx.now()))
             if seen == before and ctx.rules.syncers_catch_up:
                 # A syncer that has restarted waits for this report, and no next one will come.
                 self._send_report(Report(step=state.step, step_ns=self._step_ns()))

@@ -54,7 +54,8 @@ def precise_codec(usual: str, numel: int) -> str:
 
 def answer_widths(encoding: Encoding) -> tuple[float, float]:
     """Return the bytes per parameter that a learner sends: usually, and at higher precision."""
-    numel, usual = 2**20, "fp32" if encoding.codec == PLAIN else encoding.codec
+    numel = 2**20
+    usual = "fp32" if encoding.codec == PLAIN else encoding.codec
     precise = precise_codec(usual, numel) if encoding.keeps_error else usual
     return codec_of(usual).num_bytes(numel) / numel, codec_of(precise).num_bytes(numel) / numel
 

@@ -455,7 +455,8 @@ class ByLearner(ByFragment):
         if request.version > local_version:
             self._ask(part, [syncer])
             return
-        merges, tokens = tuple(state.merged_in[p].tolist()), tuple(state.merged_tokens[p].tolist())
+        merges = tuple(state.merged_in[p].tolist())
+        tokens = tuple(state.merged_tokens[p].tolist())
         content = await self._ctx.compute(self._content, part)
         copy = Copy(
             step=local_version, part=p, payload=content, merged_in=merges, merged_tokens=tokens

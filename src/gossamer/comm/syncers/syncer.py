@@ -198,7 +198,8 @@ class SyncerFragments:
         while True:
             step = self._state.step + 1
             due = self._rule.schedule.due(step)
-            if due is not None and self.shards.merges(part := self._fragments[due]):
+            if due is not None and self.shards.merges(self._fragments[due]):
+                part = self._fragments[due]
                 learners = await self._reports.gather(step, grace=self._rule.grace)
                 take = partial(self.shards.answer, part=part, step=step)
                 answers = await self._reports.pull(learners, step, due, take)

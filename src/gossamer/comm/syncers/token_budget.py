@@ -130,7 +130,8 @@ class SharedRounds:
         if ctx.tokens is None:
             tokens = num_steps * -(-ROUND_UNITS // self._inner_steps)
         before = _Reported(*self._told)
-        tokens, steps = before.tokens + tokens, before.steps + num_steps
+        tokens = before.tokens + tokens
+        steps = before.steps + num_steps
         self._told[:] = before._replace(tokens=tokens, steps=steps)[: len(self._told)]
         for syncer in ctx.syncers:
             send(ctx, syncer, TokensTrained(step=steps, tokens=tokens))

@@ -164,10 +164,14 @@ class Exchange:
         """
         values, masters = self._values, self._masters
         batches: list[_Batch] = []
-        last_kind, room = None, 0
+        last_kind = None
+        room = 0
         for part in parts:
-            slot, flat = part.slot, self._flat_of(part)
-            parameter, kind, numel = self._by_slot[slot], None, 0
+            slot = part.slot
+            flat = self._flat_of(part)
+            parameter = self._by_slot[slot]
+            kind = None
+            numel = 0
             source = masters.get(slot, parameter)
             if slot in self._behind and (
                 source is not parameter or not values.is_view(parameter, slot)

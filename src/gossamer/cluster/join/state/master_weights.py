@@ -67,8 +67,10 @@ class OverwriteCheck:
         samples = torch.stack([self._before, self._agreed, self._first, weights])
         before, agreed, first, weights = samples * samples[2:].any(dim=0)
         self._before = self._agreed = self._first = None
-        from_old, from_new = _distance(first, before), _distance(first, agreed)
-        one_step, change = FAR * _distance(weights, first), _distance(before, agreed)
+        from_old = _distance(first, before)
+        from_new = _distance(first, agreed)
+        one_step = FAR * _distance(weights, first)
+        change = _distance(before, agreed)
         rounding = ROUNDING * float(torch.linalg.vector_norm(weights))
         before, agreed, first, _ = samples * (weights != first)
         have_moving_returned = FAR / 2 * _distance(first, before) <= _distance(first, agreed)

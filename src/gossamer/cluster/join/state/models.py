@@ -168,7 +168,8 @@ def originals_of(copies: Mapping[K, Tensor], originals: Mapping[K, Tensor]) -> d
         dense = {k: t for k, t in tensors.items() if not (t.is_meta or unusual_kind(t))}
         return {key: sampled(t).cpu() for key, t in dense.items() if t.is_floating_point()}
 
-    candidates, pairs = samples_of(originals), {}
+    candidates = samples_of(originals)
+    pairs = {}
     for key, sample in samples_of(copies).items():
         for candidate, values in candidates.items():
             narrow, wide = sorted((sample, values), key=Tensor.element_size)

@@ -290,7 +290,8 @@ class UserOptimizer:
         They are sharded like their parameters, and reuse existing state tensors where these fit.
         """
         named = {}
-        trained, present = self._trained(), self._writable()
+        trained = self._trained()
+        present = self._writable()
         for (name, shape, _), share in shares:
             value = share.clone() if copy else inherited(share)
             number, owner, _ = _split_name(name)

@@ -138,7 +138,8 @@ class UserParameters:
         shares = [share_of(site, shape) for shape in self.shapes]
         self.sizes = [share.stop - share.start for share in shares]
         self._offsets = list(itertools.accumulate(self.sizes, initial=0))
-        numel, dtype = self._offsets[-1], self.layout.dtype
+        numel = self._offsets[-1]
+        dtype = self.layout.dtype
         self.device, self.device_note = choose_state_device(
             state_on, self._stepped(), numel * dtype.itemsize, site
         )
@@ -273,7 +274,8 @@ class UserParameters:
         """Return the whole or partial parameters that lie in these slices of the flat vector."""
         parts = []
         for slot, elements in self.layout.ranges_in(slices):
-            shape, numel = self.shapes[slot], elements.stop - elements.start
+            shape = self.shapes[slot]
+            numel = elements.stop - elements.start
             is_whole = numel == self.layout.slots[slot].numel
             extent = shape if is_whole else Section(shape, elements.start, elements.stop)
             parts.append(ParameterPart(slot, extent, numel))
@@ -439,7 +441,8 @@ class UserParameters:
         threads may read, and the master weights are not touched.
         """
         (shares,) = self._site.divide([(whole, self.shapes)])
-        tensors, pieces = self._parameters(), self._split(shares)
+        tensors = self._parameters()
+        pieces = self._split(shares)
         with self.set_aside():
             for index, tensor in tensors.items():
                 self._site.write(tensor, pieces[index])
@@ -507,7 +510,8 @@ class UserParameters:
         """
         for slot, source, is_master in self._sources(slots):
             beat()
-            now, flat = self._site.read(source, self.shapes[slot]), self.pieces[slot]
+            now = self._site.read(source, self.shapes[slot])
+            flat = self.pieces[slot]
             if is_same_memory(now, flat):
                 continue
             if now.dtype.itemsize < flat.dtype.itemsize and not is_master:

@@ -158,9 +158,11 @@ class Recorder(dispatch.TorchDispatchMode):
         with _without_modes() as modes:
             modes[:] = [mode for mode in modes if mode is not self]
         written = {storage for operation in self._operations for storage in operation.writes}
-        results, hidden = {}, []
+        results = {}
+        hidden = []
         for slot, weight in self._weights.items():
-            shard, storage = shard_of(self._parameters[slot]), weight.view.storage
+            shard = shard_of(self._parameters[slot])
+            storage = weight.view.storage
             if _key(shard) in self._imported or storage in self._hidden:
                 hidden.append(slot)
             elif (view := self._view_of(shard)) is None or storage in self._restored:
@@ -203,7 +205,8 @@ class Recorder(dispatch.TorchDispatchMode):
 
     def _track(self, tensor: Tensor) -> _View:
         storage = self._numbers.setdefault(_key(tensor), len(self._numbers))
-        shape, offset = tuple(tensor.shape), int(tensor.storage_offset())
+        shape = tuple(tensor.shape)
+        offset = int(tensor.storage_offset())
         return _View(storage, tensor.dtype, shape, tensor.stride(), offset)
 
     def _view_of(self, tensor: Tensor) -> _View | None:

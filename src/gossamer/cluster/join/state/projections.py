@@ -194,7 +194,8 @@ class Projections:
 
     def _master_weights(self) -> dict[int, Tensor]:
         """Return the master weights that have the shapes of their parameters, by slot."""
-        masters, shapes = self._values.master_tensors(), self._values.shapes
+        masters = self._values.master_tensors()
+        shapes = self._values.shapes
         return {slot: master for slot, master in masters.items() if master.shape == shapes[slot]}
 
     # ------------------------------------------------------------------------------------- checking

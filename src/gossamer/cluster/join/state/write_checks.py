@@ -66,7 +66,8 @@ class WriteChecks:
         is_of_others = self.trial and self._watched.keys().isdisjoint(parts)
         if self._overwrites.is_over or len(self._trials) >= _TRIALS or is_of_others:
             return
-        chosen, tensors = _largest(parts), self._values.tensors()
+        chosen = _largest(parts)
+        tensors = self._values.tensors()
         if sum(part.numel for part in chosen) < self._enough:
             chosen += self._largest
         self._watched = {part: tensors[part.slot] for part in chosen}
@@ -115,7 +116,8 @@ class WriteChecks:
 
         The rest of a split tensor is not written, and would hide the write in a sample.
         """
-        tensor, extent = self._watched[part], part.extent
+        tensor = self._watched[part]
+        extent = part.extent
         if not isinstance(extent, Section):
             return tensor
         local = local_part(tensor).reshape(-1)

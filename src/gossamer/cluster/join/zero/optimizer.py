@@ -81,7 +81,8 @@ class ZeroOptimizer(UserOptimizer):
 
     def _holders(self) -> dict[str, Any]:
         """Map the names of DeepSpeed's counters and loss-scale values to the objects with them."""
-        wrapper, holders = self._engine.optimizer, dict.fromkeys(_OF_ENGINE, self._engine)
+        wrapper = self._engine.optimizer
+        holders = dict.fromkeys(_OF_ENGINE, self._engine)
         # In stage 0, older releases keep the loss scale in the wrapper, and have no hysteresis.
         scaler = getattr(wrapper, "loss_scaler", getattr(wrapper, "loss_scale_config", wrapper))
         is_dynamic = getattr(scaler, "last_overflow_iter", None) is not None
@@ -140,7 +141,8 @@ class ZeroOptimizer(UserOptimizer):
 
     def _load(self, states: Sequence[Entries]) -> None:
         (given,) = states
-        engine, saved = self._engine, given.get(OWN, {})
+        engine = self._engine
+        saved = given.get(OWN, {})
         numbers = dict(self._first_numbers)
         if steps := max((int(state.get("step", 0)) for state in given.values()), default=0):
             numbers |= {"global_steps": steps, "global_samples": steps * engine.train_batch_size()}

@@ -124,7 +124,8 @@ class ZeroParameters(UserParameters):
         """
         rounded = []
         for slot, elements in zip(slots, map(elements_of, shapes), strict=True):
-            master, weight = self._master_views[slot], local_part(self._by_slot[slot])
+            master = self._master_views[slot]
+            weight = local_part(self._by_slot[slot])
             if self._is_partitioned or not isinstance(master, Partitioned):
                 if shares is not None and isinstance(shapes[0], Section):
                     super()._follow_masters(slots, shapes, shares)
