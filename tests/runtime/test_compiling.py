@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,6 +17,7 @@ import gossamer as gm
 from gossamer.codec import kernels
 from gossamer.runtime.compiling import prepare_kernels
 from harnesses.notices import Notices
+from harnesses.tiers import scheduled
 
 LARGE = kernels.LARGE_VALUES
 
@@ -106,6 +110,22 @@ def test_sites_with_and_without_numba_end_with_one_model(side: int, tmp_path: Pa
     assert ("Numba cannot be used" in output) == is_large
     assert results[0]["crc"] == results[1]["crc"]
     assert min(results[0]["means"]) > 0.003  # about half of each site's twelve steps
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+@pytest.mark.parametrize("num_ranks", scheduled(2))
+def test_ranks_that_start_at_once_share_an_empty_cache(num_ranks: int, tmp_path: Path) -> None:
+    program = WITHOUT_CACHE.replace(
+        "numba.core.caching._CacheLocator.ensure_cache_path = refuse", ""
+    )
+    command = [sys.executable, "-c", program]
+    options = {"env": os.environ | {"NUMBA_CACHE_DIR": str(tmp_path)}, "text": True}
+    with ThreadPoolExecutor(num_ranks) as pool:
+        printed = list(pool.map(partial(subprocess.check_output, **options), num_ranks * [command]))
+    assert list(tmp_path.rglob("*.nbc"))
+    printed.append(subprocess.check_output(command, **options))  # from what they have stored
+    assert [text.split() for text in printed] == (num_ranks + 1) * [["True"]]
 
 
 @pytest.mark.extended
