@@ -194,9 +194,14 @@ class FinalModel:
         until_s = time.monotonic() + timeout_s
         transport = member.transport
         ready = {member.worker}
+        seen = 0
+        sent_at_s: dict[int, float] = {}  # by worker
         while not finished_workers(member.view()) and time.monotonic() < until_s:
-            for worker in (others := {*member.view().running_workers()} - {member.worker}):
-                send(transport, worker, message(step=time.monotonic_ns()))
+            others = {*member.view().running_workers()} - {member.worker}
+            for worker in others:
+                if time.monotonic() >= sent_at_s.get(worker, -math.inf) + REPEAT_S:
+                    sent_at_s[worker] = time.monotonic()
+                    send(transport, worker, message(step=time.monotonic_ns()))
                 has_concluded = (worker, HasConcluded.kind, 0) in transport.arrived()
                 if read(transport, message, worker):
                     ready.add(worker)
@@ -205,5 +210,5 @@ class FinalModel:
             if others <= ready:
                 return True
             member.progress.count()  # waiting for others must not look like a hang
-            await asyncio.sleep(REPEAT_S)
+            seen = await transport.mail(seen, REPEAT_S)
         return False
