@@ -104,6 +104,7 @@ def with_syncers(
     listener: Any = None,
     data_weights: Any = None,
     global_batch: Any = None,
+    deadline_s: float = 20.0,
 ) -> Iterator[tuple[str, Any]]:
     """A coordinator and the syncers in threads; gives the address and the syncers' processes."""
     job = UserSyncerJob(
@@ -115,7 +116,7 @@ def with_syncers(
             data_weights=data_weights,
             global_batch=global_batch,
         ),
-        SharedSettings(deadline_s=20.0),
+        SharedSettings(deadline_s=deadline_s),
         takes_rounds=rounds is None,
     )
     count = method.num_syncers
@@ -130,6 +131,7 @@ def with_syncers(
         "listener": listener,
         "data_weights": data_weights,
         "global_batch": global_batch,
+        "deadline_s": deadline_s,
         "newcomers": method.takes_newcomers,
         "linger_s": 0.5 if count else 0.1,
         "credentials": credentials("coordinator"),

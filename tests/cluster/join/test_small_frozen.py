@@ -16,7 +16,7 @@ from gossamer.cluster.join.engine.engine import UserEngine
 from gossamer.errors import ConfigError
 from gossamer.runtime.identity import small_frozen
 from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
-from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+from harnesses.joining import PATIENCE_S, coordinator_and_syncers, with_syncers
 from harnesses.notices import Notices
 
 LOCAL_SGD = gm.LocalSGD(inner_steps=2)
@@ -50,7 +50,8 @@ def train(folder: Path, method: Any, models: list[nn.Module], rounds: int) -> li
     count = len(models)
     with (
         ThreadPoolExecutor(count) as threads,
-        coordinator_and_syncers(folder, method, workers=count, rounds=rounds) as address,
+        # Steps that take no time end before the syncer has started, and wait a deadline for it.
+        with_syncers(folder, method, count, rounds, deadline_s=120.0) as (address, _),
     ):
         return list(threads.map(site, range(count), timeout=PATIENCE_S))
 
