@@ -135,7 +135,10 @@ def _write_results(folder: Path, *, is_finished: bool, has_files: bool) -> None:
     if note:
         line += f"; {note}"
     print_note(line)
-    print_note(f"to free the hosts' disks: {gossamer_command('clean', folder)}")
+    purpose = "to free the hosts' disks"
+    if not is_finished:
+        purpose += ", after which the run cannot continue"
+    print_note(f"{purpose}: {gossamer_command('clean', folder)}")
 
 
 def _export_model(folder: Path) -> str | None:
