@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import socket
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -165,9 +165,20 @@ class Proxy:
 
 @asynccontextmanager
 async def http_proxy(proxy: Proxy) -> AsyncIterator[Proxy]:
-    server = await asyncio.start_server(proxy.serve, "127.0.0.1", 0)
+    writers: list[asyncio.StreamWriter] = []
+
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Awaitable[None]:
+        writers.append(writer)
+        return proxy.serve(reader, writer)
+
+    server = await asyncio.start_server(accept, "127.0.0.1", 0)
     proxy.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     try:
         yield proxy
     finally:
         server.close()
+        for _ in range(5):  # turns of the loop, in which a connection that has just come is set up
+            await asyncio.sleep(0)
+        for writer in writers:
+            writer.transport.abort()
+        await asyncio.sleep(0)

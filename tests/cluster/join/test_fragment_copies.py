@@ -177,11 +177,13 @@ def test_arithmetic_beside_a_cpu_loop_counts_as_a_merges_cost_and_steady_work_do
     monkeypatch: pytest.MonkeyPatch, trains_on_cpu: bool, cost_s: float
 ) -> None:
     spent_s = [100.0]
-    monkeypatch.setattr(trainer, "time", SimpleNamespace(thread_time=lambda: sum(spent_s)))
+    clocks = SimpleNamespace(thread_time=lambda: sum(spent_s), monotonic=lambda: 3 * sum(spent_s))
+    monkeypatch.setattr(trainer, "time", clocks)
     progress = trainer.ProcessProgress(trains_on_cpu=trains_on_cpu)
     progress.compute(lambda: spent_s.append(2))
     spent_s.append(50)  # as for reports and checkpoints between two merges
     assert progress.overhead_s() == cost_s
+    assert progress.arithmetic().total_s == 6  # with the time in which it had no core
 
 
 @pytest.mark.parametrize("long_vector", [1, 1 << 20], ids=["in a thread", "at once"])

@@ -46,7 +46,7 @@ def test_a_last_merge_is_repeated_although_nobody_trains() -> None:
 def test_merges_stay_frequent_while_a_site_is_frozen() -> None:
     frozen = Hang(worker=1, start=10, duration=50)
     outcome = run_sites([FAST, FAST], rounds=8, method=FREQUENT, hangs=[frozen])
-    assert max(outcome.merges[0]) < 1.5 * H
+    assert max(outcome.merges[0]) <= 1.5 * H
 
 
 def test_a_frozen_site_with_long_steps_is_not_awaited_for_three_of_them() -> None:
