@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import torch
@@ -12,7 +13,9 @@ from torch import nn
 
 import gossamer as gm
 from gossamer.cluster.join.state.parameters import UserParameters
+from gossamer.cluster.process import worker
 from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard import updates
 from harnesses.joining import coordinator_and_syncers
 from harnesses.polling import wait_until
@@ -74,3 +77,38 @@ def test_only_saved_rounds_copy_the_model(
     assert spared
     assert not set(spared) & set(copied_at)
     assert (torch.cat(list(model)) - (1 + H * ROUNDS * STEP)).abs().max() < STEP / 2
+
+
+def test_a_joiner_that_is_not_foreseen_gets_the_present_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Every round's end leaves the weights in the model, whatever has been merged.
+    monkeypatch.setattr(updates.UpdateGuard, "estimates_round", lambda _: True)
+    monkeypatch.setattr(updates.UpdateGuard, "end_round", AsyncMock())
+    monkeypatch.setattr(WorkerProcess, "_hands_on", lambda *_: False)
+    monkeypatch.setattr(UserParameters, "_makes_views", False)
+    model = nn.ParameterList(torch.ones(500) for _ in range(4))
+    is_spared: dict[int, bool] = {}
+    is_current: dict[int, bool] = {}
+
+    def noted_pack(job: Any, replica: Any, state: Any, root: Any) -> None:
+        weights = torch.cat(list(model)).detach()
+        is_current[state.rounds_completed] = torch.equal(replica.parameters, weights)
+
+    async def serve_joiner(donor: Donor, ctx: Any, state: Any, newest: Any) -> None:
+        is_spared[state.rounds_completed] = ctx._parts._lacks_parameters
+        await donor._pack(state)
+
+    monkeypatch.setattr(worker, "pack_for_joiner", noted_pack)
+    monkeypatch.setattr(Donor, "at_boundary", serve_joiner)
+    method = gm.DecoupledDiLoCo(inner_steps=H, fragments=2)
+    with (
+        coordinator_and_syncers(tmp_path, method, workers=1, rounds=3) as address,
+        gm.join(address, method=method, model=model) as run,
+    ):
+        while not run.over:
+            for parameter in model:
+                parameter.data += STEP
+            run.step(1.0, num_samples=1)
+    assert is_spared[1] and is_spared[2]  # also at a site without a folder
+    assert is_current[1] and is_current[2]

@@ -688,7 +688,6 @@ class Process(Participant):
             has_recipe = self.job.recipe is not None
             self._tape = Tape(self.root / TAPE, process, is_replayable=has_recipe)
         ctx.recorder = self._tape
-        ctx.is_replayable = self.job.recipe is not None
         entry = self._entered.model_dump(exclude={"worker", "attempt"})
         rules = {"beside": ctx.computes_in_thread, **asdict(ctx.rules)}
         if ctx.data_weights is not None:
@@ -928,6 +927,7 @@ class Process(Participant):
             endpoint_copies=True,
             recorded=lambda _, name, value: self.logged.add(name, value),
         )
+        ctx.is_replayable = job.recipe is not None
         ctx.rules = Rules(
             answers_between_steps=self._trainer.has_costly_copies,
             works_beside_steps=self._trainer.has_costly_copies and self._is_large,
