@@ -189,6 +189,21 @@ def test_a_syncer_refuses_the_same_steps(case: Case, value: float) -> None:
     assert same_outcome(lambda: syncer_merges(case, merge, value))[0] is EncodingError
 
 
+@pytest.mark.parametrize("threads", [1, 3])
+def test_work_in_several_calls_has_the_same_bits_and_refusals(
+    threads: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As for a large fragment. Only the first call meets the value that is refused."""
+    monkeypatch.setattr(kernels, "_CALL_VALUES", 1000)
+    monkeypatch.setattr(kernels, "_THREAD_VALUES", 500)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
+    case = Case("ternary", 5001, [slice(3, 1700), slice(1900, 5001)], seed=0)
+    merge = Merge([1.0, 2.0], RARE, None, 4, None, MergeKind.USUAL, None, keeps_error=True)
+    assert len(same_outcome(lambda: learner_merge(case, "int4", torch.clone))) == 4
+    assert len(same_outcome(lambda: syncer_merges(case, merge))) == 3
+    assert same_outcome(lambda: syncer_merges(case, merge, math.inf))[0] is EncodingError
+
+
 @settings(max_examples=by_tier(200))
 @given(cases(), st.sampled_from([1.0, 0.3]))
 def test_a_codec_has_the_same_bits(case: Case, factor: float) -> None:

@@ -57,10 +57,10 @@ def interval_of(summary: dict[str, Any]) -> float:
     return summary["records"]["effective_inner_steps"]["mean"]
 
 
-def planned_interval(step_s: float, ranks: int, cores: int) -> float:
+def planned_interval(step_s: float, ranks: int, cores: int, other_ranks: int = 0) -> float:
     question = {
         "parameters": SIZE,
-        "sites": [{"gpus": f"{ranks}xH100"}] * 2,
+        "sites": [{"gpus": f"{ranks}xH100"}, {"gpus": f"{other_ranks or ranks}xH100"}],
         "network": {"bandwidth": "1Tbit/s"},
         "step_time": step_s,
         "step_tokens": 2**20,
@@ -100,6 +100,12 @@ def test_the_ranks_of_a_site_share_its_arithmetic() -> None:
     assert planned_interval(step_s, 1, 8) == pytest.approx(COMPILED.learner_s(SIZE) / step_s)
     assert [line.split(":")[0][8:] for line in lines] == [" lacks CPU time"]
     assert lines[0].startswith("worker") and "each of its ranks" in lines[0]
+
+
+def test_the_site_with_the_fewest_ranks_sets_the_planned_interval() -> None:
+    step_s = 0.1
+    steps = COMPILED.learner_s(SIZE) / step_s
+    assert planned_interval(step_s, ranks=8, cores=8, other_ranks=1) == pytest.approx(steps)
 
 
 @pytest.mark.parametrize("settings", [{"began_with": "0.7.0"}, {"due_steps": 2, "fragments": 4}])

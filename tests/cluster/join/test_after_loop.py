@@ -232,3 +232,21 @@ def test_a_finished_run_keeps_its_model_until_it_trains_on(tmp_path: Path, exits
     assert are_equal(saved(own / "model"), layer(5).state_dict())
     last = start(lambda *given: program(*given, changes=False), rounds=3)
     assert are_equal(saved(own / "model"), last) and not (own / "last_merge").exists()
+
+
+@pytest.mark.extended
+def test_an_earlier_models_changes_do_not_replace_a_run_that_has_trained_on(
+    tmp_path: Path, exits: Exits
+) -> None:
+    """One program resumes its run with a new model, and both are read at its exit."""
+
+    def changing(join: Callable[..., Any], worker: int) -> tuple[Any, State]:
+        return best_of_site(join, worker, torch.float32)
+
+    at_two_sites(tmp_path, DILOCO, changing, rounds=2)
+    for path in tmp_path.glob("run.sqlite*"):  # or the coordinator would end at once
+        path.unlink()
+    (model, last), _ = at_two_sites(tmp_path, DILOCO, changing, rounds=3)
+    model.load_state_dict(last)
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), last)

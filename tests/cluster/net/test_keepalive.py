@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from contextlib import closing
 
 import pytest
 
@@ -11,6 +12,7 @@ from gossamer.cluster.net.channels import open_channel
 from gossamer.cluster.net.keepalive import GROWN_MAX_S, Keepalive, growing_timeout
 from gossamer.cluster.net.marked_sockets import MarkedSocket, can_read_sockets, marked_sockets
 from gossamer.cluster.net.silence import SilenceRule, _Connection
+from gossamer.sim.clock import VirtualLoop
 
 KEEPALIVE_S = 3.5
 QUIET = MarkedSocket(
@@ -114,6 +116,18 @@ async def test_a_timeout_grows_during_its_wait() -> None:
         async with growing_timeout(lambda: next(timeouts_s)):
             await asyncio.Event().wait()
     assert loop.time() - began_s >= 0.2
+
+
+def test_a_timeout_grows_for_as_long_as_the_queue_does() -> None:
+    async def waited_s() -> float:
+        loop = asyncio.get_running_loop()
+        with pytest.raises(TimeoutError):
+            async with growing_timeout(lambda: min(loop.time() + 10, GROWN_MAX_S)):
+                await asyncio.Event().wait()
+        return loop.time()
+
+    with closing(VirtualLoop()) as virtual:
+        assert virtual.run_until_complete(waited_s()) == GROWN_MAX_S
 
 
 @needs_sockets
