@@ -112,7 +112,8 @@ def test_unequal_learners_with_a_quorum_of_all_one_and_one_with_grace() -> None:
         (s.fragment, s.version) for s in methods[2].accounts.shares if s.at_s < first_end_s
     )
     assert merges.total() / len(merges) > 3.5
-    assert one.summary["utilization"] == 1.0 == pytest.approx(while_training(grace), abs=1e-3)
+    assert one.summary["utilization"] == 1.0
+    assert while_training(grace) == pytest.approx(1.0, abs=3e-3)  # but for the fragments' copies
     assert 0.8 < all_.summary["utilization"] < 0.95
     for method, result in zip(methods, results, strict=True):
         method.accounts.check(result)
@@ -287,7 +288,7 @@ def test_every_codec_runs_and_all_hold_the_same_bits(codec: str) -> None:
 
 def test_it_runs_without_numerics() -> None:
     result = timed(DecoupledDiLoCo(inner_steps=8, codec="int4"), timing=UNEQUAL, rounds=20)
-    assert while_training(result) == pytest.approx(1.0, abs=1e-3)
+    assert while_training(result) == pytest.approx(1.0, abs=3e-3)  # but for the fragments' copies
     assert mean(result, "merged_learners") > 3
 
 

@@ -55,6 +55,7 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "timing.parameters": (1000, MODELLED),
     "timing.payload_dtype": ("bf16", MODELLED),
     "timing.ranks": (8, MODELLED),
+    "timing.syncer_cores": (4, MODELLED),
     "timing.step_time": ("1s", MODELLED),
     "timing.speeds": ([1, 1, 2], MODELLED),
     "timing.jitter": (0.1, MODELLED),

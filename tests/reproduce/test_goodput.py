@@ -82,7 +82,7 @@ def test_learners_lose_nothing_but_their_own_stops() -> None:
     assert result.summary["train_time_s"] == pytest.approx(4 * 24 * 10, abs=1e-6)
     assert result.summary["blocked_time_s"] > 0  # the stops
     quiet = simulate(method=method, task=Shapes(24), timing=timing, network=network, **kept)
-    assert while_training(quiet) == pytest.approx(1.0)
+    assert while_training(quiet) == pytest.approx(1.0, abs=1e-4)  # but for the fragments' copies
 
 
 @pytest.mark.extended
