@@ -130,8 +130,9 @@ def test_only_large_models_with_a_codec_have_the_kernels_costs() -> None:
         (0.95, 0.5, "the links"),
     ],
 )
+@pytest.mark.parametrize("clock", ["total_s", "cpu_s"])
 def test_slow_transfers_of_a_busy_syncer_are_not_the_links_fault(
-    busy: float, merged_steps: float, said: str
+    busy: float, merged_steps: float, said: str, clock: str
 ) -> None:
     watch = BottleneckWatch(gm.build_method("decoupled_diloco", {"inner_steps": H}), 2)
     size = ModelSize(numel=SIZE, num_bytes=4.0 * SIZE)
@@ -140,7 +141,7 @@ def test_slow_transfers_of_a_busy_syncer_are_not_the_links_fault(
     for rounds in range(1, PERIODS + 4):
         merges = float(rounds), float(rounds * merged_steps)
         sums = RoundSums(rounds=rounds, train_s=30.0 * rounds, merges=merges)
-        watch.arithmetic[2] = ArithmeticTime(total_s=busy * 30 * rounds, at_s=30.0 * rounds)
+        watch.arithmetic[2] = ArithmeticTime(**{clock: busy * 30 * rounds}, at_s=30.0 * rounds)
         lines += watch.look({0: sums, 1: sums}, lambda: rates, size)
     (line,) = lines
     assert line.startswith(said)
@@ -149,6 +150,7 @@ def test_slow_transfers_of_a_busy_syncer_are_not_the_links_fault(
 def test_the_coordinator_hears_how_long_a_process_has_computed() -> None:
     progress, adviser = ProcessProgress(), Adviser(gm.build_method("recommended", {}), 2)
     progress.compute(lambda: time.sleep(0.05))  # as when it waits for a core
-    report = Report.model_construct(worker=2, arithmetic=progress.arithmetic())
+    report = Report.model_construct(worker=2, arithmetic=progress.arithmetic(cores=1))
     adviser.note(report)
     assert adviser._watch is not None and adviser._watch.arithmetic[2].total_s >= 0.05
+    assert 0 < adviser._watch.arithmetic[2].cpu_s <= time.process_time()

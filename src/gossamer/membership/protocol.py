@@ -652,9 +652,16 @@ class RoundSums(Message):
 
 
 class ArithmeticTime(Message):
-    """The time that a process has spent in its method's arithmetic, until `at_s` on its clock."""
+    """The time that a process has spent computing, until `at_s` on its clock.
+
+    Args:
+        total_s: in its method's arithmetic, with the waits for a core.
+        cpu_s: a syncer's CPU time for each of its cores, or that of its event loop if that is more.
+            It includes the messages.
+    """
 
     total_s: Seconds = 0.0
+    cpu_s: Seconds = 0.0
     at_s: float = 0.0
 
 

@@ -23,7 +23,7 @@ _PERIOD_SHARE = 0.1  # of the rounds so far: in a long run, chance would fill th
 _STRAGGLER = 1.3  # a round takes this many times as long as the others need
 _SLOW_LINK = 2.5  # the other links are this many times as fast
 _WASTED = 0.15  # of a learner's work, or of its merges
-_BUSY = 0.75  # of a process's time in arithmetic, from which it sets the pace of merges
+_BUSY = 0.85  # of a process's time spent computing, from which it sets the pace of merges
 _MERGE_S = 1.0  # a shorter merge waits for steps and messages, more than for arithmetic
 
 Rates = Mapping[tuple[int, int], float]  # bytes/s while under way, by source and destination
@@ -154,19 +154,20 @@ class BottleneckWatch:
         pace = f", and merges come only every {format_duration(merge_s)}" if merge_s else ""
         line = (
             f"{self._name(peer_id)} lacks CPU time: it spends {min(1.0, shares[peer_id]):.0%} of "
-            f"its time on the arithmetic of merges{pace}. "
+            f"its time computing for merges{pace}. "
             + remedies.for_cores(is_syncer=peer_id in self._syncers)
         )
         return {("cores", peer_id): line}
 
     def _arithmetic_shares(self, peer_ids: set[int]) -> dict[int, float]:
-        """Return the share of the period that each of these processes has spent in arithmetic."""
+        """Return the share of the period that each of these processes has spent computing."""
         shares = {}
         for peer_id in sorted(peer_ids & self._arithmetic_before.keys()):
             before = self._arithmetic_before[peer_id]
             now = self.arithmetic[peer_id]
             if now.at_s > before.at_s:
-                shares[peer_id] = (now.total_s - before.total_s) / (now.at_s - before.at_s)
+                busy_s = max(now.total_s - before.total_s, now.cpu_s - before.cpu_s)
+                shares[peer_id] = busy_s / (now.at_s - before.at_s)
         self._arithmetic_before = dict(self.arithmetic)
         return shares
 

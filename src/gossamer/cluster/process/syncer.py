@@ -62,6 +62,7 @@ from gossamer.runtime.syncer_link import serve_learners
 from gossamer.runtime.syncer_start import SyncerStart
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
+from gossamer.utils.cgroups import usable_cores
 from gossamer.utils.cores import granted_cores, use_share_of_cores
 from gossamer.utils.run_files import syncer_folder
 from gossamer.utils.signals import grace_period_s
@@ -249,6 +250,7 @@ class SyncerProcess(Process):
     async def _report(self) -> None:
         """Report periodically to the coordinator; waiting for workers counts as progress."""
         progress = self.progress
+        cores = usable_cores()
         while True:
             await asyncio.sleep(self._report_every_s)
             progress.counter += progress.is_waiting
@@ -260,7 +262,7 @@ class SyncerProcess(Process):
                 bytes_sent=progress.ledger.total(),
                 ages=progress.ages(),
                 effort=self.progress.effort(),
-                arithmetic=progress.arithmetic(),
+                arithmetic=progress.arithmetic(cores=cores),
                 saves_at_signal=self._is_unsaved or self._is_large,
                 platform=self._platform,
                 gpus=self._gpus,

@@ -149,9 +149,14 @@ class ProcessProgress(Progress):
             self.taken_from_loop_s += time.thread_time() - began_s
         return result
 
-    def arithmetic(self) -> ArithmeticTime:
-        """Return the time that the method's arithmetic has taken until now."""
-        return ArithmeticTime(total_s=self.arithmetic_s, at_s=time.monotonic())
+    def arithmetic(self, *, cores: int | None = None) -> ArithmeticTime:
+        """Return the time spent computing until now; call it in the event loop.
+
+        Args:
+            cores: those of a process that does nothing but merge.
+        """
+        cpu_s = 0.0 if cores is None else max(time.process_time() / cores, time.thread_time())
+        return ArithmeticTime(total_s=self.arithmetic_s, cpu_s=cpu_s, at_s=time.monotonic())
 
     def useful_s(self) -> float:
         """Return the training seconds that count for goodput, less ongoing non-training work."""
