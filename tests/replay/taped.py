@@ -18,6 +18,7 @@ from gossamer.comm.syncers.letters import Letter
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim import syncers
 from gossamer.sim.faults.schedule import Crash
+from gossamer.sim.merge_clock import MergeClock
 from gossamer.sim.network import letters
 from gossamer.sim.worker import SimWorker
 
@@ -111,9 +112,13 @@ def tape_simulations(monkeypatch: pytest.MonkeyPatch, taped: Taped) -> None:
         taped.killed(place)
         return crash
 
+    async def no_time(*_: object) -> None:
+        """Stand for `spend` in a real process, which does not wait, and so is on no tape."""
+
     def letter(src: int, *rest: Any) -> Letter:
         return Letter(src, *rest, process_id=taped.process_id(src))
 
     monkeypatch.setattr(SimWorker, "_run_method", taped_method)
     monkeypatch.setattr(syncers.Syncers, "_run_process", taped_process)
     monkeypatch.setattr(letters, "Letter", letter)
+    monkeypatch.setattr(MergeClock, "spend", no_time)

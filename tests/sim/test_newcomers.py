@@ -64,10 +64,10 @@ def test_five_join_and_three_leave_and_no_merge_waits_for_them() -> None:
     quiet, alone = run(Faults())
     method, result = run(Faults(joins=FIVE_JOIN, leaves=leaves))
     assert result.workers == (0, 2, 3, 7, 8, 9)
-    # The last newcomers begin a round 3.5 s after the others.
-    assert result.summary["time_s"] == pytest.approx(alone.summary["time_s"] + 3.5, abs=0.01)
+    # The last newcomers begin a round 3.5 s after the others, and have fewer merges to copy.
+    assert result.summary["time_s"] == pytest.approx(alone.summary["time_s"] + 3.5, abs=0.1)
     assert {e["donor"] for e in result.history if e["kind"] == "joined"} == {M}  # the syncer
-    assert while_training(result) == pytest.approx(1.0, abs=0.01)
+    assert while_training(result) == pytest.approx(1.0, abs=0.02)  # but for those copies
     # A last merge takes all fragments, so the next that is due has to wait for a new step.
     assert longest_pause_s(method) <= longest_pause_s(quiet) + 1 + 1e-3
     # A newcomer begins with the round under way, and who leaves ends with a round of its own.
