@@ -22,6 +22,7 @@ from round_costs import System, rounds_of, warm_rounds
 from round_worker import INNER_STEPS
 
 WORKERS, RUN_ROUNDS = 2, 100
+DEFAULT = "recommended:merge_every=auto"  # `inner_steps` alone would end the frequent merges
 COPIED_VALUES = 100_000_000
 HEADER = """\
 | system | millions | step, s | steps between merges | a worker, ns | of these blocked \
@@ -62,7 +63,7 @@ def main() -> None:
     parser.add_argument("--torchft", metavar="PYTHON", help="an interpreter that has torchft 0.2")
     given = parser.parse_args()
     torch.set_num_threads(1)
-    methods = ["recommended", "torchft"] if given.torchft else ["recommended"]
+    methods = [DEFAULT, "torchft"] if given.torchft else [DEFAULT]
     print(HEADER)
     for millions in given.millions:
         for method in methods:
