@@ -12,22 +12,13 @@ from gossamer.methods import build_method
 from gossamer.plan.model import planned_model
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
-from gossamer.sim.listener import Listener
 from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import simulate
+from harnesses.listeners import Advice
 
 H = 24
 MODEL = planned_model("100M")
 MODEL_BYTES = 4 * MODEL.num_parameters
-
-
-class Warnings(Listener):
-    def __init__(self) -> None:
-        self.lines: list[str] = []
-
-    def on_event(self, kind: str, fields: Any) -> None:
-        if kind == "warning" and fields.get("is_advice"):
-            self.lines.append(fields["message"])
 
 
 def run(
@@ -43,7 +34,7 @@ def run(
     pairs = re.findall(r"(\w+)=(\w+)", written)
     settings = {"inner_steps": H, **{k: int(v) if v.isdigit() else v for k, v in pairs}}
     rate = MODEL_BYTES / (load * H)
-    heard = Warnings()
+    heard = Advice()
     result = simulate(
         method=build_method(name, settings), task=MODEL, workers=4, rounds=given.pop("rounds", 6),
         network=Network(bandwidth=rate, workers=(WorkerLink(worker=2, bandwidth=link * rate),)),

@@ -17,21 +17,12 @@ from gossamer.plan.estimate import estimate
 from gossamer.plan.model import planned_model
 from gossamer.plan.question import build_question
 from gossamer.runtime.bottlenecks import PERIODS, BottleneckWatch
-from gossamer.sim.listener import Listener
+from harnesses.listeners import Advice
 
 SIZE = 2_000_000_000
 ROUNDS, H = 7, 30
 FRAGMENTS = 6  # enough to overlap, and quicker to simulate than the 24 of this size
 TINY = planned_model("1M")
-
-
-class Advice(Listener):
-    def __init__(self) -> None:
-        self.lines: list[str] = []
-
-    def on_event(self, kind: str, fields: Any) -> None:
-        if kind == "warning" and fields.get("is_advice"):
-            self.lines.append(fields["message"])
 
 
 def simulated(

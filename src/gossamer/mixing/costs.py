@@ -4,8 +4,8 @@ A merge takes time in three places. A site's loop copies the values to its host 
 loop, one thread of each rank encodes and applies its share of them. The syncer decodes the sites'
 answers and takes the outer step, on several threads.
 
-The constants are measured between real processes, by `benchmarks/merge_costs.py`. They leave out
-the part that falls with a fragment's size, and that other threads do.
+`COMPILED` is measured between real processes, by `benchmarks/merge_costs.py`. It leaves out the
+part that falls with a fragment's size, and that other threads do. The other costs are estimates.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ COMPILED = MergeCosts(encode_s=1.1e-9, decode_s=0.9e-9, step_s=1.5e-9, apply_s=1
 """With the kernels of `gossamer.codec.kernels`."""
 
 NOT_COMPILED = MergeCosts(encode_s=9.5e-9, decode_s=3.5e-9, step_s=16e-9, apply_s=10e-9)
-"""With a codec in plain PyTorch."""
+"""With a codec in plain PyTorch. Tapes from before 0.8.0 need the sum of a learner's two."""
 
 UNCOMPRESSED = MergeCosts(encode_s=1.5e-9, decode_s=8.5e-9, step_s=7e-9, apply_s=2e-9)
 """Without a codec."""
