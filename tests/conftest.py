@@ -165,6 +165,30 @@ def _accumulation_is_by_thread(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(state.GradientState, "_shared_state", state.ThreadLocalSharedDict())
 
 
+@pytest.fixture(autouse=True)
+def _engines_are_closed(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Close the engines that a test has abandoned: their hooks and RNGs belong to the process."""
+    begun = set()
+    if (module := sys.modules.get("gossamer.cluster.join.engine.engine")) is None:
+        yield  # importing it would delay every run of the tests
+        return
+    begin, close = module.UserEngine.begin, module.UserEngine.close
+
+    def noted_begin(engine: object) -> None:
+        begun.add(engine)
+        begin(engine)
+
+    def noted_close(engine: object) -> None:
+        begun.discard(engine)
+        close(engine)
+
+    monkeypatch.setattr(module.UserEngine, "begin", noted_begin)
+    monkeypatch.setattr(module.UserEngine, "close", noted_close)
+    yield
+    for engine in list(begun):
+        close(engine)
+
+
 def pytest_runtest_setup() -> None:
     """Give a test that sets no seed the same weights in every run, whatever ran before it."""
     torch.default_generator.manual_seed(0)

@@ -11,7 +11,6 @@ import torch
 from test_several_models import BOTH, at_two_sites, descend, layer, saved
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
 import gossamer as gm
 from gossamer.cluster.join.ranks.site import ALONE
@@ -64,11 +63,6 @@ class Loop:
             descend(self.optimizer, self.model.weight - 1)
             change(self.model.weight)
             self.projections.stepped(steps_left=1000)
-
-    def is_recorded(self) -> bool:
-        """Return whether its own weights are watched, and not those of an abandoned run."""
-        watched = (getattr(mode, "_parameters", {}) for mode in _get_current_dispatch_mode_stack())
-        return any(weight is self.model.weight for each in watched for weight in each.values())
 
     def merge(self) -> Tensor:
         """Return the merged weights, as they were before any projection."""
@@ -190,7 +184,7 @@ def test_an_optimizers_weight_decay_is_no_bound(build, decay: float, loop: Loop,
 
     def decay_weight(weight: Tensor) -> None:
         weight.data.add_(weight.data, alpha=-decay)
-        modes.append(loop.is_recorded())
+        modes.append(torch._C._len_torch_dispatch_stack())
 
     loop.optimizer = build(loop.model.weight, decay_weight)
     loop.train(lambda _: None, steps=40)
@@ -269,7 +263,7 @@ def test_copies_and_noise_are_no_bounds(change: Change, loop: Loop, notices) -> 
 
 def test_an_ordinary_step_is_not_recorded(loop: Loop) -> None:
     modes = []
-    loop.train(lambda _: modes.append(loop.is_recorded()), steps=40)
+    loop.train(lambda _: modes.append(torch._C._len_torch_dispatch_stack()), steps=40)
     assert [step for step, count in enumerate(modes, 1) if count] == [1, 2, 31]
 
 
