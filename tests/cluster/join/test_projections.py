@@ -194,7 +194,7 @@ def test_an_optimizers_weight_decay_is_no_bound(build, decay: float, loop: Loop,
 
 @pytest.mark.parametrize("is_inside_step", [False, True])
 def test_a_clamp_of_master_weights_is_repeated_on_them_and_on_the_model(
-    is_inside_step: bool, notices
+    is_inside_step: bool, notices, request
 ) -> None:
     model = layer(0, WIDTH).bfloat16()
     master = model.weight.detach().float().requires_grad_()
@@ -202,6 +202,7 @@ def test_a_clamp_of_master_weights_is_repeated_on_them_and_on_the_model(
     projections, clamp = Projections(values, ALONE, lambda: True), PROJECTIONS["clamp"]
     optimizer = inheriting(master, clamp) if is_inside_step else torch.optim.SGD([master], 0.1)
     projections.begin()
+    request.addfinalizer(projections.close)
     for _ in range(3):
         descend(optimizer, master - 1)
         if not is_inside_step:
