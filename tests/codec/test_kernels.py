@@ -359,8 +359,8 @@ def test_a_site_moves_only_the_blocks_at_its_shards_edges(
     moved = []
 
     def counted(self: ShardGroup, source: Any, target: Any) -> None:
-        if source.local.is_floating_point():
-            moved.append(source.local.numel())
+        if self.rank == 0 and source.local.is_floating_point():
+            moved.append(source.placement.numel)
         move(self, source, target)
 
     anchor = sharded(group, torch.randn(100_000))
@@ -371,5 +371,6 @@ def test_a_site_moves_only_the_blocks_at_its_shards_edges(
     answer = encode_answer(anchor, slices, weights, "ternary")
     merged, _ = merged_weights(anchor, slices, gathered(answer), "ternary")
     change = advance_anchor(anchor, slices, merged, answer, "ternary")
-    assert 0 < max(moved) < 320
+    assert len(moved) == 5  # one for the answer, and one each way for both passes of the update
+    assert 0 < max(moved) < 2 * 320 * (group.size - 1)  # for two vectors
     assert not gathered(change).any()  # the update was this learner's own answer

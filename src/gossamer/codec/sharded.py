@@ -6,6 +6,8 @@ For top-k the ranks find the smallest magnitude that is kept by counting, digit 
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -75,6 +77,7 @@ def block_placement(values: Placement, name: str) -> Placement:
     return values.aligned(codec.block if isinstance(codec, BlockCodec) else 1)
 
 
+@lru_cache(maxsize=1024)  # each merge of a fragment asks the same
 def payload_placement(blocks: Placement, name: str) -> Placement:
     """Return the placement of a payload, of which each rank has that of its own blocks."""
     codec = codec_of(name)

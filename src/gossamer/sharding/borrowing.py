@@ -1,7 +1,8 @@
 """A rank borrows the few values that it lacks for whole blocks, in place of copying its shard.
 
 A codec's blocks rarely end where a rank's elements do. With a borrowed rest for each last block, a
-rank computes on its own memory as a single process would.
+rank computes on its own memory as a single process would. An exchange of so few values costs
+as much as its messages do, so all vectors of a computation share one.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -19,51 +21,77 @@ from gossamer.sharding.group import ShardGroup
 from gossamer.sharding.placement import LocalShard, Placement
 
 
+class _Loan(NamedTuple):
+    """The elements of some vectors that change their rank.
+
+    Args:
+        senders, receivers: where these elements are before, and after.
+        pieces: one rank's `Placement.moves`, of all elements.
+    """
+
+    senders: Placement
+    receivers: Placement
+    pieces: list[tuple[int, int, int]]
+
+
 @contextmanager
 def borrowed(
-    group: ShardGroup, shards: Sequence[LocalShard], target: Placement, *, writes: bool = False
-) -> Iterator[list[Tensor]]:
-    """Yield this rank's part of a vector under another placement, as flat parts in order.
+    group: ShardGroup,
+    vectors: Sequence[Sequence[LocalShard]],
+    target: Placement,
+    *,
+    reads: bool = True,
+    writes: bool = False,
+) -> Iterator[list[list[Tensor]]]:
+    """Yield this rank's part of each vector under another placement, as flat parts in order.
 
     All ranks enter it, in a function that `moves_values`. Values that stay on the rank are views.
 
     Args:
-        shards: the vector is their concatenation.
-        writes: changes to borrowed values go back to their ranks at the end.
+        vectors: of one length, dtype and device; each is the concatenation of its shards.
+        reads: borrowed values come from their ranks at the start; else they are undefined.
+        writes: they go back to their ranks at the end.
     """
-    source = Placement.joined(shard.placement for shard in shards)
-    senders, receivers = _moved(source, target)
+    shards = [shard for vector in vectors for shard in vector]
+    loan = _loan(tuple(shard.placement for shard in shards), (target,) * len(vectors), group.rank)
     nothing = shards[0].local[:0]
-    received = LocalShard(receivers, nothing.new_empty(receivers.local_numel(group.rank)))
+    room = nothing.new_empty(loan.receivers.local_numel(group.rank))
     own = deque(shard.local for shard in shards)
-    foreign = deque([received.local])
-    parts = [nothing]
+    foreign = deque([room])
+    parts = deque[Tensor]()
     lent = [nothing]
-    for length, sender, receiver in source.moves(target, group.rank):
+    for length, sender, receiver in loan.pieces:
         if sender != group.rank:
             parts += _take(foreign, length)
         elif receiver == group.rank:
             parts += _take(own, length)
         else:
             lent += _take(own, length)
-    sent = LocalShard(senders, torch.cat(lent))
-    group.move(sent, received)
+    sent = LocalShard(loan.senders, torch.cat(lent))
+    received = LocalShard(loan.receivers, room)
+    if reads:
+        group.move(sent, received)
+    numel = target.local_numel(group.rank)
     try:
-        yield parts
+        yield [[nothing, *_take(parts, numel)] for _ in vectors]
     finally:  # the other ranks wait for this one, even if its work has failed
         if writes:
             group.move(received, sent)
             returned = torch.split(sent.local, [part.numel() for part in lent])
-            for part, values in zip(lent, returned, strict=True):
-                part.copy_(values)
+            torch._foreach_copy_(lent, returned)
 
 
 @lru_cache(maxsize=1024)
-def _moved(source: Placement, target: Placement) -> tuple[Placement, Placement]:
-    """Return where the elements that change their rank are before, and after."""
+def _loan(sources: tuple[Placement, ...], targets: tuple[Placement, ...], rank: int) -> _Loan:
+    source = Placement.joined(sources)
+    target = Placement.joined(targets)
     lengths, senders, receivers = source.pieces(target)
     moved = np.where(senders != receivers, lengths, 0)
-    return Placement.of(moved, senders), Placement.of(moved, receivers)
+    return _Loan(
+        senders=Placement.of(moved, senders),
+        receivers=Placement.of(moved, receivers),
+        pieces=list(source.moves(target, rank)),
+    )
 
 
 def _take(parts: deque[Tensor], numel: int) -> list[Tensor]:

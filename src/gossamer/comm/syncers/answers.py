@@ -236,7 +236,7 @@ def _encode_on_ranks(
     group: ShardGroup, anchor: list[LocalShard], weights: LocalShard, name: str
 ) -> LocalShard:
     blocks = block_placement(weights.placement, name)
-    with borrowed(group, anchor, blocks) as base, borrowed(group, [weights], blocks) as values:
+    with borrowed(group, [anchor, [weights]], blocks) as (base, values):
         return LocalShard(payload_placement(blocks, name), _encode(base, values, name))
 
 
@@ -246,7 +246,7 @@ def _measure_on_ranks(
     group: ShardGroup, anchor: list[LocalShard], weights: LocalShard, name: str, out: LocalShard
 ) -> float:
     blocks = block_placement(weights.placement, name)
-    with borrowed(group, anchor, blocks) as base, borrowed(group, [weights], blocks) as values:
+    with borrowed(group, [anchor, [weights]], blocks) as (base, values):
         payload, squares = _encode_by_kernel(base, values, name)
     if payload is not None:
         out.local.copy_(payload)
@@ -260,8 +260,8 @@ def _subtract_on_ranks(
 ) -> int | None:
     blocks = block_placement(merged.placement, name)
     with (
-        borrowed(group, anchor, blocks) as base,
-        borrowed(group, [merged], blocks, writes=True) as out,
+        borrowed(group, [anchor], blocks) as (base,),
+        borrowed(group, [[merged]], blocks, reads=False, writes=True) as (out,),
     ):
         return _subtract(base, update.local.to(merged.local.device), name, out)
 
@@ -272,8 +272,5 @@ def _advance_on_ranks(
     group: ShardGroup, anchor: list[LocalShard], answer: LocalShard, name: str, merged: LocalShard
 ) -> None:
     blocks = block_placement(merged.placement, name)
-    with (
-        borrowed(group, anchor, blocks, writes=True) as base,
-        borrowed(group, [merged], blocks, writes=True) as values,
-    ):
+    with borrowed(group, [anchor, [merged]], blocks, writes=True) as (base, values):
         _advance(base, answer.local.to(merged.local.device), name, values)

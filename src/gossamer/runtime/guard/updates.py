@@ -324,7 +324,7 @@ def _distance_of_copy(values: Tensor, base: Tensor, slices: Sequence[slice]) -> 
 @on_ranks
 @moves_values
 def _distance_on_ranks(group: ShardGroup, values: LocalShard, base: list[LocalShard]) -> float:
-    with borrowed(group, base, values.placement) as parts:
+    with borrowed(group, [base], values.placement) as (parts,):
         return _distance_from_parts(values.local, parts)
 
 
