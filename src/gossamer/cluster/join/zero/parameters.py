@@ -15,12 +15,16 @@ from torch import Tensor
 
 from gossamer.cluster.join.ranks.partitioned import Partitioned
 from gossamer.cluster.join.ranks.site import Section, Shapes, Site, elements_of, local_part
-from gossamer.cluster.join.state.parameters import UserParameters, unwrapped
+from gossamer.cluster.join.state.parameters import Slots, UserParameters, unwrapped
 from gossamer.cluster.join.zero.outline import Outline, is_partitioned
 from gossamer.cluster.join.zero.partitions import Partition
 from gossamer.membership.settings import StateOn
 from gossamer.training.layout import plain_name
+from gossamer.utils.heartbeat import beat
 from gossamer.utils.streams import queue_copy
+from gossamer.utils.tensors import as_one_call
+
+_BATCH_VALUES = 1 << 25  # that the ranks exchange between two heartbeats
 
 
 class ZeroParameters(UserParameters):
@@ -79,6 +83,39 @@ class ZeroParameters(UserParameters):
     def read(self) -> None:
         super().read()
         self.take_parameters(self._partitions)
+
+    @as_one_call
+    def take_parameters(self, slots: Slots = None) -> None:
+        """Copy the selected master weights; those that change their rank arrive in place."""
+        wanted = set(range(len(self.shapes)) if slots is None else slots)
+        if not wanted:
+            return
+        masters = self.master_tensors()
+        moved = [slot for slot in sorted(wanted & masters.keys()) if self._is_moved(masters[slot])]
+        for batch in self._batches(moved):
+            shapes = tuple(self.shapes[slot] for slot in batch)
+            out = self.flat[self._offsets[batch[0]] : self._offsets[batch[-1] + 1]]
+            if self._site.read_into([masters[slot] for slot in batch], shapes, out):
+                wanted -= set(batch)
+            beat()
+        super().take_parameters(wanted)
+
+    def _is_moved(self, master: Tensor) -> bool:
+        """Return whether the flat vector gets a master weight from other ranks, unconverted."""
+        is_alike = master.device == self.flat.device and master.dtype is self.flat.dtype
+        return is_alike and self._site.moves_values(master)
+
+    def _batches(self, slots: Sequence[int]) -> list[list[int]]:
+        """Divide ascending slots into runs of neighbours, for each of which the ranks wait once."""
+        batches: list[list[int]] = []
+        end = 0
+        for slot in slots:
+            offset = self.layout.slots[slot].offset
+            if offset >= end or slot != batches[-1][-1] + 1:
+                batches.append([])
+                end = offset + _BATCH_VALUES
+            batches[-1].append(slot)
+        return batches
 
     def rounded(self) -> set[int]:
         return super().rounded() - self._partitions.keys()
