@@ -14,8 +14,10 @@ import pytest
 import torch
 
 import gossamer as gm
+from gossamer.cluster.process.user_syncer import UserSyncerProcess
 from gossamer.codec import kernels
 from gossamer.runtime.compiling import prepare_kernels
+from harnesses.joining import coordinator_and_syncers
 from harnesses.notices import Notices
 from harnesses.tiers import scheduled
 
@@ -85,6 +87,35 @@ def test_only_a_large_run_that_needs_numba_says_that_it_lacks_it(notices: Notice
     prepare_kernels(default, on_host, LARGE)
     assert notices.codes == ["no_kernels"]
     assert kernels.kernels_for([on_host]) is None
+
+
+@pytest.mark.extended
+def test_the_syncer_of_a_program_compiles_before_the_run_begins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes: list[int] = []
+    sizes_at_join: list[int] = []
+    join = UserSyncerProcess._join
+
+    async def noted_compiling(_: UserSyncerProcess, num_values: int) -> None:
+        sizes.append(num_values)
+
+    async def noted_join(syncer: UserSyncerProcess) -> None:  # the run waits for this
+        sizes_at_join.extend(sizes)
+        await join(syncer)
+
+    monkeypatch.setattr(UserSyncerProcess, "_prepare_kernels", noted_compiling)
+    monkeypatch.setattr(UserSyncerProcess, "_join", noted_join)
+    model = torch.nn.Linear(30, 10)
+    method = gm.DecoupledDiLoCo(inner_steps=2, fragments=1)
+    with (
+        coordinator_and_syncers(tmp_path, method, workers=1, rounds=None) as address,
+        gm.join(address, method=method, model=model) as run,
+    ):
+        for _ in run.steps(2):
+            model.bias.data += 0.01
+            run.step(1.0, num_samples=1)
+    assert sizes_at_join == [30 * 10 + 10]
 
 
 def launch(folder: Path, side: int) -> tuple[list[dict], str]:

@@ -390,6 +390,7 @@ class Declaration(Message):
     saved: Annotated[tuple[Reached, ...], Field(max_length=SERIES_REPORTED)] = ()
     program: ProgramFingerprint | None = None  # at `Stage.START` or `Stage.PROGRAM`
     former_program: ProgramFingerprint | None = None  # for a coordinator that has lost its store
+    num_values: Counter = 0  # of its trained parameters, at `Stage.START`
 
 
 class Agreement(Message):
@@ -1040,6 +1041,7 @@ class RunSettings(Message):
     rejoin_moments: Literal["donor", "reset", "keep"]
     state_on: StateOn = "auto"
     began_with: Release = NEWEST  # as far as the coordinator's store shows
+    num_values: Counter = 0  # as in the newest `Declaration` of a start; 0: there was none
 
 
 class Declared(Message):

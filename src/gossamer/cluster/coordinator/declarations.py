@@ -59,7 +59,7 @@ class Declarations:
     def dump(self) -> dict[str, Any]:
         """Return what the store keeps, as JSON."""
         kept = {"agreed": self.agreed, "reached": self.reached, "first": self._first}
-        elsewhere = {"program", "former_program"}
+        elsewhere = {"program", "former_program", "num_values"}
         return {n: own.model_dump(mode="json", exclude=elsewhere) for n, own in kept.items() if own}
 
     @property

@@ -286,6 +286,7 @@ class Coordinator:
         self._programs = Programs(kept)
         self._sizes = SiteSizes(self.settings, kept.get("site_sizes", {}))
         self._has_length = self.settings.has_given_rounds  # a stored one may have been edited since
+        self._num_values = 0  # until a program declares its start
         self._started_s = self._clock.now()
         if kept and not self._has_length:
             self.settings = self.settings.with_rounds_of(kept["identity"]["configuration"])
@@ -873,6 +874,7 @@ class Coordinator:
             if not self.settings.has_given_rounds and derived != present:
                 self._derive_rounds(*derived)
             self._has_length = True
+            self._num_values = request.num_values
             self.membership.absent = set(declarations.absent)
             if agreement != declarations.agreed:
                 declarations.agreed = agreement
@@ -1244,7 +1246,8 @@ class Coordinator:
 
     async def _run_settings(self, request: SettingsRequest, context: Any) -> RunSettings:
         shared = settings_to_share(self.settings, began_with=self._began_with)
-        return shared if self._has_length else shared.model_copy(update={"rounds": 0})
+        rounds = shared.rounds if self._has_length else 0
+        return shared.model_copy(update={"rounds": rounds, "num_values": self._num_values})
 
     async def _announce(self, request: Announcement, context: Any) -> Roster:
         if self._relaying is None or common_name_of(context) != RELAY_NAME:

@@ -297,8 +297,12 @@ class Registration(Run):
         if self._site.broadcast(lambda: {"sends": PROGRAM_VARIABLE in os.environ})["sends"]:
             self._declare(Declaration(worker=self.worker, stage=Stage.PROGRAM))
 
-    def _declare_length(self) -> None:
-        """Agree with the other sites on the training length, and adopt the resulting rounds."""
+    def _declare_length(self, num_values: int) -> None:
+        """Agree with the other sites on the training length, and adopt the resulting rounds.
+
+        Args:
+            num_values: of the trained parameters; by it a syncer knows whether to compile kernels.
+        """
         if self._loader is not None:
             self._loader.check_rank(*self._data_rank())
             self._loader.batching()  # which declares the data
@@ -316,6 +320,7 @@ class Registration(Run):
             sample=declaring.shared_sample(self._loader),
             length=length,
             yields_to_rounds=self._yields_to_rounds,
+            num_values=num_values,
         )
         answer = self._declare(declaration)
         self._settings = answer.settings

@@ -101,6 +101,8 @@ class UserSyncerProcess(SyncerProcess):
             method = job.method.with_batch_divisor(run.batch_divisor)
             self._given_job = replace(job, method=method, training=training)
         await super()._open(stack)
+        # Before it joins, as the run begins only then. With --rounds the size may be unknown yet.
+        await self._prepare_kernels(run.num_values)
 
     def _limits(self) -> Limits:
         """Return transport limits that cap a message at the free host memory.
