@@ -11,10 +11,13 @@ from torch import nn
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
+from gossamer.tasks.toy import TinyMLP
+from gossamer.training.engine import Engine
 from gossamer.training.optimizers import InnerOptimizer
 from gossamer.training.safe_rates import safe_rate, safe_rate_of_tables
 from gossamer.training.settings import Training
-from gossamer.training.step_factor import Scaling
+from gossamer.training.step_factor import Scaling, ScalingRule
+from gossamer.training.step_plan import StepPlan
 from harnesses.decoupled_runs import run
 
 RATE = 1e-6
@@ -49,6 +52,47 @@ def test_a_rate_without_headroom_decays_as_written_unless_always(kind, peak, saf
     for always, factor in (False, auto), (True, 4):
         used = Scaling(speedup=4, always=always).rate(kind(3e-5), kind(3e-4), peak=peak, safe=safe)
         assert float(used) == pytest.approx(factor * 3e-5)
+
+
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+@pytest.mark.parametrize(
+    ("safe", "always", "share", "factor"),
+    [
+        (1.0, False, 1, 8 / 2),
+        (0, False, 1, 1 / 2),
+        (0, True, 1, 1 / 2),
+        (0, True, 0.25, 4 / 2),
+        (0, True, 0.1, 8 / 2),
+    ],
+)
+def test_a_divided_batch_lowers_adams_factor_and_sgds_peak(kind, safe, always, share, factor):
+    scaling = Scaling(speedup=8, batch_divisor=4, always=always)
+    used = scaling.rate(kind(share * RATE), kind(RATE), peak=RATE, safe=safe)
+    assert float(used) / (share * RATE) == pytest.approx(factor)
+
+
+@pytest.mark.parametrize(
+    ("global_batch", "steps", "batch"), [(None, 1000 // 4, 4 * 8), ("keep", 1000, 8)]
+)
+def test_a_recipe_with_tokens_is_as_much_faster_with_either_batch(global_batch, steps, batch):
+    training = Training(workers=4, batch_size=8, tokens=8000, global_batch=global_batch)
+    plan = StepPlan.of_recipe(training, steps)
+    assert plan.describe() == (
+        f"{steps} steps for each of 4 sites, with a global batch of {batch} "
+        "(the program alone: 1000 steps, with a batch of 8)"
+    )
+    assert (plan.speedup(), plan.speedup(2.5)) == (4, 2.5)
+
+
+@pytest.mark.parametrize(
+    ("given", "is_named"),
+    [({}, True), ({"global_batch": "grow"}, False), ({"batch_size": 3}, False)],
+)
+def test_a_recipe_that_loses_steps_is_told_how_to_keep_them(given, is_named):
+    training = Training(**{"workers": 2, "batch_size": 4, "tokens": 80} | given)
+    engine = Engine(TinyMLP(), training, seed=0, total_steps=10, real=True)
+    note = engine.opening_note(ScalingRule(is_on=True))
+    assert ('"keep" would keep the steps' in note) == is_named
 
 
 @pytest.mark.parametrize(("size", "dtype"), [(0.01, torch.bfloat16), (100, torch.int8)])

@@ -72,6 +72,7 @@ def prepare_rollouts(part: TrainerRun, trainer: Any, plain: Any, *, by_epochs: b
     if part.data.divides_batch(prompt_loader(), by_epochs=by_epochs):
         _divide_rollouts(part, trainer)
     prompts = part.data.prepare(prompt_loader(), rollouts, optimizer_steps=steps)
+    part.data.division.could_shrink = args.generation_batch_size > trainer.num_generations
     return prompts and _RolloutLoader(part, trainer, plain, prompts)
 
 

@@ -47,6 +47,7 @@ def check_config(config: object) -> None:
 def divide_batch(job: Release02, division: BatchDivision, world_size: int) -> None:
     """Give a job its site's share of the batch, if `train.global_batch` asks for that."""
     if not division.divides(has_divided_epochs=False):
+        division.could_shrink = True
         return
     parallelism = job.config.parallelism
     ranks_per_batch = parallelism.tensor_parallel_degree * parallelism.context_parallel_degree

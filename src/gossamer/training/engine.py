@@ -557,12 +557,20 @@ class Engine:
         if not scaling.is_neutral:
             safe = self._safe_rates[rule.caps_adapters]
             parts.append(scaling.describe(peak=self.training.learning_rate, safe=safe))
+            if self._could_keep_steps():
+                parts.append('train.global_batch = "keep" would keep the steps of one worker alone')
         elif rule.is_on:
             parts.append(
                 "no learning-rate scaling, which applies only to workers that share train.tokens, "
                 'or with train.global_batch = "keep"'
             )
         return "; ".join(parts)
+
+    def _could_keep_steps(self) -> bool:
+        """Return whether a recipe that has not chosen its `global_batch` has a batch to divide."""
+        kept = self.training.model_copy(update={"global_batch": "keep"})
+        is_divisible = kept.batch_divisor > 1 and self.unit != "batches"
+        return is_divisible and self.training.global_batch is None
 
     def _check_finite(self, what: str, value: Number, replica: Replica) -> None:
         """Raise `NonFiniteError` unless a number is finite, now or when `_deferred_checks` ends."""

@@ -5,6 +5,7 @@ The loss is linear in the weights, so a step's gradient is the mean of its examp
 
 from __future__ import annotations
 
+import json
 import math
 import threading
 from collections import Counter
@@ -12,12 +13,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from fractions import Fraction
 from statistics import fmean
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
 import pytorch_lightning as pl
 import torch
 from torch import nn
+from torch.distributed.fsdp import CPUOffload, CPUOffloadPolicy, OffloadPolicy
 from torch.optim.lr_scheduler import LambdaLR, LinearLR
 from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainingArguments, get_linear_schedule_with_warmup
@@ -28,6 +31,7 @@ from gossamer.cluster.join.state.offloading import is_offloaded
 from gossamer.cluster.storage.folder_settings import configurations_in
 from gossamer.errors import ConfigError
 from gossamer.integrations import GossamerCallback, LightningCallback
+from gossamer.integrations.hugging_face_batch import has_offloaded_optimizer
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.training.optimizers import InnerOptimizer
 from harnesses.decoupled_runs import run as simulate
@@ -249,6 +253,27 @@ def test_an_offloaded_optimizer_keeps_its_batch_unless_the_user_insists():
         assert division.lower_accumulation(8, has_divided_epochs=True) == expected
 
 
+@pytest.mark.parametrize(
+    ("zero", "of_fsdp", "expected"),
+    [
+        ({"offload_optimizer": {"device": "cpu"}}, None, True),
+        ({"offload_optimizer": {"device": "none"}}, None, False),
+        (None, CPUOffload(offload_params=True), True),
+        (None, CPUOffload(offload_params=False), False),
+        (None, CPUOffloadPolicy(), True),
+        (None, OffloadPolicy(), False),
+    ],
+)
+def test_a_trainers_plugins_tell_whether_it_will_offload(zero, of_fsdp, expected):
+    state = SimpleNamespace(
+        deepspeed_plugin=SimpleNamespace(deepspeed_config={"zero_optimization": zero}),
+        fsdp_plugin=SimpleNamespace(cpu_offload=of_fsdp),
+    )
+    accelerator = SimpleNamespace(state=state)
+    trainer = SimpleNamespace(is_deepspeed_enabled=bool(zero), accelerator=accelerator)
+    assert has_offloaded_optimizer(trainer) == expected
+
+
 def test_a_program_alone_keeps_its_accumulation():
     assert gm.join().accumulation(8) == 8
 
@@ -263,6 +288,14 @@ def test_sites_lower_the_accumulation_and_keep_data_and_schedule(tmp_path, fit, 
     check_once(steps)
     lowered = math.ceil(accumulate / count)
     check_steps(steps, accumulate=lowered, program_accumulate=accumulate, sites=count)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", ["factored_gossip-auto", "gasloc-auto"])
+def test_the_other_systems_presets_divide_the_batch_too(tmp_path, name):
+    steps = together(tmp_path, own_loop, [Site(8), Site(8)], method=build_method(name, {}))
+    check_once(steps)
+    check_steps(steps, accumulate=4, program_accumulate=8, sites=2)
 
 
 @pytest.mark.extended
@@ -372,6 +405,78 @@ def test_a_loop_that_has_not_asked_keeps_its_batch_and_is_told(tmp_path, notices
     steps = together(tmp_path, own_loop, [Site(2), Site(2)], asks=False)
     assert {len(step.batches) for step in steps} == {2}
     assert "`run.accumulation(2)` would keep more" in notices.texts("steps_and_batch")[0]
+
+
+def steps_without_loader(site, out):
+    site.run.use(site, optimizer=site.optimizer)
+    for _ in site.run.steps(3):
+        site.run.step(1.0 + site.run.worker)
+
+
+def epoch_of_batches(site, out, *, size):
+    site.run.use(site, optimizer=site.optimizer)
+    loader = site.run.prepare(DataLoader(range(12), size))
+    for _ in site.run.epochs(1):
+        for _ in loader:
+            site.run.step(1.0 + site.run.worker)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("fit", "given", "advice"),
+    [
+        (epoch_of_batches, {"size": 2}, "keep would keep the program's batch and steps"),
+        (hugging_face, {"steps": 3}, "keep would keep the program's batch, and take less time"),
+        (epoch_of_batches, {"size": 1}, None),
+        (epoch_of_batches, {"size": 2, "global_batch": "grow"}, None),
+        (steps_without_loader, {}, None),
+    ],
+)
+def test_the_opening_line_names_keep_only_where_it_would_help(
+    tmp_path, notices, fit, given, advice
+):
+    together(tmp_path, fit, [Site(2), Site(2)], **given)
+    _, _, named = notices.texts("steps_and_batch")[0].partition("train.global_batch=")
+    assert named == (advice or "")
+
+
+@pytest.mark.extended
+def test_a_trainer_with_an_offloaded_optimizer_keeps_its_batch(tmp_path, monkeypatch, notices):
+    monkeypatch.setattr(
+        "gossamer.integrations.hugging_face.has_offloaded_optimizer", lambda _: True
+    )
+    steps = together(tmp_path, hugging_face, [Site(2), Site(2)])
+    assert {len(step.batches) for step in steps} == {2}
+    assert "more steps of an offloaded optimizer" in notices.texts("steps_and_batch")[0]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("global_batch", "step_ratio", "factor"), [("auto", 1, math.sqrt(2)), ("grow", 2, 2)]
+)
+def test_an_ema_and_the_runs_record_follow_the_plan(tmp_path, global_batch, step_ratio, factor):
+    decays = []
+
+    def averaging(site, out):
+        run = site.run
+        average = nn.Linear(1, 1, bias=False)
+        average.decay = 0.9
+        run.use(site, optimizer=site.optimizer, ema=average)
+        accumulate = run.accumulation(2)
+        loader = run.prepare(DataLoader(range(48), 2))
+        for _ in run.epochs(1):
+            for number, batch in enumerate(loader, 1):
+                site(batch)["loss"].backward()
+                if number % accumulate == 0:
+                    site.optimizer.step()
+                    decays.append(average.decay)
+                    run.step(1.0 + run.worker)
+
+    together(tmp_path, averaging, [Site(2), Site(2)], global_batch=global_batch)
+    assert min(decays) == pytest.approx(0.9**step_ratio)
+    lines = (tmp_path / "run/worker-000/metrics.jsonl").read_text().splitlines()
+    rates = [event["learning_rate"] for event in map(json.loads, lines) if "learning_rate" in event]
+    assert rates and rates == pytest.approx([factor * RATE] * len(rates))
 
 
 @pytest.mark.extended

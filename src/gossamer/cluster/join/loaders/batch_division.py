@@ -44,11 +44,13 @@ class BatchDivision:
         accumulation: the micro-batches in a step; None unless the program has asked for it.
         micro_batch: the examples in a batch of the prepared loader.
         is_offloaded: the optimizer steps on the host, so that more steps would take too long.
+        could_shrink: "keep" would lower a size that this site has left as it is.
     """
 
     accumulation: Lowered | None = None
     micro_batch = Lowered()
     is_offloaded = False
+    could_shrink = False
 
     def __init__(
         self,
@@ -89,11 +91,13 @@ class BatchDivision:
             self.accumulation = None  # so that `share_of` leaves an earlier answer out
             is_divided = self.divides(has_divided_epochs=has_divided_epochs)
             self.accumulation = Lowered(count, self.share_of(count) if is_divided else count)
+            self.could_shrink |= count > 1 and not is_divided
         return self.accumulation.site
 
     def lower_micro_batch(self, size: int) -> int:
         """Settle and return this site's micro-batch, for a program whose batches have `size`."""
         if self.setting != "keep":
+            self.could_shrink |= size > 1
             return size
         self.micro_batch = Lowered(size, self.share_of(size))
         return self.micro_batch.site
@@ -120,10 +124,14 @@ class BatchDivision:
             return ""
         if self.is_offloaded:
             return "the batch stays whole, as more steps of an offloaded optimizer take too long"
-        if plan.step_ratio <= 1:
-            return "train.global_batch=keep would keep the program's batch, and take less time"
-        if self.setting == "auto" and self.accumulation is None and accumulate > 1:
+        has_fewer_steps = plan.step_ratio > 1
+        could_ask = self.setting == "auto" and self.accumulation is None and accumulate > 1
+        if has_fewer_steps and could_ask:
             return f"`run.accumulation({accumulate})` would keep more of the program's steps"
+        if not self.could_shrink:
+            return ""
+        if not has_fewer_steps:
+            return "train.global_batch=keep would keep the program's batch, and take less time"
         return "train.global_batch=keep would keep the program's batch and steps"
 
 
