@@ -136,7 +136,7 @@ class Loops(ABC):
         batch and its optimizer steps (`train.global_batch`). Without other sites it is `count`.
 
         Use the result wherever the program has `count`, as in dividing the loss; `epochs` and
-        `steps` know it. A DeepSpeed engine that the run has is set to it. Call it before `prepare`.
+        `steps` know it. The run's DeepSpeed engine is set to it. Call it before `prepare`.
 
         Args:
             by_epochs: False if the sites do not divide the program's epochs: it loops over `steps`,

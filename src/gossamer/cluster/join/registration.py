@@ -142,8 +142,14 @@ class Registration(Run):
         model, optimizers, _ = self._given
         self._division.is_offloaded |= is_offloaded(model, optimizers)
         lowered = super().accumulation(count, by_epochs=by_epochs)
-        set_accumulation(model, lowered)
+        self._give_accumulation(model)
         return lowered
+
+    def _give_accumulation(self, model: object) -> None:
+        """Set a DeepSpeed engine to this site's accumulation, if the program has asked for that."""
+        division = self._made_division  # as making it would reserve an index
+        if division is not None and division.accumulation is not None:
+            set_accumulation(model, division.accumulation.site)
 
     @property
     def _batch_divisor(self) -> Fraction:

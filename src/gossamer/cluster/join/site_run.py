@@ -209,6 +209,7 @@ class SiteRun(Registration):
             optimizer = self._given[1] if optimizer is None else optimizer
             scheduler = self._given[2] if scheduler is None else scheduler
         optimizer, scheduler = optimizer_and_scheduler(model, optimizer, scheduler)
+        self._give_accumulation(model)
         self._schedules.use(scheduler, model)
         unprepared = self._schedules.unprepared
         check_pace(unprepared, self._site.size, lambda: self._known_rounds and self.num_steps)
@@ -801,8 +802,8 @@ class SiteRun(Registration):
         if self.num_workers > planned and self._site.is_leader:
             notify(
                 "shards_overlap",
-                f"this added site is worker {self.worker} of {self.num_workers}, but the original "
-                f"sites have `run.num_workers` = {planned}, so shards by that number overlap. "
+                f"this added site has `run.worker` = {self.worker}, which is beyond the original "
+                f"sites' `run.num_workers` = {planned}, so shards by these numbers overlap. "
                 f"`run.prepare(loader)` gives an added site examples of its own",
             )
 
