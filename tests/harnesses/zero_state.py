@@ -181,6 +181,57 @@ def train(
     return seen | {"problems": notices.problems + ours, "codes": notices.codes}
 
 
+def train_divided(
+    setup: Setup, address: str, folder: Path, *, worker: int, examples: int,
+    asks_first: bool = False, fails_at: int | None = None,
+) -> list[dict[str, Any]]:  # fmt: skip
+    """Train an epoch with the accumulation that the run gives; return this rank's steps.
+
+    A batch's gradient is the mean of its examples' numbers. With `asks_first` the run gets the
+    engine only after its answer.
+    """
+    import deepspeed
+
+    model = nn.Linear(4, 1, bias=False)
+    optimizer = torch.optim.Adam(model.parameters(), RATES[0])
+    loader = DataLoader(range(examples), 2)
+    steps_alone = len(loader) // (setup.accumulate * dist.get_world_size())
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps_alone)
+    config = {
+        "train_micro_batch_size_per_gpu": 2,
+        "gradient_accumulation_steps": setup.accumulate,
+        "zero_optimization": {"stage": setup.stage, "reduce_bucket_size": 100, **setup.zero},
+        "zero_force_ds_cpu_optimizer": False,
+    }
+    parts = {"model": model, "optimizer": optimizer, "lr_scheduler": scheduler}
+    engine, *_ = deepspeed.initialize(config=config, **parts)
+    given = {"site": dist.group.WORLD} if asks_first else {"model": engine}
+    run = gm.join(address, folder=folder, worker=worker, checkpoint_every=1, **given)
+    accumulate = run.accumulation(engine.gradient_accumulation_steps())
+    if asks_first:
+        run.use(engine)
+    loader = run.prepare(loader)
+    steps, batches = [], []
+    with suppress(MemoryError), run:
+        for _ in run.epochs(1):
+            for batch in loader:
+                if run.steps_completed == fails_at:
+                    raise MemoryError
+                batches.append(batch.tolist())
+                engine.backward(engine(batch.float()[:, None].expand(-1, 4)).mean())
+                if len(batches) < accumulate:
+                    engine.step()
+                    continue
+                step = {"number": run.steps_completed, "progress": run.progress, "batches": batches}
+                step["gradient"] = deepspeed.utils.safe_get_full_grad(model.weight)[0, 0].item()
+                step["rate"] = optimizer.param_groups[0]["lr"]
+                steps.append(step)
+                batches = []
+                engine.step()
+                run.step(1.0 + worker)
+    return steps
+
+
 def _loss_scale(engine: Any) -> float | None:
     scaler = getattr(engine.optimizer, "torch_autocast_gradscaler", None)
     holder = getattr(engine.optimizer, "loss_scale_config", engine.optimizer)

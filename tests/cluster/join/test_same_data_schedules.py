@@ -189,6 +189,7 @@ class Site:
         loader = SimpleNamespace(batching=lambda: batching, optimizer_steps=1, shown_length=None)
         loader.accumulate = loader.program_accumulate = program.accumulate
         loader.site_batch = loader.program_batch = 1
+        loader.all_sites = ()  # none has divided its batch
         schedules.note_loader(range(case.steps * program.accumulate), loader)
         self.rates = LoopRates(optimizer, ZeroSchedule(program.schedulers, optimizer), ALONE)
         self.rates.pace(*schedules.fit(EPOCHS, 2))

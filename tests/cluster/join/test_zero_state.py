@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache
 from importlib.metadata import version
+from statistics import fmean
 
 import pytest
 import torch
@@ -25,6 +26,7 @@ from harnesses.zero_state import (
     ranks,
     refusal,
     train,
+    train_divided,
 )
 
 pytestmark = [
@@ -183,6 +185,67 @@ def test_two_sites_have_the_rates_and_factors_of_plain_ones(site, tmp_path, name
     assert_same_model(tmp_path / "zero", tmp_path / "plain")
     with pytest.raises(AssertionError):
         assert_same_model(tmp_path / "zero", tmp_path / "unscaled")
+
+
+EXAMPLES = 288
+
+
+def divided_steps(site, folder, count, size, setup, **options):
+    """Train `count` sites of `size` ranks; return their steps, with the batches of all ranks."""
+    store = folder / f"store-{count}"
+    with serving(store, count, gm.DiLoCo(inner_steps=3, step_factor="auto")) as address:
+        given = train_divided, setup, address, folder / "run"
+        options["examples"] = EXAMPLES
+        started = [site(size, w)(*given, worker=w, **options) for w in range(count)]
+        results([rank for futures in started for rank in futures])
+    return [
+        parts[0] | {"batches": [batch for part in parts for batch in part["batches"]]}
+        for futures in started
+        for parts in zip(*results(futures), strict=True)
+    ]
+
+
+def check_divided(steps, *, batches, program_batch):
+    """Check the steps' batches, their gradients, and that the schedule follows the data."""
+    assert {len(step["batches"]) for step in steps} == {batches}
+    for step in steps:
+        assert step["gradient"] == pytest.approx(fmean(map(fmean, step["batches"])))
+        left = step["rate"] / RATES[0]
+        assert left == pytest.approx(1 - step["progress"], abs=1.01 * program_batch / EXAMPLES)
+
+
+def examples_in(steps):
+    return sorted(number for step in steps for batch in step["batches"] for number in batch)
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "setup", "asks_first", "lowered"),
+    [
+        (2, 2, Setup(2, accumulate=8), False, 4),
+        (2, 2, Setup(2, accumulate=3), True, 2),
+        pytest.param(2, 2, Setup(2, accumulate=3, zero=OFFLOAD), False, 3, marks=scheduled),
+        pytest.param(2, 2, Setup(3, accumulate=8), False, 4, marks=scheduled),
+        pytest.param(3, 1, Setup(2, accumulate=8), False, 3, marks=scheduled),
+        pytest.param(3, 1, Setup(2, accumulate=3), False, 1, marks=scheduled),
+        pytest.param(3, 1, Setup(2, accumulate=1), False, 1, marks=scheduled),
+    ],
+)
+def test_an_engine_gets_the_accumulation_of_its_site(
+    site, tmp_path, *, count, size, setup, asks_first, lowered
+):
+    steps = divided_steps(site, tmp_path, count, size, setup, asks_first=asks_first)
+    assert examples_in(steps) == list(range(EXAMPLES))
+    check_divided(steps, batches=size * lowered, program_batch=2 * size * setup.accumulate)
+
+
+@scheduled
+def test_engines_that_divide_their_batch_resume_on_more_sites(site, tmp_path):
+    setup = Setup(2, accumulate=8)
+    first = divided_steps(site, tmp_path, 2, 1, setup, fails_at=4)
+    later = divided_steps(site, tmp_path, 3, 1, setup)
+    saved = [step for step in first if step["number"] < 3]
+    assert examples_in(saved + later) == list(range(EXAMPLES))
+    check_divided(later, batches=3, program_batch=16)
 
 
 @scheduled

@@ -103,6 +103,7 @@ class ProgramSchedules:
             accumulate=loader.program_accumulate,
             site_accumulate=loader.accumulate,
             size=loader.program_batch * loader.program_accumulate,
+            sizes_alone=tuple(site.examples_alone for site in loader.all_sites),
             calls=calls * loader.optimizer_steps,
             knows_share=self.knows_share,
         )

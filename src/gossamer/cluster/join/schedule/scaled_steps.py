@@ -130,11 +130,16 @@ class ScaledSteps:
     def _limits(self) -> list[tuple[str, float, float]]:
         """Return each parameter group's name, its schedule's peak `lr`, and the cap on scaling."""
         return [
-            (f"{type(optimizer).__name__} group {number}", rates.peak, self._safe_for(index, group))
-            for index, optimizer in enumerate(self._optimizers)
+            (self._group_name(index, number), rates.peak, self._safe_for(index, group))
+            for index in range(len(self._optimizers))
             for number, (group, rates) in enumerate(self._paired(index))
             if group.get("lr") is not None
         ]
+
+    def _group_name(self, index: int, number: int) -> str:
+        if len(self._optimizers) == 1:  # which may be a wrapper that the user does not know
+            return f"parameter group {number}"
+        return f"{type(self._optimizers[index]).__name__} group {number}"
 
     @property
     def has_effect(self) -> bool:

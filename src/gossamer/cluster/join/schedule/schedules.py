@@ -48,6 +48,7 @@ class EpochPlan:
         batches: the batches in an epoch of the standalone program.
         accumulate, site_accumulate: the batches in one of its steps, and in one of the site's.
         size: the examples in one of its steps.
+        sizes_alone: that of each site's program, before the run has divided its batch.
         calls: the scheduler steps for each of the program's calls; see `ScheduleClock`.
         knows_share: the schedulers may have been sized by the prepared loader's length, which is a
             site's share of an epoch.
@@ -59,6 +60,7 @@ class EpochPlan:
     accumulate: int
     site_accumulate: int
     size: int
+    sizes_alone: tuple[int, ...] = ()
     calls: int = 1
     knows_share: bool = False
 
@@ -76,7 +78,7 @@ class EpochPlan:
             return None
         # A schedule may also be stepped in every batch, or be sized by the site's accumulation.
         site_size = self.size // self.accumulate * self.site_accumulate
-        as_site = replace(self, accumulate=self.site_accumulate, size=site_size)
+        as_site = replace(self, accumulate=self.site_accumulate, size=site_size, sizes_alone=())
         for length in lengths:
             per_step = self._clock_of_length(length, self.calls)
             per_site_step = as_site._clock_of_length(length, self.calls)
@@ -106,7 +108,8 @@ class EpochPlan:
             return replace(clock, epoch_steps=steps)
         if abs(steps - clock.epoch_steps) * self.epochs <= 1:
             return clock
-        for size in self.batching.sizes:  # one number for sites with unequal batches
+        # Sized by a count of examples: for several ranks, or once for sites with unequal batches.
+        for size in (*self.sizes_alone, *self.batching.sizes):
             if abs(steps - Fraction(self.batching.examples, size)) < 1:
                 return replace(clock, epoch_steps=steps, size=size)
         return None
