@@ -38,9 +38,12 @@ def notes_in(folder: Path) -> dict[str, list[dict[str, Any]]]:
 
 def make_trainer(
     folder, worker, *, kind="GRPO", prompts=24, is_stream=False, has_lora=False, callbacks=None,
-    on_batch=lambda trainer: None, on_rollout=lambda step: 1.0, **options,
+    on_batch=lambda trainer: None, on_rollout=lambda step: 1.0, advantage=None, **options,
 ):  # fmt: skip
-    """Return a Trainer that takes notes; `on_rollout` returns the scale of the rewards."""
+    """Return a Trainer that takes notes; `on_rollout` returns the scale of the rewards.
+
+    With an `advantage` for all completions, the losses of an on-policy step add up to its negative.
+    """
 
     def note(**fields):
         with (folder / f"{worker}-{arguments.process_index}-{os.getpid()}.notes").open("a") as file:
@@ -54,14 +57,18 @@ def make_trainer(
     class Noting(getattr(trl, f"{kind}Trainer")):
         def compute_loss(self, model, inputs, **named):
             on_batch(self)
+            if advantage is not None:
+                inputs["advantages"].fill_(advantage)
+            loss = super().compute_loss(model, inputs, **named)
             frozen = [p for p in self.model.parameters() if not p.requires_grad]
             reference = self.ref_model.parameters() if self.ref_model else frozen
             note(
                 trained=torch.cat([inputs["prompt_ids"], inputs["completion_ids"]], 1).tolist(),
                 rate=self.optimizer.param_groups[0]["lr"],
                 reference=sum(p.abs().sum().item() for p in reference),
+                loss=loss.item(),
             )
-            return super().compute_loss(model, inputs, **named)
+            return loss
 
     settings = {
         "num_train_epochs": 1,

@@ -38,6 +38,17 @@ def test_launched_and_prepared_runs_outlast_a_change_of_the_preset(
     assert split_method(again.settings.method or "") == (name, preset | {"codec": "int4"})
 
 
+@pytest.mark.parametrize("name", ["factored_gossip", "gasloc"])
+def test_a_systems_preset_has_the_defaults_rules_and_is_stored_by_its_values(name: str) -> None:
+    stored, _ = method_to_store(f"{name}-auto", [])
+    base, values = split_method(stored)
+    preset = build_method(base, values)
+    assert base == name and preset == build_method(f"{name}-auto", {})
+    assert preset.divides_batch and preset.scaling_rule.always and values["outer"] == "auto"
+    paper = build_method(name, {})
+    assert not (paper.divides_batch or paper.scaling_rule.is_on)
+
+
 @pytest.mark.parametrize("method", [None, "gasloc", "GlobalM1LocalM2-subset:codec=int8"])
 def test_a_coordinator_keeps_the_method_of_its_store(
     method: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -43,6 +43,9 @@ def test_the_demo_survives_its_kill_and_shows_the_results(
     longer = RunFolder(folder / "alone-longer")
     assert longer.summary()["tokens"] == 2 * alone.summary()["tokens"]
     assert run.summary()["tokens"] == pytest.approx(longer.summary()["tokens"], rel=0.2)
+    # The workers divide the batch: together they train one worker's text in as many steps.
+    lines = (folder / "together" / "metrics.jsonl").read_text()
+    assert "with a global batch of 8 (the program alone: 180 steps, with a batch of 8)" in lines
     for label, result in (
         ("2 workers", run),
         ("one worker alone, in the same time", alone),

@@ -21,6 +21,7 @@ from harnesses.tiers import scheduled
 
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # the libraries' advice
 METHOD = gm.DiLoCo(inner_steps=2)
+SIZES = "per_device_train_batch_size", "gradient_accumulation_steps", "steps_per_generation"
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ def folder(tmp_path):
 
 
 def together(folder, fails_at=(None, None), watch_vllm=None, global_batch=None, **options):
-    """Train two sites in threads, which may fail at one of their batches."""
+    """Train a site in a thread for each of `fails_at`, which is one of its batches or None."""
 
     def train(worker):
         def on_batch(trainer):
@@ -49,15 +50,16 @@ def together(folder, fails_at=(None, None), watch_vllm=None, global_batch=None, 
             made.train()
         return made
 
-    building, built = threading.Lock(), threading.Barrier(2, timeout=PATIENCE_S)
+    count = len(fails_at)
+    building, built = threading.Lock(), threading.Barrier(count, timeout=PATIENCE_S)
     (store := folder / f"store-{len(list(folder.iterdir()))}").mkdir()
     with (
         coordinator_and_syncers(
-            store, METHOD, workers=2, rounds=None, global_batch=global_batch
+            store, METHOD, workers=count, rounds=None, global_batch=global_batch
         ) as address,
-        ThreadPoolExecutor(2) as threads,
+        ThreadPoolExecutor(count) as threads,
     ):
-        return list(threads.map(train, range(2), timeout=PATIENCE_S))
+        return list(threads.map(train, range(count), timeout=PATIENCE_S))
 
 
 def groups_used(folder, iterations):
@@ -102,34 +104,65 @@ def test_an_epoch_rolls_out_each_prompt_once(folder, kind, iterations, per_gener
         assert trainer.state.epoch == 1
 
 
+def step_losses(notes, accumulate):
+    losses = values(notes, "loss")
+    return [sum(losses[first : first + accumulate]) for first in range(0, len(losses), accumulate)]
+
+
 @pytest.mark.parametrize(
-    ("global_batch", "sizes", "site_sizes"),
+    ("global_batch", "count", "prompts", "sizes", "site_sizes"),
     [
-        ("auto", (2, 4, 4), (2, 2, 2)),
-        ("auto", (2, 6, 6), (2, 4, 4)),  # three batches would be a group and a half
-        *scheduled(("auto", (4, 4, 2), (4, 2, 1)), ("keep", (8, 1, 1), (4, 1, 1))),
+        ("auto", 2, 12, (2, 4, 4), (2, 2, 2)),
+        ("auto", 2, 12, (2, 6, 6), (2, 4, 4)),  # three batches would be a group and a half
+        *scheduled(
+            ("auto", 2, 12, (4, 4, 2), (4, 2, 1)),
+            ("keep", 2, 12, (8, 1, 1), (4, 1, 1)),
+            ("auto", 2, 12, (4, 3, 3), (4, 2, 2)),
+            ("auto", 3, 12, (4, 1, 1), (4, 1, 1)),
+            ("auto", 3, 12, (4, 3, 3), (4, 1, 1)),
+            ("auto", 3, 72, (4, 8, 8), (4, 3, 3)),
+        ),
     ],
 )
 def test_sites_divide_the_accumulation_and_the_rollout_alike(
-    folder, global_batch, sizes, site_sizes
+    folder, *, global_batch, count, prompts, sizes, site_sizes
 ):
-    names = "per_device_train_batch_size", "gradient_accumulation_steps", "steps_per_generation"
     seen = set()
 
     def watch(trainer):
-        seen.add(tuple(getattr(trainer.args, name) for name in names))
+        seen.add(tuple(getattr(trainer.args, name) for name in SIZES))
 
-    options = dict(zip(names, sizes, strict=True))
-    together(folder, watch_vllm=watch, global_batch=global_batch, prompts=12, **options)
+    options = dict(zip(SIZES, sizes, strict=True))
+    together(folder, [None] * count, watch, global_batch, prompts=prompts, advantage=1, **options)
     assert seen == {site_sizes}
-    assert groups_used(folder, 1) == dict.fromkeys(range(12), 1)
+    assert groups_used(folder, 1) == dict.fromkeys(range(prompts), 1)
     micro_batch, accumulate, per_generation = site_sizes
     for notes in notes_in(folder).values():
         assert {len(rows) for rows in values(notes, "rolled")} == {micro_batch * per_generation}
         rates = values(notes, "rate")[::accumulate]
-        steps_alone = 12 * GROUP // (sizes[0] * sizes[1])
+        steps_alone = prompts * GROUP // (sizes[0] * sizes[1])
         passed = [step * steps_alone // len(rates) for step in range(len(rates))]
         assert rates == pytest.approx([RATE * (1 - step / steps_alone) for step in passed])
+        assert step_losses(notes, accumulate) == pytest.approx([-1] * len(rates))
+
+
+@pytest.mark.scheduled
+def test_divided_rollouts_resume_on_more_sites(folder):
+    options = dict(zip(SIZES, (4, 8, 8), strict=True)) | {"prompts": 80, "advantage": 1}
+    together(folder, (17, 17), global_batch="auto", **options)  # in the step after two rounds
+    first = groups_used(folder, 1)
+    for path in folder.glob("*.notes"):
+        path.unlink()
+    together(folder, [None] * 3, global_batch="auto", **options)
+    later = groups_used(folder, 1)
+    assert len(first) == 32 and sorted([*first, *later]) == list(range(80))
+    assert len(notes_in(folder)) == 3
+    for notes in notes_in(folder).values():
+        assert {len(rows) for rows in values(notes, "rolled")} == {3 * GROUP}
+        losses = step_losses(notes, 3)
+        assert losses == pytest.approx([-1] * len(losses))
+    rates = [rate for notes in notes_in(folder).values() for rate in values(notes, "rate")]
+    assert max(rates) == pytest.approx(RATE * (1 - 32 / 80), abs=RATE / 10 * 1.01)
 
 
 def test_a_lost_sites_prompts_are_taken_over_while_the_step_repeats(folder):
