@@ -1,4 +1,4 @@
-"""What `attached_swift.py` adds to each rank: a shim for CPUs, a record of batches, and a kill."""
+"""What `attached_swift.py` adds to each rank: a shim for CPUs, a record of steps, and a kill."""
 
 import itertools
 import os
@@ -6,7 +6,7 @@ import signal
 import time
 from pathlib import Path
 
-KILLED_AT_STEP = 20
+KILLED_AT_STEP = 50
 
 
 def allow_ranks_without_gpus() -> None:
@@ -24,19 +24,26 @@ def allow_ranks_without_gpus() -> None:
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # which it would compile
 
 
-def watch_batches(folder: Path) -> None:
-    """Record the tokens of each batch. Kill site 0 once, and slow site 1 until site 0 is back."""
+def watch_steps(folder: Path) -> None:
+    """Record the tokens of each optimizer step of DeepSpeed's engine.
+
+    In the run "killed", kill site 0 once, and slow site 1 until site 0 is back.
+    """
+    from deepspeed import DeepSpeedEngine
     from torch import nn
 
     site, rank = os.environ.get("GOSSAMER_WORKER", "alone"), os.environ["RANK"]
-    killed, back, steps = folder / "killed", folder / "back", itertools.count()
+    killed, back, steps = folder / "killed", folder / "back", itertools.count(1)
     life = "restarted" if killed.exists() else "first"
+    tokens = []
+    take_step = DeepSpeedEngine._take_model_step
 
     @nn.modules.module.register_module_forward_pre_hook
-    def record(module: nn.Module, inputs: tuple) -> None:
-        if not (isinstance(module, nn.Embedding) and module.training):
-            return
-        step = next(steps)
+    def note_batch(module: nn.Module, inputs: tuple) -> None:
+        if isinstance(module, nn.Embedding) and module.training:
+            tokens.extend(inputs[0].flatten().tolist())
+
+    def disturb(step: int) -> None:
         if site == "1" and step >= KILLED_AT_STEP and not back.exists():
             time.sleep(8)
         elif site == "0" and life == "restarted":
@@ -44,11 +51,19 @@ def watch_batches(folder: Path) -> None:
         elif site == rank == "0" and step == KILLED_AT_STEP:
             killed.touch()
             os.kill(os.getpid(), signal.SIGKILL)
-        with (folder / f"{life}-{site}-{rank}.batches").open("a") as file:
-            print(inputs[0].flatten().tolist(), file=file)
+
+    def note_step(*given: object, **named: object) -> None:
+        if folder.name == "killed":
+            disturb(next(steps))
+        take_step(*given, **named)
+        with (folder / f"{life}-{site}-{rank}.steps").open("a") as file:
+            print(tokens, file=file)
+        tokens.clear()
+
+    DeepSpeedEngine._take_model_step = note_step
 
 
 # DeepSpeed's import starts further Pythons, which must not inherit the variable.
-if "LOCAL_RANK" in os.environ and (batches_folder := os.environ.pop("BATCHES_FOLDER", None)):
+if "LOCAL_RANK" in os.environ and (steps_folder := os.environ.pop("STEPS_FOLDER", None)):
     allow_ranks_without_gpus()
-    watch_batches(Path(batches_folder))
+    watch_steps(Path(steps_folder))
