@@ -83,7 +83,8 @@ def test_the_written_plan_has_the_written_answer(
 ) -> None:
     page = "docs/how-to/plan.md"
     (tmp_path / "plan.toml").write_text(blocks(page, "toml")[0])
-    assert run(["plan", "--file", str(tmp_path / "plan.toml"), "--method=recommended"]) == 0
+    methods = ["--method=recommended", "--method=decoupled_diloco"]  # the others take long to lose
+    assert run(["plan", "--file", str(tmp_path / "plan.toml"), *methods]) == 0
     answer = capsys.readouterr().out.splitlines()[0]
     assert answer.startswith("Recommended") and answer in (ROOT / page).read_text("utf-8")
 

@@ -116,14 +116,23 @@ def test_a_loss_may_be_out_of_reach(gossamer: Any) -> None:
 
 
 @pytest.mark.extended
+def test_the_gossip_presets_are_named(gossamer: Any) -> None:
+    asked = ("plan", "--parameters=150M", "--tokens=10B", "--link=100Gbit/s")
+    asked += ("--site=8xH100", "--site=8xH100")
+    out = gossamer(*asked, "--method=factored_gossip-auto").out
+    assert out.startswith("Recommended: the preset `factored_gossip-auto` (factored_gossip with H")
+    assert "prepare --method factored_gossip-auto --workers 2" in out
+
+
+@pytest.mark.extended
 def test_five_rows_and_the_preset_come_first_and_unknown_losses_last(gossamer: Any) -> None:
     names = ("local_sgd", "slowmo", "diloco", "GlobalM1", "GlobalM1LocalM2-subset")
     asked = (*UNEQUAL, *AS_PUBLISHED, "--parameters=150M", *(f"--method={name}" for name in names))
     few = gossamer(*asked, "--set=network.bandwidth=10Mbit/s").out.split("\n\n")[1]
     assert "more with --all." in few and few.splitlines()[3].startswith("32xH100 alone")
     (preset,) = (line.split() for line in few.splitlines() if line.startswith("recommended"))
-    values = PRESETS["recommended"][1]
-    assert preset[2:4] == [str(values["inner_steps"]), "int4"]  # the codec of a long run
+    round_steps = PRESETS["recommended"][1]["inner_steps"] * UNEQUAL.count("--site")
+    assert preset[2] == str(round_steps)
     _, every, traffic, *_ = gossamer(*asked, "--all").out.split("\n\n")
     unknown = [line.split()[0] for line in every.splitlines()[8:10] if line.count("?") == 3]
     assert sorted(unknown) == ["local_sgd", "slowmo"]

@@ -51,7 +51,7 @@ def test_the_printed_lines_train_two_closed_sites(gossamer: Any, tmp_path: Path)
     assert out.startswith("Recommended: the preset")
     *_, call, _, commands = map(textwrap.dedent, out.split("\n\n"))
     assert "loader, scheduler = run.prepare(loader, scheduler)" in call and "run.epochs(" in call
-    assert "The plan keeps your batch" in call and "run.accumulation(k)" in call
+    assert "divides your batch by 2" in call and "run.accumulation(k)" in call
     (tmp_path / "train.py").write_text(BEFORE + call)
     # A site of one process needs no torchrun, which would take most of this test's time.
     script = re.sub("torchrun .* train.py", f"{shlex.quote(sys.executable)} train.py", commands)

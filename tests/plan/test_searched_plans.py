@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from gossamer.cluster.join.loaders.batch_division import BatchDivision
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
@@ -16,7 +17,7 @@ from gossamer.mixing.costs import MergeCosts
 from gossamer.plan import rank_costs
 from gossamer.plan.decision import best_for
 from gossamer.plan.estimate import estimate, planned_settings
-from gossamer.plan.evidence import PUBLISHED, loss_increase
+from gossamer.plan.evidence import INT4_INCREASE, PUBLISHED, loss_increase
 from gossamer.plan.question import Question, build_question
 from gossamer.plan.start import start_together
 from gossamer.recipe.loading import build_recipe, split_method, variant
@@ -27,6 +28,7 @@ LLAMA_3 = {"vocab_size": 128256, "dim": 4096, "num_layers": 32, "num_heads": 32}
 LLAMA_3 |= {"num_kv_heads": 8, "ffn_dim": 14336}
 LORA = {"parameters": LLAMA_3, "lora": 16, "tokens": "50M", "network": "20Mbit/s"}
 LORA |= {"sites": [{"gpus": "RTX4090"}] * 2}
+LONG = {"tokens": "600B"}  # the preset no longer sends three levels
 LARGE = {"parameters": "70B", "tokens": "1.4T", "sites": [{"gpus": "64xH100"}] * 4}
 
 
@@ -52,11 +54,12 @@ def test_no_hand_set_value_beats_the_search(changes: dict[str, Any], method: str
 @pytest.mark.parametrize(
     ("expected", "sites", "changes"),
     [
-        ("recommended", 3, {}),
+        ("recommended", 3, {"tokens": "40B"}),
+        ("decoupled_diloco", 3, {}),  # in a longer run the preset merges rarely
         ("recommended", 2, LORA),
         ("recommended", 2, LORA | {"network": "200kbit/s"}),  # the search has no fewer bits
-        ("GlobalM1", 8, {"network": "250Mbit/s", "spread_syncers": False}),
-        *scheduled(("gasloc", 4, {"network": ["10Gbit/s"] * 3 + ["15Mbit/s"]})),
+        ("GlobalM1", 8, LONG | {"network": "250Mbit/s", "spread_syncers": False}),
+        *scheduled(("gasloc", 4, LONG | {"network": ["10Gbit/s"] * 3 + ["15Mbit/s"]})),
     ],
 )
 def test_each_system_wins_somewhere(expected: str, sites: int, changes: dict[str, Any]) -> None:
@@ -71,6 +74,32 @@ def test_decoupled_diloco_is_started_as_the_preset_with_the_planned_steps() -> N
     started = build_method(*split_method(prepare[prepare.index("--method") + 1]))
     planned = {"inner_steps": 6, "codec": "int8", "codec_down": "int8"}
     assert started == build_method("recommended", planned)
+
+
+@pytest.mark.parametrize("sites", [2, 4, 8])
+def test_the_preset_has_the_rounds_of_a_program_that_accumulates(sites: int) -> None:
+    division = BatchDivision(None, sites, by_default=True)
+    assert division.lower_accumulation(8, has_divided_epochs=True) == 8 // sites
+    in_run = build_method("recommended", {}).with_batch_divisor(round(division.divisor))
+    steps = 48_000  # enough for outer momentum with whole batches, and too few with divided ones
+    asked = question(sites=[{"gpus": "8xH100"}] * sites, tokens=steps * 2e6, network="100Gbit/s")
+    found = estimate(asked, "recommended")
+    assert found.inner_steps == in_run.inner_steps == 30 * sites
+    assert found.num_rounds == pytest.approx(steps / in_run.inner_steps)
+    assert (found.codec, found.effective_steps) == ("ternary", pytest.approx(steps / 1000))
+    assert found.loss_increase == pytest.approx(
+        (loss_increase("diloco", sites, steps / 1000, steps) or 0) + INT4_INCREASE
+    )
+    start = start_together(asked, found)
+    assert "--set train.global_batch=keep" in start.commands[1]
+    assert "--method" not in start.commands[1]  # which would end the frequent merges
+    assert found.token_factors is not None
+    assert start.rounds == math.ceil(found.num_rounds * found.token_factors.high)
+
+
+def test_a_given_number_of_inner_steps_is_not_multiplied() -> None:
+    found = estimate(question(inner_steps=50, network="100Gbit/s"), "recommended")
+    assert (found.inner_steps, found.effective_steps) == (50, 50)
 
 
 def test_a_number_of_local_steps_is_not_taken_for_gaslocs_setting() -> None:

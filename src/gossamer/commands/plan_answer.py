@@ -7,7 +7,7 @@ import math
 from rich.table import Table
 
 from gossamer.commands.plan_network import site_name
-from gossamer.methods import RECOMMENDED
+from gossamer.methods import AUTO_PRESETS, PRESETS, RECOMMENDED
 from gossamer.plan.decision import ALONE, Change, Decision, DroppedSite, faster_without_loss
 from gossamer.plan.estimate import Alone, RunEstimate, estimate_or_reason, evidence_name
 from gossamer.plan.evidence import LIKE_DILOCO
@@ -56,7 +56,7 @@ def recommendation_lines(question: Question, decision: Decision) -> list[str]:
 
 def title_of(method: str) -> str:
     """Return a method's name as it stands in a sentence."""
-    return f"the preset `{method}`" if method == RECOMMENDED else method
+    return f"the preset `{method}`" if method in AUTO_PRESETS else method
 
 
 def _with_settings(found: RunEstimate) -> str:
@@ -64,9 +64,11 @@ def _with_settings(found: RunEstimate) -> str:
     if found.method == "data_parallel":
         return found.method
     codec = {None: "", "fp32": " and no codec"}.get(found.codec, f" and {found.codec}")
-    run = f"{evidence_name(found.method)} with H = {found.inner_steps}{codec}"
+    is_preset = found.method in AUTO_PRESETS
+    name = PRESETS[found.method][0] if is_preset else found.method
+    run = f"{name} with H = {found.inner_steps}{codec}"
     run += ", on spread syncers" if found.syncer and found.syncer.is_spread else ""
-    return f"{title_of(found.method)} ({run})" if found.method == RECOMMENDED else run
+    return f"{title_of(found.method)} ({run})" if is_preset else run
 
 
 def _extra(found: RunEstimate) -> str:
@@ -121,7 +123,9 @@ def tables(
     choices: list[RunEstimate | Alone] = [*estimates, *([single] if single is not None else [])]
     choices += [] if preset in choices else [preset]
     choices.sort(key=rank)
-    shown = [c for i, c in enumerate(choices) if show_all or i < _BEST_ROWS or c == preset]
+    shown = choices
+    if not show_all:
+        shown = [*choices[:_BEST_ROWS], *filter(_is_preset, choices[_BEST_ROWS:])]
     headings = ["", "H", "codec", f"time for\n{format_count(question.tokens)}", "tokens\nneeded"]
     headings += ["time to\nequal loss", "cost,\nat most"]
     rows = [_choice_cells(found) for found in shown]
@@ -144,6 +148,11 @@ def tables(
         rows = [_traffic_cells(e) for e in choices if isinstance(e, RunEstimate)]
         found_tables.append(_table(headings, rows, [], drop=(5, 1)))
     return found_tables
+
+
+def _is_preset(found: RunEstimate | Alone) -> bool:
+    """Return whether a choice is one of the presets that need no settings."""
+    return isinstance(found, RunEstimate) and found.method in AUTO_PRESETS
 
 
 def _table(
@@ -370,7 +379,7 @@ def assumptions(question: Question, *, has_distance: bool) -> str:
     shares = {f"{site.share_of_peak:.0%}" for site in question.sites}
     speed = f"GPUs reach {' or '.join(sorted(shares))} of their peak (MFU)"
     if question.step_time is not None:
-        speed = f"an inner step takes {question.step_time:.3g} s at the fastest site"
+        speed = f"an inner step takes {question.step_time:.3g} s at the fastest site, on its share"
     unpriced = [site for site in question.sites if question.hourly_price(site) is None]
     money = ""
     if 0 < len(unpriced) < question.num_sites:

@@ -52,6 +52,7 @@ from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.settings import Training
+from gossamer.training.step_plan import StepPlan
 
 _ROUNDS = 2  # the second one is like all later ones
 _MORE_ROUNDS = 12  # where the steps of a round adapt to the links, or partners change
@@ -109,7 +110,7 @@ class RunEstimate:
 
     Args:
         method: its name or preset.
-        inner_steps: H; 1 where it communicates in every step.
+        inner_steps: H, the steps in a round; 1 where it communicates in every step.
         time_s: the duration of the run.
         utilization: share of that in which a site trains, mean over the sites.
         num_bytes: the bytes that a site sends.
@@ -118,12 +119,12 @@ class RunEstimate:
             state.
         fits: the GPUs of every site hold that, but for the method's state, which the host can.
         published: the published run that is nearest to its settings; None: there is none.
-        pause_s: seconds in which arithmetic, copies and a checkpoint stop training, in each round
-            of the question's inner steps.
+        pause_s: seconds in which arithmetic, copies and a checkpoint stop training, in each round.
         pause_share: the share of `time_s` that these pauses take.
         rank_host_memory: bytes of host memory that each rank adds at its peak, by site.
         syncer: the machine that its syncer needs; None: the method has none.
-        round_s: seconds of a round of the question's inner steps, with its pause.
+        round_s: seconds of a round, with its pause. Where a method communicates in every step, a
+            round has the question's inner steps.
         num_rounds: the number of these rounds in the run.
         goodput: the share of the sites' time whose work reaches the model.
         codec: the number format of its payloads; None: the method has an encoding of its own.
@@ -134,6 +135,8 @@ class RunEstimate:
         checkpoints: their interval and disk space.
         end_s: the part of `time_s` from the last step until all sites have the final model.
         traffic_cost: the price of the traffic between all sites; None without a fee.
+        round_factor: by which the run has multiplied the setting `inner_steps`, for the shorter
+            steps of a divided batch.
     """
 
     method: str
@@ -159,6 +162,7 @@ class RunEstimate:
     checkpoints: Checkpoints | None = None
     end_s: float = 0.0
     traffic_cost: float | None = None
+    round_factor: int = 1
 
     @property
     def token_factors(self) -> Range | None:
@@ -177,7 +181,9 @@ class RunEstimate:
 
     def applied_to(self, question: Question) -> Question:
         """Return the question with this run's inner steps, codec and syncers."""
-        steps = question.inner_steps if name_of(self.method) in EACH_STEP else self.inner_steps
+        steps = self.inner_steps // self.round_factor
+        if name_of(self.method) in EACH_STEP:
+            steps = question.inner_steps
         codec = self.codec or question.payload_dtype
         spread = {"spread_syncers": self.syncer.is_spread} if self.syncer else {}
         return question.changed({"inner_steps": steps, "payload_dtype": codec, **spread})
@@ -232,7 +238,12 @@ def _auto_codec(question: Question, inner_steps: int) -> str:
     """Return the codec that the preset `recommended` chooses for a planned run."""
     is_preset = inner_steps == PRESETS[RECOMMENDED][1]["inner_steps"]
     method = build_method(RECOMMENDED, {} if is_preset else {"inner_steps": inner_steps})
-    return resolved(question, method).codec_in_use
+    return resolved(question, as_run(method, question.step_plan())).codec_in_use
+
+
+def as_run(method: Method, plan: StepPlan) -> Method:
+    """Return a method with the rounds that a run of programs gives it."""
+    return method.with_batch_divisor(round(plan.batch_divisor))
 
 
 def planned_settings(question: Question, name: str) -> dict[str, Any]:
@@ -249,9 +260,14 @@ def planned_settings(question: Question, name: str) -> dict[str, Any]:
     return {key: value for key, value in settings.items() if value != preset.get(key, PLAIN)}
 
 
+def planned_method(question: Question, name: str) -> Method:
+    """Return the method of a planned run."""
+    return as_run(build_method(name, planned_settings(question, name)), question.step_plan())
+
+
 def _plain_method(question: Question, name: str) -> Method:
     """Return the method to simulate: without a codec, as the timing has the payloads' size."""
-    return build_method(name, planned_settings(question.changed({"payload_dtype": "fp32"}), name))
+    return planned_method(question.changed({"payload_dtype": "fp32"}), name)
 
 
 def planned_loss(question: Question, name: str, steps: float) -> float | None:
@@ -261,7 +277,7 @@ def planned_loss(question: Question, name: str, steps: float) -> float | None:
     loss = loss_increase(evidence_name(name), question.num_sites, steps, question.num_steps)
     if loss is None:
         return None
-    method = build_method(name, planned_settings(question, name))
+    method = planned_method(question, name)
     has_few_bits = method.compresses and question.payload_dtype in ("int4", "ternary")
     return None if method.codec_risk() else loss + INT4_INCREASE * has_few_bits
 
@@ -285,7 +301,7 @@ def estimate(
         built.validate_for(question.model().layout, question.num_sites)
     network = question.links(0 if built.spreads_syncers else built.num_syncers)
     network = network if change is None else change(network)
-    with_codecs = build_method(name, planned_settings(question, name))
+    with_codecs = planned_method(question, name)
     if merges_fragments(built):
         usual, precise = answer_widths(resolved(question, with_codecs).encoding(MethodState()))
         cost = _learners_cost(question, built, network, precise / usual)
@@ -305,7 +321,7 @@ def estimate(
     pause_s += copy_s / saving.every if saving.every else 0.0
     round_s = cost.time_s + simulated * pause_s
     time_s = num_rounds * round_s * stretch + cost.end_s
-    steps = 1 if built.name in EACH_STEP else question.inner_steps
+    steps = 1 if built.name in EACH_STEP else built.inner_steps
     size = question.model().num_parameters
     num_bytes = num_rounds * cost.num_bytes + cost.end_bytes
     return RunEstimate(
@@ -332,6 +348,7 @@ def estimate(
         loss_increase=planned_loss(question, name, steps * cost.rounds_per_merge),
         checkpoints=saving,
         end_s=cost.end_s,
+        round_factor=built.inner_steps // question.inner_steps,
     )
 
 

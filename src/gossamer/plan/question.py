@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Collection, Mapping
+from fractions import Fraction
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
@@ -33,6 +34,7 @@ from gossamer.plan.model import PlannedModel, lora_count, planned_model
 from gossamer.settings import Settings
 from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype, Timing
 from gossamer.sim.network.settings import Network, PairLink, RelayLink
+from gossamer.training.step_plan import StepPlan
 from gossamer.utils.cores import THREADS_MAX
 from gossamer.utils.limits import PLANNED_SITES_MAX
 from gossamer.utils.units import Count, Duration, Size, format_count
@@ -197,7 +199,8 @@ class Question(Settings):
     step_time: Duration | None = Field(
         None,
         gt=0,
-        description="time of an inner step at the fastest site; if unset: computed from its GPUs",
+        description="time of an inner step at the fastest site, on its share of `step_tokens`; if "
+        "unset: computed from its GPUs",
     )
     payload_dtype: PayloadDtype = Field(
         "bf16", description="number format of the data that is sent; if unset: searched"
@@ -279,6 +282,17 @@ class Question(Settings):
     def num_steps(self) -> float:
         """Return the steps in which data parallel training takes the tokens."""
         return self.tokens / self.step_tokens
+
+    def step_plan(self) -> StepPlan:
+        """Return the run's steps and batch: its sites divide the batch, and keep the steps."""
+        largest_batch = self.step_tokens * max(self.shares())
+        return StepPlan(
+            sites=self.num_sites,
+            steps=math.ceil(self.num_steps),
+            global_batch=round(self.step_tokens),
+            program_batch=round(largest_batch * self.num_sites),
+            batch_divisor=Fraction(self.num_sites),
+        )
 
     def closed_sites(self) -> set[int]:
         """Return the sites that accept no connection; a probe names only their pairs."""

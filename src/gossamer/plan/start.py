@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 import math
 import shlex
-from dataclasses import dataclass
-from fractions import Fraction
+from dataclasses import dataclass, replace
 from typing import Any
 
 from gossamer.cluster.net.addresses import join_address
@@ -14,7 +13,7 @@ from gossamer.errors import ConfigError
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method
-from gossamer.plan.estimate import RunEstimate, planned_settings, settled
+from gossamer.plan.estimate import RunEstimate, as_run, planned_method, planned_settings, settled
 from gossamer.plan.question import PlannedSite, Question
 from gossamer.training.step_plan import StepPlan
 from gossamer.utils.limits import BATCH_SIZE_MAX
@@ -46,9 +45,8 @@ def start_alone(question: Question, site: PlannedSite) -> Start:
     """Return the start of the plan's tokens at one site, as a run with one worker."""
     settings = {"inner_steps": question.inner_steps}
     hub = _Hub(site.host or _LOOPBACK, str(site), is_local=not site.host)
-    return _start(
-        question, [(site, 1.0)], hub, ("local_sgd", settings), math.ceil(question.num_steps)
-    )
+    plan = StepPlan(steps=question.step_plan().steps)
+    return _start(question, [(site, 1.0)], hub, ("local_sgd", settings), plan)
 
 
 def start_together(question: Question, found: RunEstimate) -> Start:
@@ -59,18 +57,20 @@ def start_together(question: Question, found: RunEstimate) -> Start:
     name, question = settled(found.method, found.applied_to(question))
     factors = found.token_factors
     factor = factors.high if factors is not None and factors.high < math.inf else 1.0
-    steps = math.ceil(round(found.num_rounds * question.inner_steps * factor, 6))
     settings = planned_settings(question, name)
-    method = build_method(name, settings)
+    method = planned_method(question, name)
+    steps = math.ceil(round(found.num_rounds * method.inner_steps * factor, 6))
     hub = _hub(question, method.num_syncers)
     sites = list(zip(question.sites, question.shares(), strict=True))
     if method.moments_are_shared:
-        return Start(math.ceil(steps / question.inner_steps), "", _one_job(question, hub))
+        return Start(math.ceil(steps / method.inner_steps), "", _one_job(question, hub))
     if method.applies_gradients:
         raise ConfigError(f"--start: {name} does not work with gm.join; start it from a recipe")
     if isinstance(method, OuterMethod) and method.outer != "auto":
         settings["outer"] = "auto"
-    return _start(question, sites, hub, (name, settings), steps)
+    return _start(
+        question, sites, hub, (name, settings), replace(question.step_plan(), steps=steps)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,16 +115,18 @@ def _start(
     sites: list[tuple[PlannedSite, float]],
     hub: _Hub,
     named: tuple[str, dict[str, Any]],
-    steps: int,
+    plan: StepPlan,
 ) -> Start:
     """Return the start of a method, given by name and settings, at sites with their shares."""
     name, settings = named
-    method = build_method(name, settings)
+    method = as_run(build_method(name, settings), plan)
     address = join_address(hub.host, question.port)
     written = ",".join(f"{k}={v}" for k, v in settings.items() if not k.startswith("syncers"))
     run = ["--workers", str(len(sites)), *["--spread-syncers"] * method.spreads_syncers]
     if written or name != RECOMMENDED:
         run = ["--method", f"{name}:{written}" if written else name, *run]
+    if plan.batch_divisor > 1:  # "auto" would divide only an accumulation, and only for epochs
+        run += ["--set", "train.global_batch=keep"]
     if question.checkpoint_every is not None:
         run += ["--set", f"cluster.checkpoint_every={question.checkpoint_every}"]
     tokens = [question.step_tokens * share for _, share in sites]
@@ -148,21 +150,8 @@ def _start(
         if listen and method.spreads_syncers:  # sites may share a host
             listen += ["--syncer-port", str(question.port + 1 + len(sites) + 2 * index)]
         commands += _site_lines(hub, site, index, tokens[index], listen)
-    call = _call(method, _step_plan(question, sites, steps))
-    return Start(math.ceil(steps / method.inner_steps), call, tuple(commands))
-
-
-def _step_plan(question: Question, sites: list[tuple[PlannedSite, float]], steps: int) -> StepPlan:
-    """Return the steps of a planned run, whose sites together keep the batch of one site alone."""
-    batch = round(question.step_tokens)
-    largest_share = max(share for _, share in sites)
-    return StepPlan(
-        sites=len(sites),
-        steps=steps,
-        global_batch=batch,
-        program_batch=batch,
-        batch_divisor=Fraction(1 / largest_share).limit_denominator(100),
-    )
+    assert plan.steps is not None
+    return Start(math.ceil(plan.steps / method.inner_steps), _call(method, plan), tuple(commands))
 
 
 def _call(method: Method, plan: StepPlan) -> str:
@@ -184,10 +173,11 @@ def _call(method: Method, plan: StepPlan) -> str:
         f"        {step}",
     ]
     if plan.batch_divisor > 1:
-        lines.append(
-            f"# The plan keeps your batch, so a site takes at most {1 / plan.batch_divisor} of it."
-        )
-        lines.append("# Lower each site's batch, or accumulate run.accumulation(k) in place of k.")
+        lines += [
+            f"# The run divides your batch by {plan.batch_divisor}, which should leave the tokens "
+            f"named below.",
+            "# If you accumulate k batches, set k = run.accumulation(k) before run.prepare.",
+        ]
     if getattr(method, "mix2_subset", None):
         lines.append("# mix2_subset needs a decoder with a numbered list of layers")
     return "\n".join(lines)

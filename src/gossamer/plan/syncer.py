@@ -58,20 +58,22 @@ def open_share(question: Question, method: Method) -> float:
     return min(1.0, method.num_syncers * (1 + further * count // values) / count)
 
 
+def _num_rounds(question: Question, method: Method) -> int:
+    return math.ceil(question.num_steps / method.inner_steps)
+
+
 def resolved(question: Question, method: Method) -> Method:
     """Return a method with the outer step, and so the codec, that the run's length gives it."""
-    rounds = math.ceil(question.num_steps / method.inner_steps)
-    return resolve_outer(method, question.num_sites, rounds)
+    return resolve_outer(method, question.num_sites, _num_rounds(question, method))
 
 
 def wanted_interval(question: Question, method: Method, step_s: float) -> int:
     """Return the steps between two merges, if the links and the syncers' cores allow it."""
     if not resolved(question, method).merges_often(question.num_sites):
         return method.inner_steps
-    rounds = math.ceil(question.num_steps / method.inner_steps)
     ranks = min(site.num_gpus for site in question.sites)
     cost_s = merge_cost_s(question.num_trained, num_fragments(question, method), ranks=ranks)
-    return merge_interval(method.inner_steps, rounds, cost_s / step_s)
+    return merge_interval(method.inner_steps, _num_rounds(question, method), cost_s / step_s)
 
 
 def syncer_shares(question: Question, method: Method) -> list[float]:
