@@ -8,6 +8,7 @@ thread each, and without checkpoints. Steps sleep for a time in proportion to th
 planned for 100 rounds of 24 steps, so the default sends three levels. Costs are the CPU time of a
 whole process, less the loop's own work, for each value and merge. A *copy* is `Tensor.copy_` of
 fp32 values in main memory. With another release first in PYTHONPATH, the script measures that.
+Beside the measured interval stand those of the simulator and of `gossamer plan`, for loops on CPUs.
 """
 
 from __future__ import annotations
@@ -21,19 +22,62 @@ import torch
 from round_costs import System, rounds_of, warm_rounds
 from round_worker import INNER_STEPS
 
+import gossamer as gm
+from gossamer.metrics import EFFECTIVE_STEPS
+from gossamer.plan.estimate import estimate
+from gossamer.plan.model import planned_model
+from gossamer.plan.question import build_question
+
 WORKERS, RUN_ROUNDS = 2, 100
 DEFAULT = "recommended:merge_every=auto"  # `inner_steps` alone would end the frequent merges
+SIMULATED_ROUNDS = 6
+LOOPBACK = "10Gbit/s"
 COPIED_VALUES = 100_000_000
 HEADER = """\
-| system | millions | step, s | steps between merges | a worker, ns | of these blocked \
-| the syncer, ns | a copy, ns | a worker's peak, GB | the syncer's peak, GB |
-|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|"""
+| system | millions | step, s | steps between merges | simulated | planned | a worker, ns \
+| of these blocked | the syncer, ns | a copy, ns | a worker's peak, GB | the syncer's peak, GB |
+|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|"""
 
 
 def copy_ns() -> float:
     target, source = torch.ones(2, COPIED_VALUES)
     times = timeit.repeat(lambda: target.copy_(source), timer=time.thread_time, number=1, repeat=5)
     return statistics.median(times) * 1e9 / COPIED_VALUES
+
+
+def simulated_interval(parameters: int, step_s: float) -> float:
+    settings = {"inner_steps": INNER_STEPS, "merge_every": "auto"}
+    result = gm.simulate(
+        method=gm.build_method("recommended", settings),
+        task=planned_model(parameters),
+        workers=WORKERS,
+        rounds=SIMULATED_ROUNDS,
+        network=gm.Network(bandwidth=LOOPBACK),
+        timing=gm.Timing(step_time=step_s, syncer_cores=1, trains_on_cpu=True),
+        measure=gm.Measure(every=0),
+        numerics="none",
+    )
+    return result.summary["records"][EFFECTIVE_STEPS]["mean"]
+
+
+def planned_interval(parameters: int, step_s: float) -> float:
+    step_tokens = 2**20
+    question = {
+        "parameters": parameters,
+        "sites": [{"gpus": "1xCPU", "flops": "100GFLOPS", "memory": "16GB"}] * WORKERS,
+        "network": LOOPBACK,
+        "syncer_cores": 1,
+        "step_time": step_s,
+        "step_tokens": step_tokens,
+        "tokens": RUN_ROUNDS * INNER_STEPS * step_tokens,
+    }
+    return estimate(build_question(question), "recommended").effective_steps
+
+
+def modelled_cells(method: str, parameters: int, step_s: float) -> list[str]:
+    if method != DEFAULT or "trains_on_cpu" not in gm.Timing.model_fields:  # since 0.8.0
+        return ["", ""]
+    return [f"{model(parameters, step_s):.2f}" for model in (simulated_interval, planned_interval)]
 
 
 def row_of(method: str, millions: float, given: argparse.Namespace) -> str:
@@ -49,8 +93,10 @@ def row_of(method: str, millions: float, given: argparse.Namespace) -> str:
     interval = INNER_STEPS * len(rounds) / merges
     costs = ns("cpu_s"), ns("blocked_s"), ns("syncer_cpu_s"), copy_ns()
     peaks = rounds[-1]["worker_gb"], rounds[-1]["syncer_gb"]
-    cells = " | ".join(f"{figure:.2f}" for figure in (step_s, interval, *costs, *peaks))
-    return f"| `{method}` | {millions:g} | {cells} |"
+    cells = [f"{step_s:.2f}", f"{interval:.2f}"]
+    cells += modelled_cells(method, system.parameters, step_s)
+    cells += [f"{figure:.2f}" for figure in (*costs, *peaks)]
+    return f"| `{method}` | {millions:g} | {' | '.join(cells)} |"
 
 
 def main() -> None:

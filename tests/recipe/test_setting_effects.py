@@ -56,6 +56,7 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "timing.payload_dtype": ("bf16", MODELLED),
     "timing.ranks": (8, MODELLED),
     "timing.syncer_cores": (4, MODELLED),
+    "timing.trains_on_cpu": (True, MODELLED),
     "timing.step_time": ("1s", MODELLED),
     "timing.speeds": ([1, 1, 2], MODELLED),
     "timing.jitter": (0.1, MODELLED),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from typing import Any
 
@@ -26,7 +27,13 @@ TINY = planned_model("1M")
 
 
 def simulated(
-    step_s: float, ranks: int, cores: int, *, rounds: int = ROUNDS, **settings: Any
+    step_s: float,
+    ranks: int,
+    cores: int,
+    *,
+    rounds: int = ROUNDS,
+    on_cpu: bool = False,
+    **settings: Any,
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the summary and the advice of two sites on links that are no limit."""
     advice = Advice()
@@ -36,7 +43,9 @@ def simulated(
         workers=2,
         rounds=rounds,
         network=gm.Network(bandwidth="1Tbit/s"),
-        timing=gm.Timing(step_time=step_s, parameters=SIZE, ranks=ranks, syncer_cores=cores),
+        timing=gm.Timing(
+            step_time=step_s, parameters=SIZE, ranks=ranks, syncer_cores=cores, trains_on_cpu=on_cpu
+        ),
         measure=gm.Measure(every=0),
         numerics="none",
         listener=advice,
@@ -75,6 +84,23 @@ def test_with_enough_cores_the_loop_gives_a_twentieth_of_its_time_to_merges() ->
     assert interval_of(summary) == pytest.approx(planned_interval(0.25, 64, 8), rel=0.25)
     assert 0.9 < summary["utilization"] < 0.96  # with the wait for the last merge
     assert lines == []
+
+
+def test_a_loop_on_a_cpu_also_gives_time_to_the_arithmetic() -> None:
+    step_s = 16.0
+    on_gpu_s = loop_s(SIZE, FRAGMENTS, ranks=1)
+    cost_s = on_gpu_s + COMPILED.learner_s(SIZE)
+    steps = math.ceil(cost_s / step_s / 0.05)
+    assert steps > 2 * max(3, on_gpu_s / step_s / 0.05)
+    summary, _ = simulated(step_s, ranks=1, cores=8, rounds=3, on_cpu=True)
+    assert interval_of(summary) == pytest.approx(steps, rel=0.1)
+    pauses_s = summary["blocked_time_s"] - summary["records"]["last_merge_s"]["mean"]
+    assert pauses_s == pytest.approx(3 * H / steps * cost_s, rel=0.2)
+
+    cpu = {"gpus": "1xCPU", "flops": "200GFLOPS", "memory": "64GB"}
+    question = {"parameters": SIZE, "sites": [{"gpus": "1xH100"}, cpu], "network": "1Tbit/s"}
+    question |= {"step_time": step_s, "step_tokens": 2**24, "tokens": ROUNDS * H * 2**24}
+    assert estimate(build_question(question), "recommended").effective_steps == pytest.approx(steps)
 
 
 def test_a_syncer_uses_eight_cores_at_most() -> None:

@@ -22,7 +22,6 @@ from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, RECOMMENDED, build_method, find_method
 from gossamer.methods.base import Method
-from gossamer.mixing.interval import merge_cost_s
 from gossamer.plan.evidence import (
     INT4_INCREASE,
     Published,
@@ -554,7 +553,7 @@ def _pauses_s(
     exchanges = [factor * exchange_s(question.num_trained, n, has_codec=has_codec) for n in ranks]
     if merges_fragments(method):
         count = num_fragments(question, method)
-        exchanges = [merge_cost_s(question.num_trained, count, ranks=n) for n in ranks]
+        exchanges = [question.merge_pause_s(site, count) for site in question.sites]
     copies = [state.checkpoint_s(n) for n in ranks]
     if _waits_for_nobody(method):
         return fmean(exchanges), fmean(copies)

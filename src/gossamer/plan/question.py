@@ -16,6 +16,7 @@ from gossamer.comm.syncers.codec_costs import costs_with
 from gossamer.errors import ConfigError, nearest
 from gossamer.membership.settings import Interval
 from gossamer.mixing.costs import MergeCosts
+from gossamer.mixing.interval import merge_cost_s
 from gossamer.notices import notify_once
 from gossamer.plan.hardware import GPUS, Gpu, parse_gpus
 from gossamer.plan.links import (
@@ -58,7 +59,10 @@ Host = Annotated[str, AfterValidator(_checked_host)]
 class PlannedSite(Settings):
     """A site with GPUs that are connected by fast links: one worker of the run."""
 
-    gpus: str = Field(description="number and type of its GPUs", examples=["8xH100"])
+    gpus: str = Field(
+        description='number and type of its GPUs; "2xCPU": two processes that train on CPUs',
+        examples=["8xH100"],
+    )
     name: str = Field("", description="name in the tables; if unset: its GPUs")
     price: float | None = Field(
         None,
@@ -117,6 +121,11 @@ class PlannedSite(Settings):
     def num_gpus(self) -> int:
         """Return the number of the site's GPUs."""
         return self._parts()[0]
+
+    @property
+    def trains_on_cpu(self) -> bool:
+        """Return whether the site has processes on CPUs in place of GPUs."""
+        return self._parts()[1].upper() == "CPU"
 
     @property
     def machines(self) -> tuple[int, int]:
@@ -404,6 +413,16 @@ class Question(Settings):
         """Return the CPU time for each value of a merge through a syncer."""
         return costs_with(self.payload_dtype, self.num_trained)
 
+    def merge_pause_s(self, site: PlannedSite, num_fragments: int) -> float:
+        """Return the seconds that such a merge takes from a site's training."""
+        return merge_cost_s(
+            self.num_trained,
+            num_fragments,
+            ranks=site.num_gpus,
+            is_on_cpu=site.trains_on_cpu,
+            costs=self.merge_costs(),
+        )
+
     def timing(self) -> Timing:
         """Return the simulator's settings for the sites."""
         times = self.step_times()
@@ -412,6 +431,7 @@ class Question(Settings):
             payload_dtype=self.payload_dtype,
             ranks=min(site.num_gpus for site in self.sites),
             syncer_cores=self.syncer_cores,
+            trains_on_cpu=any(site.trains_on_cpu for site in self.sites),
             step_time=min(times),
             speeds=tuple(min(times) / time for time in times),
         )

@@ -19,7 +19,7 @@ from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 from gossamer.mixing.costs import syncer_threads
-from gossamer.mixing.interval import merge_cost_s, merge_interval
+from gossamer.mixing.interval import merge_interval
 from gossamer.plan.question import Question
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
@@ -71,8 +71,8 @@ def wanted_interval(question: Question, method: Method, step_s: float) -> int:
     """Return the steps between two merges, if the links and the syncers' cores allow it."""
     if not resolved(question, method).merges_often(question.num_sites):
         return method.inner_steps
-    ranks = min(site.num_gpus for site in question.sites)
-    cost_s = merge_cost_s(question.num_trained, num_fragments(question, method), ranks=ranks)
+    count = num_fragments(question, method)
+    cost_s = max(question.merge_pause_s(site, count) for site in question.sites)
     return merge_interval(method.inner_steps, _num_rounds(question, method), cost_s / step_s)
 
 

@@ -57,14 +57,19 @@ class Timing(Settings):
     ranks: int | None = Field(
         default=None,
         ge=1,
-        description="number of GPUs of each worker, which share its work in a merge through a "
-        "syncer, with one CPU core each; if unset: 1",
+        description="number of GPUs or processes of each worker, which share its work in a merge "
+        "through a syncer, with one CPU core each; if unset: 1",
     )
     syncer_cores: int | None = Field(
         default=None,
         ge=1,
         description=f"number of CPU cores of each syncer, which uses at most {THREADS_MAX}; if "
         f"unset: {THREADS_MAX}",
+    )
+    trains_on_cpu: bool | None = Field(
+        default=None,
+        description="whether the workers' steps run on CPUs in place of GPUs, so that the "
+        "arithmetic of a merge through a syncer takes time from them; if unset: false",
     )
     step_time: Annotated[Duration, Scope.PLAYED] = Field(
         default=0.1,

@@ -48,7 +48,12 @@ def new_context(
         training=run.engine.training,
         data_weights=run.engine.data_weights,
     )
-    ctx.rules = replace(ctx.rules, ranks=run.timing.ranks or 1, size_scale=run.size_scale)
+    ctx.rules = replace(
+        ctx.rules,
+        ranks=run.timing.ranks or 1,
+        size_scale=run.size_scale,
+        trains_on_cpu=bool(run.timing.trains_on_cpu),
+    )
     if not run.method.began_before("0.8.0"):  # a stored simulation keeps its clock
         ctx.modelled_work = MergeClock(run, peer_id).spend
     return ctx

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from gossamer.comm.syncers.codec_costs import costs_with
-from gossamer.mixing.costs import MergeWork, loop_s, syncer_threads
+from gossamer.mixing.costs import MergeWork, syncer_threads
+from gossamer.mixing.interval import merge_cost_s
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.run_state import RunState
 from gossamer.utils.cores import THREADS_MAX
@@ -16,16 +19,20 @@ class MergeClock:
         self._run = run
         self._peer_id = peer_id
         timing = run.timing
-        self._ranks = timing.ranks or 1
+        ranks = timing.ranks or 1
         threads = syncer_threads(timing.syncer_cores or THREADS_MAX)
         codec = timing.payload_dtype or run.method.codec_in_use
         costs = costs_with(codec, timing.parameters or run.engine.layout.numel)
         self._value_s = {
-            MergeWork.ENCODE: costs.encode_s / self._ranks,
+            MergeWork.ENCODE: costs.encode_s / ranks,
             MergeWork.DECODE: costs.decode_s / threads,
             MergeWork.STEP: costs.step_s / threads,
-            MergeWork.APPLY: costs.apply_s / self._ranks,
+            MergeWork.APPLY: costs.apply_s / ranks,
         }
+        is_on_cpu = bool(timing.trains_on_cpu)
+        self._loop_s = partial(
+            merge_cost_s, num_fragments=1, ranks=ranks, is_on_cpu=is_on_cpu, costs=costs
+        )
 
     async def spend(self, work: MergeWork, num_values: int) -> None:
         """Wait for the time of this work on `num_values` of the trained model."""
@@ -35,6 +42,6 @@ class MergeClock:
             seconds = timed_values * self._value_s[work]
             run.stats[self._peer_id].arithmetic_s += seconds
         else:
-            seconds = loop_s(timed_values, 1, self._ranks) / 2  # one of two directions
+            seconds = self._loop_s(timed_values) / 2  # one of two directions
         await sleep_until_ns(run.loop.time_ns() + to_ns(seconds))
         await run.thaw(self._peer_id)

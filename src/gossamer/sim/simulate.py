@@ -57,6 +57,7 @@ EVALUATIONS = (
     "worker_eval_losses",
 )
 DISAGREEMENTS = ("consensus_l2", "consensus_l2_inner", "js_distance", "js_divergence_mway")
+_LATER_TIMING = ("ranks", "syncer_cores", "trains_on_cpu")  # headers of earlier releases lack them
 
 
 @dataclass(frozen=True)
@@ -386,8 +387,7 @@ def _header(
     """Return the settings that decide the run, as JSON; a resumed run must agree with them."""
     every = settings.checkpoint_every if settings.faults.has_crashes else None
     revision = engine.task.revision if isinstance(engine.task, Revised) else 1
-    # Headers of earlier releases lack these.
-    unset = {name for name in ("ranks", "syncer_cores") if getattr(settings.timing, name) is None}
+    unset = {name for name in _LATER_TIMING if not getattr(settings.timing, name)}
     return json.dumps(
         {
             **({"checkpoint_every": every} if every else {}),  # it decides what happens there
