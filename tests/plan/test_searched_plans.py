@@ -186,6 +186,18 @@ def test_a_syncer_with_too_few_cores_costs_tokens(monkeypatch: pytest.MonkeyPatc
     assert (few.loss_increase or 0) > 2 * (enough.loss_increase or math.inf)
 
 
+def test_only_a_syncer_with_kernels_needs_memory_for_numba(monkeypatch: pytest.MonkeyPatch) -> None:
+    def memory(codec: str) -> float:
+        syncer = estimate(question(codec=codec), "decoupled_diloco").syncer
+        assert syncer is not None
+        return syncer.memory
+
+    compiled, plain = memory("int8"), memory("bf16")
+    monkeypatch.setattr("gossamer.plan.needs.NUMBA_BYTES", 0)
+    assert compiled - memory("int8") == pytest.approx(rank_costs.NUMBA_BYTES)
+    assert plain == memory("bf16")
+
+
 def test_checkpoints_take_two_percent_unless_an_interval_is_given() -> None:
     found, hourly = (
         estimate(question(inner_steps=10, checkpoint_every=every), "diloco")

@@ -14,8 +14,9 @@ from gossamer.comm.syncers.precision import answer_widths
 from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES, older_kept, rounds_between
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.methods.base import Method
+from gossamer.mixing.costs import COMPILED
 from gossamer.plan.question import Question
-from gossamer.plan.rank_costs import StateBytes
+from gossamer.plan.rank_costs import NUMBA_BYTES, StateBytes
 from gossamer.plan.syncer import CpuTimes, cpu_times, num_fragments, open_share, syncer_shares
 from gossamer.runtime.memory import plan_memory, syncer_peak_bytes, syncer_state_bytes
 from gossamer.runtime.remedies import merges_fragments
@@ -130,6 +131,8 @@ def syncer_needs(
         encoded=encoded if encoded < 0.5 else 1.0,  # floats are decoded whole
         num_workers=sites,
     )
+    if question.merge_costs() is COMPILED:  # a syncer checks its memory after it has loaded Numba
+        memory += NUMBA_BYTES
     remote = sites - (method.spreads_syncers or question.syncer_site() is not None)
     cpu_s = question.merge_costs().syncer_s(values, sites)
     return SyncerNeeds(

@@ -35,6 +35,9 @@ DIRECTED_PARAMETERS_MAX = PLAIN_VALUES_MAX * SEGMENT_MESSAGES_MAX // 2
 CHECKPOINT_COPY_BYTES_PER_S = 0.8e9
 """The rate at which one core copies state for a checkpoint, which is written beside training."""
 
+NUMBA_BYTES = 160e6
+"""The memory that Numba and the compiled kernels add to a process."""
+
 TEMPORARIES_SHARE = 0.2
 """The host memory of messages and intermediate results, as a share of that of the state."""
 
