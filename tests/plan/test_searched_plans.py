@@ -238,6 +238,14 @@ def test_syncers_are_spread_only_where_their_link_is_the_limit() -> None:
         assert "--method" not in prepare
 
 
+def test_pulls_that_just_miss_the_end_of_a_step_wait_for_the_next() -> None:
+    job = {"parameters": "8B", "sites": [{"gpus": "8xH100"}] * 2, "tokens": "1B"}
+    job |= {"step_tokens": "1M", "step_time": "4s"}  # the model takes 3.3 steps at 1 Gbit/s
+    full, free = (estimate(question(**job, network=f"{n}Gbit/s"), "recommended") for n in (1, 2))
+    assert free.effective_steps == 4
+    assert full.effective_steps == pytest.approx(2 * 24 / 9)  # nine of 24 fragments at once
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("size", "rate", "is_spread"),

@@ -104,6 +104,18 @@ def cpu_times(question: Question, method: Method) -> CpuTimes:
     )
 
 
+def _pulls_s(transfer_s: float, step_s: float, opened: float) -> float:
+    """Return the cycle that the pulls allow, if only the share `opened` is awaited at once.
+
+    A pull is answered when a step ends. The answers share the link, and so arrive together. If that
+    takes over a step, the next pulls miss its end, and the link idles until the following one. On
+    still slower links the syncer staggers its pulls, which keeps the link busy.
+    """
+    misses_step = opened * transfer_s > step_s
+    steps_of_pull = 2 if misses_step else 1
+    return steps_of_pull * step_s / opened
+
+
 def merge_cycle(
     question: Question, method: Method, network: Network, round_s: float, precise_size: float
 ) -> MergeCycle:
@@ -130,12 +142,13 @@ def merge_cycle(
     awaited_s = median_low(times.values()) + _AWAITED_ROUNDS * round_s
     shares = question.shares()
     arithmetic_s = max(cpu_times(question, method))
-    # A pull is answered when a step ends, and a syncer awaits only so many values at once.
     step_s, opened = round_s / method.inner_steps, open_share(question, method)
-    cycle_s = max(arithmetic_s, step_s / opened, *times.values())
     wanted = wanted_interval(question, method, step_s)
     if wanted < method.inner_steps:
-        opened = min(opened, OPEN_SHARE + 1 / merges)
+        open_fragments = math.floor(OPEN_SHARE * merges) + 1
+        opened = min(opened, open_fragments / merges)
+    transfer_s = max(times.values())
+    cycle_s = max(arithmetic_s, transfer_s, _pulls_s(transfer_s, step_s, opened))
     steps = max(wanted, round(cycle_s / step_s))
     is_precise = deserves_precision(
         steps, usual_steps=steps, wanted_steps=wanted, run_steps=math.ceil(question.num_steps)
@@ -145,6 +158,6 @@ def merge_cycle(
         time_s=cycle_s,
         kept=1 - sum(shares[site] for site, time_s in times.items() if time_s > awaited_s),
         # The last open fragments come down after all have gone up.
-        last_s=max(arithmetic_s, last_size * max(times.values())) * (1 + opened),
+        last_s=max(arithmetic_s, last_size * transfer_s) * (1 + opened),
         last_size=last_size,
     )
