@@ -2,14 +2,14 @@
 
     python benchmarks/same_model/intervals.py [JOB ...]
 
-Nothing is trained. Each figure stands beside that of `gossamer plan`.
+The sites divide the batch. Nothing is trained. Each figure stands beside that of `gossamer plan`.
 """
 
 from __future__ import annotations
 
 import math
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import NamedTuple
 
 import torch
@@ -23,7 +23,7 @@ from gossamer.plan.estimate import estimate
 from gossamer.plan.model import PlannedModel
 from gossamer.plan.question import build_question
 
-ROUNDS_MAX = 34  # all but job E run whole
+ROUNDS_MAX = 12
 STEP_TOKENS = 2**20
 
 
@@ -46,17 +46,22 @@ class TrueShapes(PlannedModel):
         return nn.ParameterList(torch.empty(shape, device="meta") for shape in self._shapes)
 
 
+def divided_step_s(job: Job) -> float:
+    """Return the time of a site's step on its share of the batch; the optimizer's stays whole."""
+    return (job.step_s - job.optimizer_s) / job.sites + job.optimizer_s
+
+
 def simulated(job: Job, rounds_max: int = ROUNDS_MAX, task: gm.Task | None = None) -> Figures:
     """Simulate a job's first rounds and its end, with its own tensors or those of `task`."""
-    method = job.method()
-    rounds = math.ceil(job.steps / job.sites / method.inner_steps)
+    method = job.method().with_batch_divisor(job.sites)
+    rounds = math.ceil(job.steps / method.inner_steps)
     summary = gm.simulate(
         method=resolve_outer(method, job.sites, rounds),
         task=task or TrueShapes(job),
         workers=job.sites,
         rounds=min(rounds, rounds_max),
         network=job.network(),
-        timing=job.timing(),
+        timing=replace(job, step_s=divided_step_s(job)).timing(),
         measure=gm.Measure(every=0),
         numerics="none",
     ).summary
@@ -70,18 +75,17 @@ def simulated(job: Job, rounds_max: int = ROUNDS_MAX, task: gm.Task | None = Non
 
 def planned(job: Job) -> Figures:
     """Return the planner's figures for a job."""
-    steps = job.steps / job.sites
     question = {
         "parameters": asdict(job.shape),
         "lora": job.lora,
         "sites": [{"gpus": f"{job.ranks}xH100"}] * job.sites,
         "network": {"bandwidth": f"{job.bits_per_s:.0f}bit/s", "latency": "20ms"},
-        "step_time": job.step_s,
+        "step_time": divided_step_s(job),
         "step_tokens": STEP_TOKENS,
-        "tokens": steps * STEP_TOKENS,
+        "tokens": job.steps * STEP_TOKENS,
     }
     plan = estimate(build_question(question), "recommended")
-    return Figures(plan.effective_steps, plan.end_s, plan.num_bytes / steps)
+    return Figures(plan.effective_steps, plan.end_s, plan.num_bytes / job.steps)
 
 
 def main() -> None:
@@ -92,7 +96,7 @@ def main() -> None:
     for name in sys.argv[1:] or JOBS:
         job = JOBS[name]
         run, plan = simulated(job), planned(job)
-        share = run.end_s / (job.steps / job.sites * job.step_s)
+        share = run.end_s / (job.steps * divided_step_s(job))
         print(
             f"| {name} | {run.interval:.1f} ({plan.interval:.1f}) "
             f"| {run.end_s:.0f} ({plan.end_s:.0f}) | {100 * share:.1f} % "
