@@ -12,7 +12,7 @@ from gossamer.plan.decision import ALONE, Change, Decision, DroppedSite, faster_
 from gossamer.plan.estimate import Alone, RunEstimate, estimate_or_reason, evidence_name
 from gossamer.plan.evidence import LIKE_DILOCO
 from gossamer.plan.needs import SyncerNeeds
-from gossamer.plan.question import Question
+from gossamer.plan.question import PlannedSite, Question
 from gossamer.plan.scaling import Range, token_factors
 from gossamer.plan.start import Start
 from gossamer.report.tables import plain_table
@@ -28,7 +28,7 @@ _NAME_WIDTH = 24  # with which the tables fit 80 columns
 def recommendation_lines(question: Question, decision: Decision) -> list[str]:
     """Return the recommendation and its reason."""
     best = decision.best
-    single = next((site for site in decision.sites if site.fits), None)
+    single = _fastest_alone(decision)
     if decision.stays_alone and single is not None:
         why = f"no method for the {question.num_sites} sites qualifies, due to loss or memory."
         if best is not None:
@@ -45,13 +45,19 @@ def recommendation_lines(question: Question, decision: Decision) -> list[str]:
             f"training on "
             f"{format_count(question.tokens)} tokens. {_extra(best)}".rstrip(),
         ]
-    if small := [str(site.site) for site in decision.sites if not site.fits]:
+    small = [str(site.site) for site in decision.sites if not site.fits]
+    if small:
         return [
             f"No method can be recommended: a replica takes "
             f"{format_bytes(decision.sites[0].memory)} without activations, more than the GPUs of "
             f"{', '.join(small)} have. Plan with more GPUs, or with --lora 16."
         ]
     return ["No method can be recommended: none has evidence of an accepted loss for these sites."]
+
+
+def _fastest_alone(decision: Decision) -> Alone | None:
+    """Return the fastest site that has the memory to train alone."""
+    return next((site for site in decision.sites if site.fits), None)
 
 
 def title_of(method: str) -> str:
@@ -67,7 +73,8 @@ def _with_settings(found: RunEstimate) -> str:
     is_preset = found.method in AUTO_PRESETS
     name = PRESETS[found.method][0] if is_preset else found.method
     run = f"{name} with H = {found.inner_steps}{codec}"
-    run += ", on spread syncers" if found.syncer and found.syncer.is_spread else ""
+    if found.syncer and found.syncer.is_spread:
+        run += ", on spread syncers"
     return f"{title_of(found.method)} ({run})" if is_preset else run
 
 
@@ -83,8 +90,12 @@ def _extra(found: RunEstimate) -> str:
 
 def _span(low: str, high: str, between: str = " to ") -> str:
     """Return "2 to 3 d" for "2 d" and "3 d", and one of them if they are equal."""
+    if low == high:
+        return low
     number, _, unit = low.partition(" ")
-    return low if low == high else f"{number if high.endswith(f' {unit}') else low}{between}{high}"
+    has_same_unit = high.endswith(f" {unit}")
+    start = number if has_same_unit else low
+    return f"{start}{between}{high}"
 
 
 def _factors(factors: Range, between: str = " to ") -> str:
@@ -99,9 +110,11 @@ def _durations(times: Range, between: str = " to ") -> str:
 def _equal_loss_costs(found: RunEstimate) -> str:
     factors = found.token_factors
     assert factors is not None
-    costs = () if found.cost is None else factors.times(found.cost)
-    money = f" for {_span(*(f'{cost:,.0f}' for cost in costs))}" if costs else ""
-    return _durations(factors.times(found.time_s)) + money
+    durations = _durations(factors.times(found.time_s))
+    if found.cost is None:
+        return durations
+    low, high = (f"{cost:,.0f}" for cost in factors.times(found.cost))
+    return f"{durations} for {_span(low, high)}"
 
 
 def tables(
@@ -113,15 +126,18 @@ def tables(
     show_all: bool,
 ) -> list[Table]:
     """Return the table of the best choices; with `show_all` of all, and one of their traffic."""
-    single = next((site for site in decision.sites if site.fits), None)
+    single = _fastest_alone(decision)
     chosen = single if decision.stays_alone else decision.best
 
     def rank(found: RunEstimate | Alone) -> tuple[bool, bool, float, float]:
         time_s = found.time_s if isinstance(found, Alone) else found.equal_loss_time_s
         return found is not chosen, not found.fits, time_s, found.time_s
 
-    choices: list[RunEstimate | Alone] = [*estimates, *([single] if single is not None else [])]
-    choices += [] if preset in choices else [preset]
+    choices: list[RunEstimate | Alone] = [*estimates]
+    if single is not None:
+        choices.append(single)
+    if preset not in choices:
+        choices.append(preset)
     choices.sort(key=rank)
     shown = choices
     if not show_all:
@@ -130,9 +146,11 @@ def tables(
     headings += ["time to\nequal loss", "cost,\nat most"]
     rows = [_choice_cells(found) for found in shown]
     if all(found.cost is None for found in shown):
-        headings, rows = headings[:-1], [row[:-1] for row in rows]
+        headings = headings[:-1]
+        rows = [row[:-1] for row in rows]
     remarks = ["H: the inner steps in a round, between two exchanges."]
-    remarks += [f"{len(choices) - len(shown)} more with --all."] if shown != choices else []
+    if shown != choices:
+        remarks.append(f"{len(choices) - len(shown)} more with --all.")
     if any(row[4] == "?" for row in rows):
         remarks.append("?: no published loss supports an estimate for this method and settings.")
     if preset.effective_steps > _NOTICEABLE * preset.inner_steps:
@@ -170,12 +188,12 @@ def _choice_cells(found: RunEstimate | Alone) -> list[str]:
     if isinstance(found, Alone):
         cells = [f"{printable(str(found.site))} alone", "", ""]
     else:
-        name = found.method + " (preset)" * (found.method == RECOMMENDED)
-        cells = [
-            name + " (too large)" * (not found.fits),
-            str(found.inner_steps),
-            found.codec or "own",
-        ]
+        name = found.method
+        if found.method == RECOMMENDED:
+            name += " (preset)"
+        if not found.fits:
+            name += " (too large)"
+        cells = [name, str(found.inner_steps), found.codec or "own"]
         factors = found.token_factors
     cells.append(format_duration(found.time_s))
     if factors is None:
@@ -188,10 +206,12 @@ def _choice_cells(found: RunEstimate | Alone) -> list[str]:
 
 
 def _traffic_cells(found: RunEstimate) -> list[str]:
-    known = found.published if found.loss_increase is not None else None
+    source = "-"
+    if found.published is not None and found.loss_increase is not None:
+        source = found.published.source
     sizes = (format_bytes(found.num_bytes), format_bytes(found.memory))
     shares = (f"{found.utilization:.1%}", f"{found.goodput:.1%}")
-    return [found.method, *shares, *sizes, known.source if known else "-"]
+    return [found.method, *shares, *sizes, source]
 
 
 def detail_lines(
@@ -202,8 +222,11 @@ def detail_lines(
 ) -> list[str]:
     """Return the doubts about the recommendation, and its alternatives."""
     best = decision.best
-    lines = [] if best is None or decision.stays_alone else _doubts(question, decision, best)
-    if faster := faster_without_loss(decision, estimates):
+    lines = []
+    if best is not None and not decision.stays_alone:
+        lines += _doubts(question, decision, best)
+    faster = faster_without_loss(decision, estimates)
+    if faster:
         times = "; ".join(f"{e.method} {format_duration(e.time_s)}" for e in faster)
         lines.append(
             f"Perhaps faster, but with losses published only for milder settings: "
@@ -231,7 +254,8 @@ def detail_lines(
 def _doubts(question: Question, decision: Decision, best: RunEstimate) -> list[str]:
     """Return the evidence for the recommended method, and why it may need more tokens."""
     lines = []
-    if scores := LIKE_DILOCO.get(evidence_name(best.method)):
+    scores = LIKE_DILOCO.get(evidence_name(best.method))
+    if scores:
         lines.append(f"Evidence: {scores}. The plan assumes DiLoCo's loss for this method.")
     elif best.published is not None:
         is_covered = best.published.covers(question.num_sites, best.effective_steps)
@@ -276,50 +300,84 @@ def start_lines(title: str, start: Start) -> list[str]:
 def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
     """Return the memory, disk and syncer that a run needs, and the risk between its checkpoints."""
     ranks = zip(question.sites, shown.rank_host_memory, strict=True)
-    memory = [
-        f"{site} {format_bytes(size * site.num_gpus)}"
-        + f" ({format_bytes(size)} per GPU)" * (site.num_gpus > 1)
-        for site, size in ranks
-    ]
+    memory = [_host_memory(site, rank_bytes) for site, rank_bytes in ranks]
     lines = [
+        _rounds_line(shown),
+        *_traffic_lines(question, shown),
+        _listed("Host memory, beyond your program's own", memory),
+        *_checkpoint_lines(question, shown),
+    ]
+    if shown.syncer is not None:
+        lines += _syncer_lines(question, shown, shown.syncer)
+    return [f"A run with {title_of(shown.method)} needs:", *(f"  {line}" for line in lines)]
+
+
+def _host_memory(site: PlannedSite, rank_bytes: float) -> str:
+    words = f"{site} {format_bytes(rank_bytes * site.num_gpus)}"
+    if site.num_gpus > 1:
+        words += f" ({format_bytes(rank_bytes)} per GPU)"
+    return words
+
+
+def _rounds_line(shown: RunEstimate) -> str:
+    line = (
         f"Rounds: each takes {format_duration(shown.round_s)}, of which training pauses for "
         f"{format_duration(shown.pause_s)} of arithmetic and copies."
-        + f" The final model takes {format_duration(shown.end_s)} more."
-        * (shown.end_s > 0),
+    )
+    if shown.end_s > 0:
+        line += f" The final model takes {format_duration(shown.end_s)} more."
+    return line
+
+
+def _traffic_lines(question: Question, shown: RunEstimate) -> list[str]:
+    steps = "steps" if shown.effective_steps > 1 else "step"
+    lines = [
         f"Traffic: a site sends {format_bytes(shown.num_bytes)} on average, in an exchange every "
-        f"{shown.effective_steps:,.0f} step{'s' * (shown.effective_steps > 1)}.",
-        _listed("Host memory, beyond your program's own", memory),
+        f"{shown.effective_steps:,.0f} {steps}."
     ]
     if shown.traffic_cost is not None:
         price = f"{shown.traffic_cost:,.2f} for all sites, at {question.fee:g} for each GB"
-        lines.insert(2, f"Price of the traffic: {price}.")
-    if (saving := shown.checkpoints) is not None and saving.every:
-        rounds = "round" if saving.every == 1 else f"{saving.every:,} rounds"
-        lines += [
-            f"Disk: {format_bytes(saving.disk)} at each site, for checkpoints of "
-            f"{format_bytes(saving.size)} at the interval below, and "
-            f"{format_bytes(4 * question.num_trained)} for the final model.",
-            f"Checkpoints: every {rounds}, so an outage of all sites loses up to "
-            f"{format_duration(min(shown.time_s, saving.every * shown.round_s))} of training.",
-        ]
+        lines.append(f"Price of the traffic: {price}.")
+    return lines
+
+
+def _checkpoint_lines(question: Question, shown: RunEstimate) -> list[str]:
+    saving = shown.checkpoints
+    if saving is None or not saving.every:
+        return ["Checkpoints: none, so an outage of all sites loses the run."]
+    rounds = "round" if saving.every == 1 else f"{saving.every:,} rounds"
+    at_risk_s = min(shown.time_s, saving.every * shown.round_s)
+    return [
+        f"Disk: {format_bytes(saving.disk)} at each site, for checkpoints of "
+        f"{format_bytes(saving.size)} at the interval below, and "
+        f"{format_bytes(4 * question.num_trained)} for the final model.",
+        f"Checkpoints: every {rounds}, so an outage of all sites loses up to "
+        f"{format_duration(at_risk_s)} of training.",
+    ]
+
+
+def _syncer_lines(question: Question, shown: RunEstimate, syncer: SyncerNeeds) -> list[str]:
+    home = question.syncer_site()
+    if syncer.is_spread:
+        place = "at each site"
+    elif home is None:
+        place = "on its own machine"
     else:
-        lines.append("Checkpoints: none, so an outage of all sites loses the run.")
-    if (syncer := shown.syncer) is not None:
-        home = question.syncer_site()
-        place = "on its own machine" if home is None else f"at {site_name(question, home)}"
-        place = "at each site" if syncer.is_spread else place
+        place = f"at {site_name(question, home)}"
+    cores = "cores" if syncer.cores > 1 else "core"
+    lines = [
+        f"Syncer, {place}: at least {syncer.cores} CPU {cores}, "
+        f"{format_bytes(syncer.memory)} of memory, {format_bytes(syncer.disk)} of disk, and "
+        f"{_rate(syncer.rate)} in each direction.",
+        *_spread_lines(question, shown, syncer),
+    ]
+    limit = _limit_of_merges(shown, syncer)
+    if limit:
         lines.append(
-            f"Syncer, {place}: at least {syncer.cores} CPU core{'s' * (syncer.cores > 1)}, "
-            f"{format_bytes(syncer.memory)} of memory, {format_bytes(syncer.disk)} of disk, and "
-            f"{_rate(syncer.rate)} in each direction."
+            f"The syncer merges only every {shown.effective_steps:,.0f} steps, as {limit} "
+            f"allow no more. The extra tokens include that."
         )
-        lines += _spread_lines(question, shown, syncer)
-        if limit := _limit_of_merges(shown, syncer):
-            lines.append(
-                f"The syncer merges only every {shown.effective_steps:,.0f} steps, as {limit} "
-                f"allow no more. The extra tokens include that."
-            )
-    return [f"A run with {title_of(shown.method)} needs:", *(f"  {line}" for line in lines)]
+    return lines
 
 
 def _limit_of_merges(shown: RunEstimate, syncer: SyncerNeeds) -> str | None:

@@ -57,6 +57,7 @@ _ROUNDS = 2  # the second one is like all later ones
 _MORE_ROUNDS = 12  # where the steps of a round adapt to the links, or partners change
 _FEW_STEPS = 2  # show what many take, where a method communicates in each
 _CODEC = ":codec="
+_FEW_BITS = ("int4", "ternary")
 
 # Settings for sites of unequal speed, where a method has them.
 _SETTINGS: dict[str, dict[str, Any]] = {
@@ -172,7 +173,9 @@ class RunEstimate:
     def equal_loss_time_s(self) -> float:
         """Return the time to data parallel's loss by the less favourable fit; infinite: unknown."""
         factors = self.token_factors
-        return math.inf if factors is None else factors.high * self.time_s
+        if factors is None:
+            return math.inf
+        return factors.high * self.time_s
 
     def is_accepted(self, question: Question) -> bool:
         """Return whether the loss is within the question's `extra_loss`."""
@@ -183,9 +186,10 @@ class RunEstimate:
         steps = self.inner_steps // self.round_factor
         if name_of(self.method) in EACH_STEP:
             steps = question.inner_steps
-        codec = self.codec or question.payload_dtype
-        spread = {"spread_syncers": self.syncer.is_spread} if self.syncer else {}
-        return question.changed({"inner_steps": steps, "payload_dtype": codec, **spread})
+        values = {"inner_steps": steps, "payload_dtype": self.codec or question.payload_dtype}
+        if self.syncer:
+            values["spread_syncers"] = self.syncer.is_spread
+        return question.changed(values)
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,8 +239,9 @@ def settled(method: str, question: Question) -> tuple[str, Question]:
 
 def _auto_codec(question: Question, inner_steps: int) -> str:
     """Return the codec that the preset `recommended` chooses for a planned run."""
-    is_preset = inner_steps == PRESETS[RECOMMENDED][1]["inner_steps"]
-    method = build_method(RECOMMENDED, {} if is_preset else {"inner_steps": inner_steps})
+    method = build_method(RECOMMENDED, {})
+    if inner_steps != method.inner_steps:  # giving it ends the frequent merges
+        method = build_method(RECOMMENDED, {"inner_steps": inner_steps})
     return resolved(question, as_run(method, question.step_plan())).codec_in_use
 
 
@@ -252,7 +257,7 @@ def planned_settings(question: Question, name: str) -> dict[str, Any]:
     if question.spread_syncers and "syncers_at" in kind.model_fields:
         settings |= {"syncers": question.num_sites, "syncers_at": "sites"}
     if build_method(name, settings).sends is not None:
-        codec = PLAIN if question.payload_dtype in ("fp32", "fp64") else question.payload_dtype
+        codec = question.payload_dtype if question.has_codec else PLAIN
         if name == RECOMMENDED and codec == _auto_codec(question, question.inner_steps):
             codec = "auto"
         settings |= {key: codec for key in ("codec", "codec_down") if key in kind.model_fields}
@@ -272,13 +277,17 @@ def _plain_method(question: Question, name: str) -> Method:
 def planned_loss(question: Question, name: str, steps: float) -> float | None:
     """Return the loss above data parallel's with so many steps between merges; None: unknown."""
     if name == "data_parallel":
-        return None if question.payload_dtype in ("int8", "int4", "ternary") else 0.0
+        is_quantized = question.payload_dtype in ("int8", *_FEW_BITS)
+        return None if is_quantized else 0.0
     loss = loss_increase(evidence_name(name), question.num_sites, steps, question.num_steps)
     if loss is None:
         return None
     method = planned_method(question, name)
-    has_few_bits = method.compresses and question.payload_dtype in ("int4", "ternary")
-    return None if method.codec_risk() else loss + INT4_INCREASE * has_few_bits
+    if method.codec_risk():
+        return None
+    if method.compresses and question.payload_dtype in _FEW_BITS:
+        loss += INT4_INCREASE
+    return loss
 
 
 def estimate(
@@ -294,33 +303,30 @@ def estimate(
     """
     name, question = settled(method, question)
     built = _plain_method(question, name)
-    if question.is_partly_frozen and getattr(built, "mix2_subset", None):
-        raise ConfigError("its subset of tensors is meant for a model that is trained whole")
-    if built.spreads_syncers:
-        built.validate_for(question.model().layout, question.num_sites)
-    network = question.links(0 if built.spreads_syncers else built.num_syncers)
-    network = network if change is None else change(network)
+    _check_suits(question, built)
+    syncers_with_links = 0 if built.spreads_syncers else built.num_syncers
+    network = question.links(syncers_with_links)
+    if change is not None:
+        network = change(network)
     with_codecs = planned_method(question, name)
     if merges_fragments(built):
         usual, precise = answer_widths(resolved(question, with_codecs).encoding(MethodState()))
         cost = _learners_cost(question, built, network, precise / usual)
     else:
         cost = _round_cost(question, built, network)
-    lost = [question.time_lost(site) for site in question.sites]
-    # A failure delays all sites that wait for that one.
-    stretch = 1 + (max(lost) if _waits_for_nobody(built) else sum(lost))
     sizes = replica_bytes(question, built)
     state = site_state(question, built, sizes)
-    # Rounds of methods that communicate in each step were simulated with fewer steps.
-    simulated = min(1.0, _FEW_STEPS / question.inner_steps) if built.name in EACH_STEP else 1.0
+    simulated = _simulated_share(built)
     exchanges_s, copy_s = _pauses_s(question, name, built, state)
     pause_s = exchanges_s / cost.rounds_per_merge
     num_rounds = question.tokens / (cost.tokens * cost.kept)
     saving = checkpoints(question, state, cost.time_s / simulated + pause_s, num_rounds * simulated)
-    pause_s += copy_s / saving.every if saving.every else 0.0
+    if saving.every:
+        pause_s += copy_s / saving.every
     round_s = cost.time_s + simulated * pause_s
-    time_s = num_rounds * round_s * stretch + cost.end_s
+    time_s = num_rounds * round_s * _failure_stretch(question, built) + cost.end_s
     steps = 1 if built.name in EACH_STEP else built.inner_steps
+    effective_steps = steps * cost.rounds_per_merge
     size = question.model().num_parameters
     num_bytes = num_rounds * cost.num_bytes + cost.end_bytes
     return RunEstimate(
@@ -333,7 +339,7 @@ def estimate(
         traffic_cost=_traffic_price(question, built, num_bytes),
         cost=_price(question, question.sites, time_s),
         memory=sum(sizes.values()),
-        fits=all(gpu_bytes(sizes) <= site.num_gpus * site.gpu.memory for site in question.sites),
+        fits=all(gpu_bytes(sizes) <= site.total_memory for site in question.sites),
         published=nearest_published(evidence_name(name), size, question.num_sites, steps),
         pause_s=pause_s,
         pause_share=simulated * pause_s / round_s,
@@ -342,22 +348,46 @@ def estimate(
         round_s=round_s / simulated,
         num_rounds=num_rounds * simulated,
         codec=None if built.sends is None else question.payload_dtype,
-        effective_steps=steps * cost.rounds_per_merge,
+        effective_steps=effective_steps,
         fewest_steps=cost.fewest_steps,
-        loss_increase=planned_loss(question, name, steps * cost.rounds_per_merge),
+        loss_increase=planned_loss(question, name, effective_steps),
         checkpoints=saving,
         end_s=cost.end_s,
         round_factor=built.inner_steps // question.inner_steps,
     )
 
 
+def _check_suits(question: Question, method: Method) -> None:
+    """Raise `ConfigError` if a method cannot train the question's model on its sites."""
+    if question.is_partly_frozen and getattr(method, "mix2_subset", None):
+        raise ConfigError("its subset of tensors is meant for a model that is trained whole")
+    if method.spreads_syncers:
+        method.validate_for(question.model().layout, question.num_sites)
+
+
+def _simulated_share(method: Method) -> float:
+    """Return the share of a round that is simulated; a few steps do if each one communicates."""
+    if method.name in EACH_STEP:
+        return min(1.0, _FEW_STEPS / method.inner_steps)
+    return 1.0
+
+
+def _failure_stretch(question: Question, method: Method) -> float:
+    """Return the factor on a run's time for failures, which delay all sites that wait."""
+    lost = [question.time_lost(site) for site in question.sites]
+    if _waits_for_nobody(method):
+        return 1 + max(lost)
+    return 1 + sum(lost)
+
+
 def least_time_s(question: Question, method: str, steps: int) -> float:
     """Return a lower bound of the time to the loss with H = `steps`: links take no time in it."""
-    name, question = name_of(method), question.changed({"payload_dtype": "fp32"})
+    name = name_of(method)
+    question = question.changed({"payload_dtype": "fp32"})
     loss = planned_loss(question, name, steps)
     if loss is None:
         return math.inf
-    pause_s = _pauses_s(question, name, build_method(name, {}), StateBytes(0, 0))[0]
+    pause_s, _ = _pauses_s(question, name, build_method(name, {}), StateBytes(0, 0))
     step_s = harmonic_mean(question.step_times()) + pause_s / steps
     return question.num_steps * step_s * extra_token_factors(loss).high
 
@@ -420,7 +450,7 @@ def alone(question: Question, site: PlannedSite) -> Alone:
         time_s = question.tokens / step_tokens * question.step_times()[index]
     time_s *= 1 + question.time_lost(site)
     memory = gpu_bytes(replica_bytes(question, build_method("data_parallel", {})))
-    fits = memory <= site.num_gpus * site.gpu.memory
+    fits = memory <= site.total_memory
     return Alone(site, time_s, _price(question, (site,), time_s), memory, fits)
 
 
@@ -431,7 +461,9 @@ def _waits_for_nobody(method: Method) -> bool:
 def _price(question: Question, sites: tuple[PlannedSite, ...], time_s: float) -> float | None:
     prices = [question.hourly_price(site) for site in sites]
     known = [price for price in prices if price is not None]
-    return sum(known) * time_s / 3600 if len(known) == len(prices) else None
+    if len(known) < len(prices):
+        return None
+    return sum(known) * time_s / 3600
 
 
 def _traffic_price(question: Question, method: Method, site_bytes: float) -> float | None:
@@ -439,7 +471,9 @@ def _traffic_price(question: Question, method: Method, site_bytes: float) -> flo
     if question.fee is None:
         return None
     has_one_syncer = method.num_syncers > 0 and not method.spreads_syncers
-    paying = question.num_sites - (has_one_syncer and question.syncer_site() is not None)
+    paying = question.num_sites
+    if has_one_syncer and question.syncer_site() is not None:
+        paying -= 1
     return question.fee * paying * site_bytes / 1e9
 
 
@@ -452,17 +486,18 @@ def _learners_cost(
     cycle = merge_cycle(question, method, network, time_s, precise_size)
     wanted = wanted_interval(question, method, step_s) / method.inner_steps
     rounds_per_merge = max(wanted, cycle.time_s / time_s)
-    remote = 1 - method.spreads_syncers / question.num_sites
+    remote_share = 1 - 1 / question.num_sites if method.spreads_syncers else 1.0
+    merge_bytes = 2 * remote_share * question.payload_bytes  # with the updates
     return RoundCost(
         time_s=time_s,
         train_s=time_s,
         tokens=method.inner_steps * question.step_tokens,
-        num_bytes=2 * remote * question.payload_bytes / rounds_per_merge,  # with the updates
+        num_bytes=merge_bytes / rounds_per_merge,
         kept=cycle.kept,
         rounds_per_merge=rounds_per_merge,
         fewest_steps=cycle.time_s / step_s,
         end_s=cycle.last_s,
-        end_bytes=2 * remote * question.payload_bytes * cycle.last_size,
+        end_bytes=merge_bytes * cycle.last_size,
     )
 
 
@@ -472,16 +507,14 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
     model = question.model()
     steps = method.inner_steps
     longer = 1.0
-    if (
-        getattr(method, "local_steps", None) == "by_time"
-        and question.batches == "by_speed"
-        and not _is_unequal(network)
-    ):
+    are_sites_alike = question.batches == "by_speed" and not _is_unequal(network)
+    if _fits_steps_to_time(method) and are_sites_alike:
         method = method.model_copy(update={"local_steps": "equal"})  # the same, in fewer rounds
     if method.name in EACH_STEP:
         method = _with_steps(method, min(steps, _FEW_STEPS))
     elif method.name in _OWN_STEPS and steps > _FEW_STEPS:
-        method, longer = _with_steps(method, _FEW_STEPS), steps / _FEW_STEPS
+        method = _with_steps(method, _FEW_STEPS)
+        longer = steps / _FEW_STEPS
         values = timing.model_dump(exclude_unset=True)
         timing = Timing(**{**values, "step_time": timing.step_time * longer})
     num_rounds = _num_rounds(network, method)
@@ -491,19 +524,15 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
         num_rounds = 2 * _ROUNDS  # sending a round late delays the steady state by a round
         result = run(rounds=num_rounds)
     summary = result.summary
-    if getattr(method, "local_steps", None) == "by_time":  # its first rounds measure the links
+    if _fits_steps_to_time(method):  # its first rounds measure the links
         first = run(rounds=2 * _ROUNDS).summary
         sums = ("time_s", "train_time_s", "samples", "bytes_sent_total")
         summary = {key: summary[key] - first[key] for key in sums}
         num_rounds -= 2 * _ROUNDS
-    time_s, num_bytes = summary["time_s"] / num_rounds, summary["bytes_sent_total"] / num_rounds
+    time_s = summary["time_s"] / num_rounds
+    num_bytes = summary["bytes_sent_total"] / num_rounds
     if num_rounds <= 2 * _ROUNDS and method.num_syncers == 0:
-        ends = [event["time_s"] for event in result.history if event["kind"] == "round"]
-        time_s = summary["time_s"] - ends[-2]
-        num_bytes = result.ledger.total(round_index=num_rounds - 1)
-        before = result.ledger.total(round_index=num_rounds - 2)
-        if num_rounds > _ROUNDS and num_bytes > 1.5 * before > 0:  # it also sends what is left
-            time_s, num_bytes = ends[-2] - ends[-3], before
+        time_s, num_bytes = _steady_round(result, num_rounds)
     tokens_a_step = question.step_tokens / question.num_sites
     end_s, end_bytes = (0, 0) if method.workers_agree else _final_average(question, network)
     return RoundCost(
@@ -516,10 +545,26 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
     )
 
 
+def _steady_round(result: SimulationResult, num_rounds: int) -> tuple[float, float]:
+    """Return the seconds and the bytes of the latest round that is like those of a long run."""
+    ends = [event["time_s"] for event in result.history if event["kind"] == "round"]
+    last_bytes = result.ledger.total(round_index=num_rounds - 1)
+    previous_bytes = result.ledger.total(round_index=num_rounds - 2)
+    last_sends_the_rest = num_rounds > _ROUNDS and last_bytes > 1.5 * previous_bytes > 0
+    if last_sends_the_rest:
+        return ends[-2] - ends[-3], previous_bytes
+    return result.summary["time_s"] - ends[-2], last_bytes
+
+
+def _fits_steps_to_time(method: Method) -> bool:
+    return getattr(method, "local_steps", None) == "by_time"
+
+
 def _final_average(question: Question, network: Network) -> tuple[float, float]:
     """Return the seconds and a site's bytes of an all-reduce of the weights in fp32."""
     sites = question.num_sites
-    paths, pair_bytes = SimPaths(network, sites + 1), 2 * 4 * question.num_trained / sites
+    paths = SimPaths(network, sites + 1)
+    pair_bytes = 2 * 4 * question.num_trained / sites
     pairs = Counter(link for pair in permutations(range(sites), 2) for link in paths[pair].links)
     load = max((count / paths.capacity[link] for link, count in pairs.items()), default=0)
     return load * pair_bytes * RATE_PER_BYTE_PER_S, (sites - 1) * pair_bytes
@@ -531,11 +576,14 @@ def _is_unequal(network: Network) -> bool:
 
 def _num_rounds(network: Network, method: Method) -> int:
     """Return how many rounds show what one takes on average."""
-    if getattr(method, "local_steps", None) == "by_time":
+    if _fits_steps_to_time(method):
         return _MORE_ROUNDS
     meets_others = method.sends is not None and not method.sends.averages and not method.num_syncers
     mixes = {getattr(method, name, None) for name in ("mix1", "mix2")}
-    return _MORE_ROUNDS if _is_unequal(network) and (meets_others or mixes == {"pair"}) else _ROUNDS
+    changes_partners = meets_others or mixes == {"pair"}
+    if changes_partners and _is_unequal(network):
+        return _MORE_ROUNDS
+    return _ROUNDS
 
 
 def _with_steps(method: Method, steps: int) -> Method:
@@ -547,8 +595,9 @@ def _pauses_s(
 ) -> tuple[float, float]:
     """Return the seconds for which a round's exchanges stop training, and those of a checkpoint."""
     factor = METHOD_PAUSE_FACTORS.get(name, METHOD_PAUSE_FACTORS.get(method.name, 1.0))
-    factor *= question.inner_steps if method.name in EACH_STEP else 1
-    has_codec = method.sends is None or question.payload_dtype not in ("fp32", "fp64")
+    if method.name in EACH_STEP:
+        factor *= question.inner_steps
+    has_codec = method.sends is None or question.has_codec
     ranks = [site.num_gpus for site in question.sites]
     exchanges = [factor * exchange_s(question.num_trained, n, has_codec=has_codec) for n in ranks]
     if merges_fragments(method):

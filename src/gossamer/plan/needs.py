@@ -66,7 +66,7 @@ def replica_bytes(question: Question, method: Method) -> dict[str, float]:
     """Return the bytes of one replica by purpose, activations left out."""
     layout = question.model().layout
     training = Training(workers=question.num_sites)
-    if question.payload_dtype not in ("fp32", "fp64") and method.sends is not None:
+    if question.has_codec and method.sends is not None:
         method = method.model_copy(update={"codec": question.payload_dtype})
     unknown: dict[str, int | None] = {"cpu": None, "cuda": None}
     plan = plan_memory(layout, training, torch.device("cuda"), method=method, free=unknown)
@@ -83,7 +83,9 @@ def gpu_bytes(sizes: Mapping[str, float]) -> float:
 def site_state(question: Question, method: Method, sizes: Mapping[str, float]) -> StateBytes:
     """Return the part of `replica_bytes` that a site keeps in host memory, and its checkpoint."""
     held = sizes["parameters"] + sizes[_STATE]
-    saved = 0 if question.checkpoint_every == 0 else held + sizes["optimizer state"]
+    saved = held + sizes["optimizer state"]
+    if question.checkpoint_every == 0:
+        saved = 0
     vectors = 0.0
     if method.makes_own_steps or method.name.startswith(("gasloc", "factored_gossip")):
         vectors = method.temporary_vectors(question.num_sites)
@@ -102,11 +104,20 @@ def checkpoints(
         round_s=round_s,
         is_large=4 * question.num_trained >= SMALL_MODEL_BYTES,
     )
-    # Where checkpoints are several rounds apart, a run keeps one recent checkpoint less.
-    most = CHECKPOINTS_KEPT + older_kept(every * round_s) + (every < CHECKPOINTS_KEPT)
-    # A short run saves fewer: its first round, those that fall due, and its last.
-    count = min(most, 1 + math.ceil((num_rounds - 1) / every)) if every else 0
+    count = _checkpoints_on_disk(every, round_s, num_rounds)
     return Checkpoints(every, state.saved, count * state.saved, count)
+
+
+def _checkpoints_on_disk(every: int, round_s: float, num_rounds: float) -> int:
+    """Return the most checkpoints that a site holds at once, with the one that it writes."""
+    if not every:
+        return 0
+    most = CHECKPOINTS_KEPT + older_kept(every * round_s)
+    if every < CHECKPOINTS_KEPT:  # a run with frequent checkpoints keeps one more recent one
+        most += 1
+    # A run saves its first round, those that fall due, and its last.
+    num_saved = 1 + math.ceil((num_rounds - 1) / every)
+    return min(most, num_saved)
 
 
 def syncer_needs(
@@ -115,13 +126,16 @@ def syncer_needs(
     """Return the machine that merges the whole model in `cycle_s`; None without a syncer."""
     if not method.num_syncers:
         return None
-    layout, sites = question.model().layout, question.num_sites
+    layout = question.model().layout
+    sites = question.num_sites
     share = max(syncer_shares(question, method))
     values = share * question.num_trained
     held = syncer_state_bytes(layout, method, sites) * values / layout.numel
     encoded = question.payload_bytes / (4 * question.num_trained)
-    if (encoding := method.encoding(MethodState())).keeps_error:
-        encoded = answer_widths(encoding)[1] / 4  # the precise answers of a last merge have to fit
+    encoding = method.encoding(MethodState())
+    if encoding.keeps_error:  # the precise answers of a last merge have to fit
+        _, precise_width = answer_widths(encoding)
+        encoded = precise_width / 4
     unevenness = 1 if getattr(method, "splits_tensors", False) else 2  # by a whole embedding
     largest = min(share, unevenness / num_fragments(question, method))
     memory = syncer_peak_bytes(
@@ -133,13 +147,14 @@ def syncer_needs(
     )
     if question.merge_costs() is COMPILED:  # a syncer checks its memory after it has loaded Numba
         memory += NUMBA_BYTES
-    remote = sites - (method.spreads_syncers or question.syncer_site() is not None)
+    is_at_a_site = method.spreads_syncers or question.syncer_site() is not None
+    remote_sites = sites - 1 if is_at_a_site else sites
     cpu_s = question.merge_costs().syncer_s(values, sites)
     return SyncerNeeds(
         cores=max(1, math.ceil(round(cpu_s / cycle_s, 3))),
         memory=memory,
         disk=max(2, saving.count) * held,  # it always saves at its start and its end
-        rate=remote * share * question.payload_bytes / cycle_s,
+        rate=remote_sites * share * question.payload_bytes / cycle_s,
         is_spread=method.spreads_syncers,
         lacking_cores=_lacking_cores(cpu_times(question, method), cycle_s),
     )

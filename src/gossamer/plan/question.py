@@ -140,6 +140,11 @@ class PlannedSite(Settings):
         return Gpu(self.flops or known.flops, self.memory or known.memory)
 
     @property
+    def total_memory(self) -> float:
+        """Return the bytes of all the site's GPUs."""
+        return self.num_gpus * self.gpu.memory
+
+    @property
     def flops_per_s(self) -> float:
         """Return the operations per second that training gets out of all the site's GPUs."""
         return self.num_gpus * self.gpu.flops * self.share_of_peak
@@ -273,8 +278,15 @@ class Question(Settings):
     @property
     def frozen_bytes(self) -> float:
         """Return the size of the parameters that are not trained."""
-        frozen = self.model().num_parameters - (0 if self.lora else self.num_trained)
+        frozen: float = self.model().num_parameters
+        if not self.lora:  # adapters are no part of the model
+            frozen -= self.num_trained
         return frozen * BYTES_PER_VALUE[self.frozen_dtype]
+
+    @property
+    def has_codec(self) -> bool:
+        """Return whether the values are encoded before they are sent."""
+        return self.payload_dtype not in ("fp32", "fp64")
 
     @property
     def payload_bytes(self) -> float:
@@ -313,7 +325,9 @@ class Question(Settings):
         """Return the relay's site, or the open one with the fastest link; None: another machine."""
         if self.coordinator_host:
             hosts = [site.host for site in self.sites]
-            return hosts.index(self.coordinator_host) if self.coordinator_host in hosts else None
+            if self.coordinator_host not in hosts:
+                return None
+            return hosts.index(self.coordinator_host)
         network = self.links(num_syncers)
         if network.relayed_pairs() and network.relay is not None:
             return network.relay.worker
@@ -493,9 +507,11 @@ def build_question(
 def _check_frozen(question: Question) -> None:
     if question.lora and question.trainable:
         raise ConfigError("lora and trainable both say how much is trained; give one of them")
-    if question.num_trained > (most := question.model().num_parameters):
+    most = question.model().num_parameters
+    if question.num_trained > most:
+        key = "lora" if question.lora else "trainable"
         raise ConfigError(
-            f"{'lora' if question.lora else 'trainable'}: {format_count(question.num_trained)} "
+            f"{key}: {format_count(question.num_trained)} "
             f"trained parameters are more than the model's {format_count(most)}; lower it"
         )
     if "frozen_dtype" in question.model_fields_set and not question.is_partly_frozen:
@@ -507,9 +523,11 @@ def with_batch(question: Question) -> Question:
 
     Raises `ConfigError` where the given settings allow none, or not even one round.
     """
-    given, length = question.model_fields_set, question.sequence_length
+    given = question.model_fields_set
+    length = question.sequence_length
     shares = zip(question.sites, question.shares(), strict=True)
-    least = math.ceil(round(length * max(site.num_gpus / share for site, share in shares), 3))
+    fewest_sequences = max(site.num_gpus / share for site, share in shares)
+    least = math.ceil(round(length * fewest_sequences, 3))
     if "step_tokens" not in given:
         usual = question.step_tokens
         if question.step_time is None:  # a measured step had the default batch

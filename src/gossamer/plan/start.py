@@ -55,11 +55,9 @@ def start_together(question: Question, found: RunEstimate) -> Start:
     Raises `ConfigError` for a method that needs a recipe.
     """
     name, question = settled(found.method, found.applied_to(question))
-    factors = found.token_factors
-    factor = factors.high if factors is not None and factors.high < math.inf else 1.0
     settings = planned_settings(question, name)
     method = planned_method(question, name)
-    steps = math.ceil(round(found.num_rounds * method.inner_steps * factor, 6))
+    steps = math.ceil(round(found.num_rounds * method.inner_steps * _token_factor(found), 6))
     hub = _hub(question, method.num_syncers)
     sites = list(zip(question.sites, question.shares(), strict=True))
     if method.moments_are_shared:
@@ -73,6 +71,14 @@ def start_together(question: Question, found: RunEstimate) -> Start:
     )
 
 
+def _token_factor(found: RunEstimate) -> float:
+    """Return the factor on the tokens for data parallel's loss; 1 if no known factor reaches it."""
+    factors = found.token_factors
+    if factors is None or factors.high == math.inf:
+        return 1.0
+    return factors.high
+
+
 @dataclass(frozen=True, slots=True)
 class _Hub:
     """The machine of the coordinator and the syncer; `is_local`: the plan names no machine."""
@@ -82,7 +88,7 @@ class _Hub:
     is_local: bool
 
     def host_of(self, site: PlannedSite) -> str:
-        return site.host or (_LOOPBACK if self.is_local else _UNKNOWN_HOST)
+        return site.host or _default_host(is_local=self.is_local)
 
     def line(self, program: str, *arguments: str) -> str:
         """Return a command; on one machine it is of this installation, and does not block."""
@@ -103,11 +109,19 @@ def _hub(question: Question, num_syncers: int) -> _Hub:
     is_local = not question.coordinator_host and not any(site.host for site in question.sites)
     network = question.links(num_syncers)
     index = question.coordinator_site(num_syncers)
-    role = ", which also relays" if network.relayed_pairs() else ""
-    site = None if index is None else question.sites[index]
-    host = question.coordinator_host if site is None else site.host
-    place = "a machine that all sites can dial" if site is None else str(site)
-    return _Hub(host or (_LOOPBACK if is_local else _UNKNOWN_HOST), place + role, is_local)
+    if index is None:
+        host = question.coordinator_host
+        place = "a machine that all sites can dial"
+    else:
+        host = question.sites[index].host
+        place = str(question.sites[index])
+    if network.relayed_pairs():
+        place += ", which also relays"
+    return _Hub(host or _default_host(is_local=is_local), place, is_local)
+
+
+def _default_host(*, is_local: bool) -> str:
+    return _LOOPBACK if is_local else _UNKNOWN_HOST
 
 
 def _start(
@@ -121,10 +135,9 @@ def _start(
     name, settings = named
     method = as_run(build_method(name, settings), plan)
     address = join_address(hub.host, question.port)
-    written = ",".join(f"{k}={v}" for k, v in settings.items() if not k.startswith("syncers"))
-    run = ["--workers", str(len(sites)), *["--spread-syncers"] * method.spreads_syncers]
-    if written or name != RECOMMENDED:
-        run = ["--method", f"{name}:{written}" if written else name, *run]
+    run = [*_method_option(name, settings), "--workers", str(len(sites))]
+    if method.spreads_syncers:
+        run.append("--spread-syncers")
     if plan.batch_divisor > 1:  # "auto" would divide only an accumulation, and only for epochs
         run += ["--set", "train.global_batch=keep"]
     if question.checkpoint_every is not None:
@@ -136,22 +149,35 @@ def _start(
         run += ["--set", f"train.batch_sizes={json.dumps(sizes, separators=(',', ':'))}"]
     prepare = hub.line("gossamer", "prepare", *run, "--coordinator", address, "--out", _FOLDER)
     has_open_syncer = method.num_syncers and question.syncer_inbound and not method.spreads_syncers
-    syncer = ["--syncer-port", str(question.port + 1 + len(sites))]
+    first_site_port = question.port + 1
+    first_syncer_port = first_site_port + len(sites)
+    syncer = ["--syncer-port", str(first_syncer_port)] if has_open_syncer else []
     commands = [
         f"# once; then copy each machine's file from {_FOLDER}/ to it",
         prepare.removesuffix(" &"),
         f"# the coordinator, at {printable(hub.place)}",
-        hub.start("coordinator.json", *(syncer if has_open_syncer else [])),
+        hub.start("coordinator.json", *syncer),
     ]
     for index, (site, _) in enumerate(sites):
         is_open = len(sites) > 1 and index not in question.closed_sites()
-        own = join_address(site.host or "0.0.0.0", question.port + 1 + index)
-        listen = ["--listen", own] if is_open and not hub.is_local else []
-        if listen and method.spreads_syncers:  # sites may share a host
-            listen += ["--syncer-port", str(question.port + 1 + len(sites) + 2 * index)]
+        listen = []
+        if is_open and not hub.is_local:
+            listen += ["--listen", join_address(site.host or "0.0.0.0", first_site_port + index)]
+            if method.spreads_syncers:  # sites may share a host
+                listen += ["--syncer-port", str(first_syncer_port + 2 * index)]
         commands += _site_lines(hub, site, index, tokens[index], listen)
     assert plan.steps is not None
     return Start(math.ceil(plan.steps / method.inner_steps), _call(method, plan), tuple(commands))
+
+
+def _method_option(name: str, settings: dict[str, Any]) -> list[str]:
+    """Return `--method` with the settings but those of syncers; nothing for the plain default."""
+    written = ",".join(f"{k}={v}" for k, v in settings.items() if not k.startswith("syncers"))
+    if written:
+        return ["--method", f"{name}:{written}"]
+    if name == RECOMMENDED:
+        return []
+    return ["--method", name]
 
 
 def _call(method: Method, plan: StepPlan) -> str:
@@ -159,7 +185,8 @@ def _call(method: Method, plan: StepPlan) -> str:
     more = ""
     if not method.is_built_in:  # no code comes from the coordinator
         values = method.model_dump(exclude_unset=True).items()
-        more += f", method={type(method).__name__}({', '.join(f'{k}={v!r}' for k, v in values)})"
+        arguments = ", ".join(f"{k}={v!r}" for k, v in values)
+        more = f", method={type(method).__name__}({arguments})"
     step = "run.step(train_step(batch))  # your step, which returns its loss"
     if method.makes_own_steps:
         step = "run.step(closure)  # in place of optimizer.step(closure)"
@@ -201,7 +228,9 @@ def _site_lines(
 ) -> list[str]:
     rendezvous = join_address(hub.host_of(site), _RENDEZVOUS_PORT + index)
     machines, gpus = site.machines
-    words = ["srun"] * (machines > 1) + _torchrun(machines, gpus, rendezvous)
+    words = _torchrun(machines, gpus, rendezvous)
+    if machines > 1:
+        words.insert(0, "srun")
     command = hub.start(f"site-{index}.json", *options, "--", *words)
     return [_place(site, tokens, "in a Slurm job of"), command]
 

@@ -47,15 +47,19 @@ class MergeCycle:
 
 def num_fragments(question: Question, method: Method) -> int:
     """Return the number of merges in a cycle."""
-    return method.num_fragments(question.num_trained) if isinstance(method, DecoupledDiLoCo) else 1
+    if isinstance(method, DecoupledDiLoCo):
+        return method.num_fragments(question.num_trained)
+    return 1
 
 
 def open_share(question: Question, method: Method) -> float:
     """Return the largest share of the model that is in open pulls at once."""
-    values, count = question.num_trained, num_fragments(question, method)
+    values = question.num_trained
+    count = num_fragments(question, method)
     width = max(1.0, question.payload_bytes / values)  # a precise answer has to fit
     further = open_values_max(values / method.num_syncers, question.num_sites, width)
-    return min(1.0, method.num_syncers * (1 + further * count // values) / count)
+    open_at_a_syncer = 1 + further * count // values
+    return min(1.0, method.num_syncers * open_at_a_syncer / count)
 
 
 def _num_rounds(question: Question, method: Method) -> int:
@@ -78,7 +82,8 @@ def wanted_interval(question: Question, method: Method, step_s: float) -> int:
 
 def syncer_shares(question: Question, method: Method) -> list[float]:
     """Return each syncer's share of the model; they differ if tensors stay whole."""
-    count, layout = method.num_syncers, question.model().layout
+    count = method.num_syncers
+    layout = question.model().layout
     if count == 1 or question.is_partly_frozen:  # the layout is not that of the adapters
         return [1 / count] * count
     shares = (method.syncer_share(layout, index) for index in range(count))
@@ -104,6 +109,40 @@ def cpu_times(question: Question, method: Method) -> CpuTimes:
     )
 
 
+def _syncer_hosts(question: Question, method: Method) -> list[int]:
+    """Return the peer whose link each syncer uses: a site, or the syncer's own machine."""
+    if method.spreads_syncers:
+        return list(range(question.num_sites))
+    home = question.syncer_site()
+    return [question.num_sites if home is None else home]
+
+
+def _transfer_times(
+    question: Question, method: Method, network: Network, merges: float
+) -> dict[int, float]:
+    """Return the seconds of a cycle's transfers, for each site that has a syncer elsewhere.
+
+    Args:
+        merges: those of one syncer in a cycle; each costs a round trip.
+    """
+    sites = question.num_sites
+    hosts = _syncer_hosts(question, method)
+    parts = dict(zip(hosts, syncer_shares(question, method), strict=True))
+    paths = SimPaths(network, sites + 1)
+    ways = {(m, s): (paths[m, s], paths[s, m]) for m in range(sites) for s in hosts if m != s}
+    busy_s = defaultdict[int, float](float)
+    size = question.payload_bytes * RATE_PER_BYTE_PER_S
+    for (_, host), (up, down) in ways.items():
+        for link in up.links + down.links:
+            busy_s[link] += size * parts[host] / paths.capacity[link]
+    times = defaultdict[int, float](float)
+    for (site, _), (up, down) in ways.items():
+        busiest_s = max(busy_s[link] for link in up.links + down.links)
+        round_trips_s = merges * (up.latency_ns + down.latency_ns) / 1e9
+        times[site] = max(times[site], busiest_s + round_trips_s)
+    return times
+
+
 def _pulls_s(transfer_s: float, step_s: float, opened: float) -> float:
     """Return the cycle that the pulls allow, if only the share `opened` is awaited at once.
 
@@ -124,25 +163,13 @@ def merge_cycle(
     Args:
         precise_size: the size of a precise merge's payloads, as a multiple of the usual one.
     """
-    sites, home = question.num_sites, question.syncer_site()
-    hosts = range(sites) if method.spreads_syncers else [sites if home is None else home]
-    parts = dict(zip(hosts, syncer_shares(question, method), strict=True))
-    paths = SimPaths(network, sites + 1)
-    ways = {(m, s): (paths[m, s], paths[s, m]) for m in range(sites) for s in hosts if m != s}
-    busy_s = defaultdict[int, float](float)
-    size = question.payload_bytes * RATE_PER_BYTE_PER_S
-    for (_, host), (up, down) in ways.items():
-        for link in up.links + down.links:
-            busy_s[link] += size * parts[host] / paths.capacity[link]
-    merges = num_fragments(question, method) / len(hosts)
-    times = defaultdict[int, float](float)
-    for (site, _), (up, down) in ways.items():
-        time_s = max(busy_s[link] for link in up.links + down.links)
-        times[site] = max(times[site], time_s + merges * (up.latency_ns + down.latency_ns) / 1e9)
+    merges = num_fragments(question, method) / len(_syncer_hosts(question, method))
+    times = _transfer_times(question, method, network, merges)
     awaited_s = median_low(times.values()) + _AWAITED_ROUNDS * round_s
     shares = question.shares()
     arithmetic_s = max(cpu_times(question, method))
-    step_s, opened = round_s / method.inner_steps, open_share(question, method)
+    step_s = round_s / method.inner_steps
+    opened = open_share(question, method)
     wanted = wanted_interval(question, method, step_s)
     if wanted < method.inner_steps:
         open_fragments = math.floor(OPEN_SHARE * merges) + 1
