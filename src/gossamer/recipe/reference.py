@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Literal, get_args, get_origin
+from typing import Any, Literal, NamedTuple, get_args, get_origin
 
 import tomli_w
 from pydantic import BaseModel
@@ -20,11 +20,20 @@ from gossamer.settings import Settings
 from gossamer.tasks.registry import TASKS
 from gossamer.utils.units import Count, Duration, Rate, write_duration, write_rate
 
+
+class _Quantity(NamedTuple):
+    """A kind of value that is written with a unit."""
+
+    annotation: Any
+    example: str
+    write: Callable[[float], str]
+
+
 _WIDTH = 100
-_QUANTITIES: tuple[tuple[Any, str, Callable[[float], str]], ...] = (
-    (Duration, "30s", write_duration),
-    (Rate, "100Mbit/s", write_rate),
-    (Count, "1.5B", "{:g}".format),
+_QUANTITIES = (
+    _Quantity(Duration, "30s", write_duration),
+    _Quantity(Rate, "100Mbit/s", write_rate),
+    _Quantity(Count, "1.5B", "{:g}".format),
 )
 _PLAIN: dict[Any, Any] = {bool: True, int: 1, float: 1.0, str: "..."}
 
@@ -120,9 +129,9 @@ def _key(name: str, field: FieldInfo) -> Iterator[str]:
     else:
         quantity = _quantity(field.metadata)
         value = to_jsonable_python(default, exclude_none=True)
-        yield _line(
-            name, value if quantity is None or isinstance(value, str) else quantity[2](value)
-        )
+        if quantity is not None and not isinstance(value, str):
+            value = quantity.write(value)
+        yield _line(name, value)
 
 
 def _line(name: str, value: Any) -> str:
@@ -143,7 +152,11 @@ def _allowed(annotation: Any) -> list[str]:
     """Return the words that a key allows, where it allows nothing else."""
     if get_origin(annotation) is Literal:
         return [_inline(word) for word in get_args(annotation)]
-    return next((found for part in get_args(annotation) if (found := _allowed(part))), [])
+    for part in get_args(annotation):
+        words = _allowed(part)
+        if words:
+            return words
+    return []
 
 
 def example_of(field: FieldInfo) -> Any:
@@ -153,15 +166,19 @@ def example_of(field: FieldInfo) -> Any:
     return _example(field.annotation, field.metadata)
 
 
-def _quantity(metadata: list[Any]) -> tuple[Any, str, Callable[[float], str]] | None:
-    """Return the kind of quantity that a field holds: its type, an example, and its writer."""
-    return next((q for q in _QUANTITIES if any(m in metadata for m in get_args(q[0])[1:])), None)
+def _quantity(metadata: list[Any]) -> _Quantity | None:
+    """Return the kind of quantity that a field with this metadata holds, if any."""
+    for quantity in _QUANTITIES:
+        _, *marks = get_args(quantity.annotation)
+        if any(mark in metadata for mark in marks):
+            return quantity
+    return None
 
 
 def _example(annotation: Any, metadata: list[Any]) -> Any:
     quantity = _quantity(metadata)
     if quantity is not None:
-        return quantity[1]
+        return quantity.example
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         needed = {k: f for k, f in annotation.model_fields.items() if f.is_required()}
         shown = needed or dict(list(annotation.model_fields.items())[:1])
@@ -172,9 +189,14 @@ def _example(annotation: Any, metadata: list[Any]) -> Any:
         return [_example(get_args(annotation)[0], [])]
     least = next((m.ge for m in metadata if getattr(m, "ge", None) is not None), None)
     if annotation in _PLAIN:
-        return _PLAIN[annotation] if least is None else type(_PLAIN[annotation])(max(least, 1))
+        if least is None:
+            return _PLAIN[annotation]
+        return annotation(max(least, 1))
     for part in get_args(annotation):  # X | None, Annotated[X, ...]
-        if part is not type(None) and part not in metadata:
-            inner = get_args(part)[1:] if hasattr(part, "__metadata__") else ()
-            return _example(get_args(part)[0] if inner else part, [*metadata, *inner])
+        if part is type(None) or part in metadata:
+            continue
+        if hasattr(part, "__metadata__"):
+            inner, *marks = get_args(part)
+            return _example(inner, [*metadata, *marks])
+        return _example(part, metadata)
     raise NotImplementedError(f"no example of {annotation!r}")

@@ -91,7 +91,8 @@ class BottleneckWatch:
         found |= short_of_cores
         # A process without CPU time also sends and receives slowly.
         blames_links = not short_of_cores and "links" not in self._said
-        if blames_links and (known := rates()):
+        known = rates() if blames_links else {}
+        if known:
             if remedies.merges_fragments(self._method):
                 found |= self._late_merges(rounds, known, size)
             else:
@@ -99,8 +100,9 @@ class BottleneckWatch:
         self._streaks = {key: self._streaks.get(key, 0) + 1 for key in found}
         lines = []
         for key, line in found.items():
-            if self._streaks[key] >= PERIODS and key[0] not in self._said:
-                self._said.add(key[0])
+            topic, _ = key
+            if self._streaks[key] >= PERIODS and topic not in self._said:
+                self._said.add(topic)
                 lines.append(line)
         return lines
 
@@ -114,9 +116,10 @@ class BottleneckWatch:
             count = now.rounds - before.rounds
             if count < max(1, int(_PERIOD_SHARE * before.rounds)):
                 return {}
-            own = rounds[worker] = _Round.between(before, now)
+            own = _Round.between(before, now)
             if count * own.time_s < self._period_least_s or own.train_s <= 0:
                 return {}
+            rounds[worker] = own
         self._before = sums
         return rounds
 
@@ -131,7 +134,8 @@ class BottleneckWatch:
             own = rounds[worker]
             more_s = own.train_s - usual.train_s
             is_awaited = usual.blocked_s - own.blocked_s >= more_s / 4
-            if is_awaited and own.time_s >= _STRAGGLER * (own.time_s - more_s):
+            lengthens_rounds = own.time_s >= _STRAGGLER * (own.time_s - more_s)
+            if is_awaited and lengthens_rounds:
                 found["speed", worker] = (
                     f"{self._name(worker)} is a straggler, and the others wait for it: its steps "
                     f"of a round take {format_duration(own.train_s)}, the other workers' steps "
@@ -181,7 +185,8 @@ class BottleneckWatch:
         rates = {pair: rate for pair, rate in rates.items() if present.issuperset(pair)}
         if not rates or blocked_s < (_STRAGGLER - 1) * train_s:
             return {}
-        rate, slow = min(rates.values()), None
+        rate = min(rates.values())
+        slow = None
         if self._syncers:
             rate = median(rates.values())
         elif getattr(self._method, "local_steps", "") == "by_time":
@@ -189,10 +194,13 @@ class BottleneckWatch:
         else:
             slow = _slow_link(rates)
         pair_bytes = median(own.pair_bytes for own in rounds.values())
-        if pair_bytes / rate < blocked_s / 2 or (slow is None and blocked_s <= train_s):
+        transfer_s = pair_bytes / rate
+        explains_wait = transfer_s >= blocked_s / 2
+        is_serious = slow is not None or blocked_s > train_s
+        if not (explains_wait and is_serious):
             return {}
         hidden_s = fmean(own.hidden_s for own in rounds.values())
-        exchange = remedies.RoundSeconds(train_s, blocked_s, hidden_s, pair_bytes / rate)
+        exchange = remedies.RoundSeconds(train_s, blocked_s, hidden_s, transfer_s)
         fitting = remedies.for_exchanges(self._method, size, exchange)
         times = (
             f"a round trains for {format_duration(train_s)} and waits for "
@@ -227,19 +235,9 @@ class BottleneckWatch:
         if not loads:
             return {}
         pair = max(loads, key=loads.__getitem__)
-        goodput = fmean((own.train_s - own.discarded_s) / own.time_s for own in rounds.values())
-        discarded = fmean(own.discarded_s / own.train_s for own in rounds.values())
-        waits = getattr(method, "waits", None) or getattr(method, "quorum", 1) > 1
-        wasted = 1 - goodput if waits else discarded  # other pauses are not the links'
         due_bytes = up if across else up * method.num_syncers
-        answered = min(own.sent_bytes for own in rounds.values()) / due_bytes
-        if loads[pair] > 1 - _WASTED and answered < 1 - _WASTED:
-            symptom = "merges fall behind"
-        elif loads[pair] > 0.5 and wasted > _WASTED:
-            symptom = f"goodput is {max(0.0, goodput):.0%}"
-        elif discarded > _WASTED and loads[pair] > 0.1 and remedies.has_fixed_overlap(method):
-            symptom = f"{min(1.0, discarded):.0%} of the work is discarded"
-        else:
+        symptom = self._symptom_of_load(loads[pair], rounds, due_bytes)
+        if symptom is None:
             return {}
         unmeasured = 0.0 if across else loads[pair] * down / up  # no merge has come back yet
         load = remedies.Load(
@@ -255,6 +253,28 @@ class BottleneckWatch:
             + remedies.for_merges(method, size, load, self._num_workers)
         )
         return {("links", None): line}
+
+    def _symptom_of_load(
+        self, load: float, rounds: Mapping[int, _Round], due_bytes: float
+    ) -> str | None:
+        """Return the harm that a path explains which is busy for the share `load` of a round.
+
+        Args:
+            due_bytes: what a learner sends in a round if no merge is late.
+        """
+        method = self._method
+        answered = min(own.sent_bytes for own in rounds.values()) / due_bytes
+        if load > 1 - _WASTED and answered < 1 - _WASTED:
+            return "merges fall behind"
+        goodput = fmean((own.train_s - own.discarded_s) / own.time_s for own in rounds.values())
+        discarded = fmean(own.discarded_s / own.train_s for own in rounds.values())
+        waits = getattr(method, "waits", None) or getattr(method, "quorum", 1) > 1
+        wasted = 1 - goodput if waits else discarded  # other pauses are not the links'
+        if load > 0.5 and wasted > _WASTED:
+            return f"goodput is {max(0.0, goodput):.0%}"
+        if load > 0.1 and discarded > _WASTED and remedies.has_fixed_overlap(method):
+            return f"{min(1.0, discarded):.0%} of the work is discarded"
+        return None
 
     def _name(self, peer_id: int) -> str:
         is_syncer = peer_id in self._syncers

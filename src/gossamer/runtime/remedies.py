@@ -64,7 +64,8 @@ def for_straggler(method: Method, speed: float) -> str:
 
 def for_slow_link(method: Method, exchange: RoundSeconds) -> str:
     """Return what spares the others one worker's slow link."""
-    prefix = "" if getattr(method, "local_steps", None) in ("equal", "by_speed") else "gasloc:"
+    has_the_setting = getattr(method, "local_steps", None) in ("equal", "by_speed")
+    prefix = "" if has_the_setting else "gasloc:"
     waiting = exchange.blocked_s / exchange.train_s
     budget = {"round_budget": 1} if waiting < 1 else {}  # the default accepts a short wait
     effect = "do not wait" if SHARE_MIN * waiting <= 1 else "wait less"
@@ -76,15 +77,15 @@ def for_exchanges(method: Method, size: ModelSize, exchange: RoundSeconds) -> st
     total_s = exchange.blocked_s + exchange.hidden_s
     transfer_s = min(total_s, exchange.transfer_s)
     has_blocking_mix = getattr(method, "mix2", "none") != "none"
-    is_hidden = exchange.hidden_s > 0.9 * exchange.train_s and not has_blocking_mix
+    overlaps_whole_round = exchange.hidden_s > 0.9 * exchange.train_s
     # Fragments are due after a number of steps that does not grow with H.
-    is_hidden = is_hidden and not hasattr(method, "fragments")
+    has_due_fragments = hasattr(method, "fragments")
+    is_hidden = overlaps_whole_round and not has_blocking_mix and not has_due_fragments
     room_s = exchange.train_s * (1.0 if is_hidden else _WAITING)
     if method.name in EACH_STEP:
         # An all-reduce sends up to twice as much as an exchange with one peer.
-        bytes_factor = (1 if method.name == "data_parallel" else 2) / _share(
-            size, method.codec_in_use
-        )
+        all_reduce_factor = 1 if method.name == "data_parallel" else 2
+        bytes_factor = all_reduce_factor / _share(size, method.codec_in_use)
         steps = _rounded_up(bytes_factor * total_s / (_WAITING * exchange.train_s))
         return _sentence([f"diloco:inner_steps={steps}"])
     if not method.is_built_in:  # how its traffic depends on its settings is unknown
@@ -102,9 +103,8 @@ def for_exchanges(method: Method, size: ModelSize, exchange: RoundSeconds) -> st
 def cycle_bytes(method: Method, size: ModelSize, num_workers: int) -> tuple[float, float, float]:
     """Return a round's bytes on one path: learner to syncer, back, and between two syncers."""
     syncers = method.num_syncers
-    up, down = (
-        size.num_bytes * _share(size, c) for c in (method.codec_in_use, _codec_down(method))
-    )
+    up = size.num_bytes * _share(size, method.codec_in_use)
+    down = size.num_bytes * _share(size, _codec_down(method))
     if _is_across(method):
         return size.num_bytes, down, up * (num_workers / syncers + 1) / syncers
     return up / syncers, down / syncers, 0.0
@@ -124,8 +124,9 @@ def traffic_line(
     Args:
         start_bytes: what the syncers have fetched from the sites before the first merge.
     """
-    syncers, cycle = method.num_syncers, cycle_bytes(method, size, num_workers)
-    up, down, across = (num_rounds * method.inner_steps / interval * part for part in cycle)
+    syncers = method.num_syncers
+    num_merges = num_rounds * method.inner_steps / interval
+    up, down, across = (num_merges * part for part in cycle_bytes(method, size, num_workers))
     up += start_bytes / num_workers / syncers
     if _is_across(method):
         sent = f"each site's syncer about {format_bytes((syncers - 1) * across)}"
@@ -139,12 +140,15 @@ def traffic_line(
             f"each site about {format_bytes(syncers * up)}, and {'each' if syncers > 1 else 'the'} "
             f"syncer {format_bytes(num_workers * down)}"
         )
-    # A limit on the bandwidth keeps the codec and the outer step; a fixed interval would not.
-    advice = ". To send less, which can raise the loss, give `gossamer start` a --rate"
-    return (
+    line = (
         f"the run merges about every {interval:.0f} steps. Expected to send in total, as updates: "
-        f"{sent}{advice if num_workers * syncers * (up + down) >= _NOTABLE_BYTES else ''}"
+        f"{sent}"
     )
+    total_bytes = num_workers * syncers * (up + down)
+    if total_bytes >= _NOTABLE_BYTES:
+        # A limit on the bandwidth keeps the codec and the outer step; a fixed interval would not.
+        line += ". To send less, which can raise the loss, give `gossamer start` a --rate"
+    return line
 
 
 def has_fixed_overlap(method: Method) -> bool:
@@ -166,7 +170,8 @@ def for_merges(method: Method, size: ModelSize, load: Load, num_workers: int) ->
         return first
     choices = _choices(method, size, excess)
     is_at_sites = _is_across(method) or method.spreads_syncers
-    if load.is_even and not is_at_sites and num_workers > 2 * method.num_syncers:
+    has_crowded_syncers = load.is_even and num_workers > 2 * method.num_syncers
+    if has_crowded_syncers and not is_at_sites:
         # A syncer's link has carried M / S models; a site's would carry 2 (M - 1) / M.
         share = 2 * (num_workers - 1) * method.num_syncers / num_workers**2
         spread = [f"syncers={num_workers},syncers_at=sites"]
@@ -199,19 +204,23 @@ def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float
 
     def steps(factor: float) -> str:
         # Fragments may have to be spread evenly over a round.
-        unit = 1 if merges_fragments(method) else getattr(method, "fragments", None) or 1
+        unit = 1
+        if not merges_fragments(method):
+            unit = getattr(method, "fragments", None) or 1
         count = math.ceil(_rounded_up(method.inner_steps * factor) / unit) * unit
         # `inner_steps` alone would end frequent merges, and with them the codec of fewest bits.
-        is_frequent = getattr(method, "merge_every", None) == "auto"
-        return f"inner_steps={count}" + ",merge_every=auto" * is_frequent
+        if getattr(method, "merge_every", None) == "auto":
+            return f"inner_steps={count},merge_every=auto"
+        return f"inner_steps={count}"
 
     def smaller(present: str, other: str) -> str:
         return other if _share(size, other) < _share(size, present) else present
 
     present = {"codec": method.codec_in_use, "codec_down": _codec_down(method)}
     has_down = hasattr(method, "codec_down") and not _is_across(method)
+    codecs = () if method.sends is None else _CODECS
     encoded = []
-    for codec in () if method.sends is None else _CODECS:
+    for codec in codecs:
         if method.model_copy(update={"codec": codec}).codec_risk():
             continue
         new = {**present, "codec": smaller(method.codec_in_use, codec)}
@@ -220,7 +229,9 @@ def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float
         factor = excess(*new.values())
         if factor < 0.9 * excess(*present.values()):
             changed = [f"{key}={value}" for key, value in new.items() if value != present[key]]
-            encoded.append((max(1.0, factor), ",".join(changed + [steps(factor)] * (factor > 1))))
+            if factor > 1:
+                changed.append(steps(factor))
+            encoded.append((max(1.0, factor), ",".join(changed)))
     best = sorted(encoded, key=lambda choice: choice[0])[:1]
     return [*(written for _, written in best), steps(excess(*present.values()))]
 

@@ -20,6 +20,19 @@ PERIOD_LEAST_S = 2.0
 _MERGES_MEASURED = 3
 
 
+def _running(records: Sequence[MemberRecord]) -> list[int]:
+    return [record.worker for record in workers_of(records) if record.phase == "running"]
+
+
+def _own_steps_per_counted(first: Report, last: Report) -> float:
+    """Return a site's steps for each that the run counts: of shared data, a fast one takes more."""
+    own = (last.steps_here or 0) - (first.steps_here or 0)
+    counted = last.step - first.step
+    if own <= 0 or counted <= 0:
+        return 1
+    return own / counted
+
+
 class Adviser:
     """The coordinator's watch for bottlenecks, equal batches, and unequal rates or data.
 
@@ -57,35 +70,34 @@ class Adviser:
         self._size = report.size or self._size
         if generation != self._learning_rates.generation:
             self._learning_rates = RateComparison(generation)
-        if line := self._learning_rates.warning(report.worker, report.learning_rates):
+        line = self._learning_rates.warning(report.worker, report.learning_rates)
+        if line:
             self.warn(line)
 
     def tell_traffic(self, report: Report, view: Callable[[], View], num_rounds: int) -> None:
         """Say once what a run that chooses its merge interval will send, when that is measured."""
-        method, size, now = self._untold, report.size, report.sums
-        if not (method and size and now.merges[0]):
+        method = self._untold
+        size = report.size
+        num_merges, merged_steps = report.sums.merges
+        if not (method and size and num_merges):
             return
         first = self._first_reports.setdefault(report.worker, report)  # the first merges come late
-        before = first.sums
-        merges, steps = now.merges[0] - before.merges[0], now.merges[1] - before.merges[1]
-        if merges >= _MERGES_MEASURED and steps > 0:
-            self._untold = None
-            num_workers = max(1, len(view().running_workers()))
-            start = 0 if view().has_one_start else size.num_bytes
-            # Of shared data, a faster site takes more steps than the run counts.
-            here, counted = (
-                (report.steps_here or 0) - (first.steps_here or 0),
-                report.step - first.step,
-            )
-            rounds = num_rounds * (here / counted if min(here, counted) > 0 else 1)
-            line = traffic_line(
-                method, size, num_workers, rounds, steps / merges, start_bytes=start
-            )
-            notify("expected_traffic", line, severity="info")
+        merges_before, steps_before = first.sums.merges
+        merges = num_merges - merges_before
+        steps = merged_steps - steps_before
+        if merges < _MERGES_MEASURED or steps <= 0:
+            return
+        self._untold = None
+        num_workers = max(1, len(view().running_workers()))
+        start = 0 if view().has_one_start else size.num_bytes
+        rounds = num_rounds * _own_steps_per_counted(first, report)
+        line = traffic_line(method, size, num_workers, rounds, steps / merges, start_bytes=start)
+        notify("expected_traffic", line, severity="info")
 
     def compare(self, early: EarlyLosses) -> None:
         """Warn if a worker's first losses are those of another."""
-        if line := self._same_batches.warning(early.worker, early.losses):
+        line = self._same_batches.warning(early.worker, early.losses)
+        if line:
             self.warn(line)
 
     def compare_data(
@@ -94,8 +106,9 @@ class Adviser:
         """Warn if a site's own data is out of balance, by each site's newest round."""
         if agreed and agreed.sites and all(site.is_shared for site in agreed.sites):
             return
-        running = (s.worker for s in workers_of(records) if s.phase == "running")
-        if line := self._balance.look({w: SiteWork.of(latest.get(w, {})) for w in running}):
+        work = {worker: SiteWork.of(latest.get(worker, {})) for worker in _running(records)}
+        line = self._balance.look(work)
+        if line:
             self.warn(line)
 
     def look(self, records: Sequence[MemberRecord]) -> None:
@@ -107,8 +120,7 @@ class Adviser:
             pairs = (pair for record in records for pair in record.pairs)
             return {(p.source, p.destination): p.bytes_per_s for p in pairs if p.bytes_per_s}
 
-        running = (s.worker for s in workers_of(records) if s.phase == "running")
-        sums = {worker: self._sums[worker] for worker in running if worker in self._sums}
+        sums = {worker: self._sums[worker] for worker in _running(records) if worker in self._sums}
         self._watch.machines = {record.worker: record.machine for record in records}
         for line in self._watch.look(sums, rates, self._size):
             self.warn(line)
