@@ -135,9 +135,8 @@ class CheckpointWriter:
             "lost": list(run.lost),
             "flying": flying,
         }
-        here = {*run.in_method, *run.waiting} | {
-            p for p in run.syncers if p not in run.syncer_absences
-        }
+        live_syncers = [p for p in run.syncers if p not in run.syncer_absences]
+        here = {*run.in_method, *run.waiting, *live_syncers}
         writer = cls(round_index, folder, run.loop.time_ns(), begun, here)
         for peer_id in range(len(run.replicas)):
             if peer_id not in here:
@@ -179,9 +178,11 @@ class CheckpointWriter:
             anchored = run.anchored.get(peer_id)
             if state is not None:
                 anchored = run.method.anchored(state, replica.layout, run.num_workers)
-            tensors |= anchored.tensors() if anchored else {}
+            if anchored:
+                tensors |= anchored.tensors()
         self._write(_name_of(peer_id, is_syncer=is_syncer), tensors)
-        absence = (run.syncer_absences if is_syncer else run.absences).get(peer_id)
+        absences = run.syncer_absences if is_syncer else run.absences
+        absence = absences.get(peer_id)
         self.processes[peer_id] = {
             "syncer": is_syncer,
             "time_ns": run.loop.time_ns(),
@@ -216,12 +217,14 @@ class CheckpointWriter:
         ]
         letters, payloads = run.letters.end_snapshot()
         self._write("letters", payloads)
-        self._write("observed", observed[1])
+        observed_values, observed_tensors = observed
+        self._write("observed", observed_tensors)
+        weights = run.engine.data_weights
         document = {
             "schema_version": SCHEMA_VERSION,
             "header": json.loads(run.header),
             "model": run.model,
-            **({"data_weights": list(shares)} if (shares := run.engine.data_weights) else {}),
+            **({"data_weights": list(weights)} if weights else {}),
             "round": self.round_index,
             "time_ns": self.begun_ns,
             "begun": self.begun,
@@ -229,7 +232,7 @@ class CheckpointWriter:
             "letters": letters,
             "later": run.messages.take_log(self.round_index),
             "history": run.history,
-            "observed": observed[0],
+            "observed": observed_values,
             "ledger": [list(entry) for entry in self.ledger + rest],
         }
         seal(self._temporary, document)
@@ -257,7 +260,8 @@ def _name_of(peer_id: int, *, is_syncer: bool) -> str:
 def _rotate(newest: Path) -> None:
     """Remove old checkpoints. Later ones do not count, as the run will write them again."""
     saved = list(complete(newest.parent).values())
-    for old in saved[: saved.index(newest) + 1][:-KEPT]:
+    up_to_newest = saved[: saved.index(newest) + 1]
+    for old in up_to_newest[:-KEPT]:
         remove(old)
 
 
@@ -347,7 +351,8 @@ def load_checkpoint(path: Path, header: str, model: Mapping[str, Any] | None = N
     document = read_sealed(folder)
     if "header" not in document:
         raise CheckpointError(f"{folder} is not a checkpoint of a simulation")
-    if is_old := is_unsealed(document):
+    is_old = is_unsealed(document)
+    if is_old:
         document = upgrade_simulation(document, json.loads(header))
     difference = first_difference(_decisive(document["header"]), _decisive(json.loads(header)))
     if difference is not None:

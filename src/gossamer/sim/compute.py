@@ -175,9 +175,8 @@ class ComputeModel:
             return base_ns
         block, offset = divmod(step, _STEPS_PER_BLOCK)
         if self.timing.jitter > 0:
-            normal = _STANDARD_NORMAL.inv_cdf(
-                _uniforms(self._seed, "jitter", worker, block)[offset]
-            )
+            draw = _uniforms(self._seed, "jitter", worker, block)[offset]
+            normal = _STANDARD_NORMAL.inv_cdf(draw)
             factor = math.exp(self._log_mean + self._log_deviation * normal)
             base_ns = max(1, round(base_ns * factor))
         if self.timing.stall_probability > 0:

@@ -66,10 +66,10 @@ def patience_of(
 
     def send(message: Outgoing) -> None:
         now_ns = run.loop.time_ns()
-        if run.plan.hangs[peer_id].covered_until(now_ns) <= now_ns:  # it is not frozen
-            run.messages.send(
-                peer_id, message, 0
-            )  # with no bytes, so that no transfer takes longer
+        is_frozen = run.plan.hangs[peer_id].covered_until(now_ns) > now_ns
+        if not is_frozen:
+            # With no bytes, so that no transfer takes longer.
+            run.messages.send(peer_id, message, 0)
 
     patience = Patience(
         peer_id, run.deadline_s, run.stats[peer_id], send=send, is_working=is_working, warn=warn

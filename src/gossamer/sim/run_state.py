@@ -128,6 +128,13 @@ class SimulationSettings:
     as_programs: bool = False
     founding: FoundingSettings = field(default_factory=FoundingSettings)
 
+    @property
+    def own_checkpoint_every(self) -> int:
+        """The rounds between the checkpoints that each worker keeps in case it crashes; 0: none."""
+        if not self.faults.has_crashes:
+            return 0
+        return self.checkpoint_every or 0
+
 
 class RunState:
     """The shared state of one simulated run.
@@ -192,8 +199,7 @@ class RunState:
             self.messages.kill(peer_id)  # it has no process yet
         self.rows = rows if self.newcomers else rows[: self.num_workers]
         self.stats = [Lifetime() for _ in range(num_peers)]
-        every = settings.checkpoint_every or 0 if settings.faults.has_crashes else 0
-        self.disks = [Disk(every) for _ in range(num_peers)]
+        self.disks = [Disk(settings.own_checkpoint_every) for _ in range(num_peers)]
         self.history: list[dict[str, Any]] = list(history)
         self.lost: list[dict[str, Any]] = []
         self._begin_tracking_workers()
@@ -300,7 +306,8 @@ class RunState:
             return message.num_bytes
         payload = message.payload
         is_encoded = payload.dtype is torch.uint8  # bytes of a codec are bytes
-        width = 1 if is_encoded else self._bytes_per_value or payload.element_size()
+        plain_width = self._bytes_per_value or payload.element_size()
+        width = 1 if is_encoded else plain_width
         size = math.ceil(round(payload.numel() * self.size_scale) * width)
         return size + 8 * len(message.note or ())
 
@@ -346,11 +353,10 @@ class RunState:
 
     def listeners(self) -> tuple[int, ...]:
         """Return the workers that get updates although they do not train."""
-        joiners = [seat.worker for seat in self.membership.seats if seat.phase == "joining"]
-        return (
-            *joiners,
-            *(self.waiting if self.method.starts_from_syncers(self.num_workers) else ()),
-        )
+        workers = [seat.worker for seat in self.membership.seats if seat.phase == "joining"]
+        if self.method.starts_from_syncers(self.num_workers):
+            workers += self.waiting
+        return tuple(workers)
 
     def notify_syncers(self) -> None:
         """Wake the syncers and the learners that wait, as a worker has joined or left."""
@@ -362,7 +368,8 @@ class RunState:
 
         All workers share the links of the syncers, where there are any.
         """
-        timing, network = self.timing, self.settings.network
+        timing = self.timing
+        network = self.settings.network
         slowest = min(timing.speeds or (1.0,))
         width = BYTES_PER_VALUE[timing.payload_dtype or "fp32"]
         model_bytes = int((timing.parameters or self.engine.layout.numel) * width)
@@ -374,9 +381,8 @@ class RunState:
             transfer_s = max(self.network.estimate_ns(a, b, model_bytes) for a, b in pairs) / 1e9
         if self.syncers:
             transfer_s *= max(1.0, len(self.workers) / len(self.syncers))
-        return 3 * (self.method.inner_steps * timing.step_time / slowest + 2 * transfer_s) + (
-            DEADLINE_FLOOR_S
-        )
+        round_s = self.method.inner_steps * timing.step_time / slowest + 2 * transfer_s
+        return 3 * round_s + DEADLINE_FLOOR_S
 
     def emit(self, kind: str, fields: dict[str, Any]) -> None:
         """Report an event; measurements and rounds are the run's history."""
@@ -408,7 +414,8 @@ class RunState:
             self._bottlenecks.arithmetic[peer_id] = spent
         for line in self._bottlenecks.look(sums, rates, size):
             self.advise("bottleneck", line)
-        if warning := self._balance.look({worker: self.work[worker] for worker in sums}):
+        warning = self._balance.look({worker: self.work[worker] for worker in sums})
+        if warning:
             self.advise(CODE, warning)
 
     def _just_finished(self) -> set[int]:
@@ -423,9 +430,11 @@ class RunState:
 
     def retire(self, worker: int) -> None:
         """End the time of a worker that is gone for good; an outage that ends counts in full."""
-        absence, stats = self.absences.get(worker), self.stats[worker]
+        absence = self.absences.get(worker)
+        stats = self.stats[worker]
+        never_returns = absence is not None and absence.return_ns is None
         lost_s = [loss["time_s"] for loss in self.lost if loss["worker"] == worker]
-        if absence and absence.return_ns is None and lost_s and stats.drained_ns is None:
+        if never_returns and lost_s and stats.drained_ns is None:
             stats.drained_ns = round(lost_s[-1] * 1e9)
 
     def go_back(self, round_index: int) -> None:

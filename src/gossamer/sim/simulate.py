@@ -153,8 +153,7 @@ def simulate(
     if checkpoint_dir is not None:  # a run with a folder
         check_export(engine)
     header = _header(settings, training, engine, numerics, batched=bool(batched))
-    if size := settings.timing.parameters:
-        settings = replace(settings, method=settings.method.standing_for(engine.layout, size))
+    settings = _with_timed_size(settings, engine)
     plan = _check_memory(settings, engine, free) if free is not None else None
     model = describe_task(engine) if real and (checkpoint_dir or resume) else {}
     simulation = Simulation(
@@ -180,6 +179,14 @@ def _overridden(
         given["batch_size"] = getattr(task, "batch_size", None)
     changes = {name: value for name, value in given.items() if value is not None}
     return Training(**{**training.model_dump(exclude_unset=True), **changes})
+
+
+def _with_timed_size(settings: SimulationSettings, engine: Engine) -> SimulationSettings:
+    """Return the settings with the method of the model that the run is timed as."""
+    size = settings.timing.parameters
+    if not size:
+        return settings
+    return replace(settings, method=settings.method.standing_for(engine.layout, size))
 
 
 def method_of_run(method: Method, training: Training, resume: Path | str | None) -> Method:
@@ -232,7 +239,9 @@ def _run(simulation: Simulation, *, is_alone: bool, resumes: bool) -> Simulation
         raise
     result = _result(run)
     best, _ = read_best(run.best_file)
-    if warning := overshoot_warning(run.history, dict(run.method), best.round if best else None):
+    best_round = best.round if best else None
+    warning = overshoot_warning(run.history, dict(run.method), best_round)
+    if warning:
         run.advise("overshoot", warning)
     run.emit("end", {"summary": result.summary})
     return result
@@ -295,7 +304,6 @@ def _check_memory(
     settings: SimulationSettings, engine: Engine, free: dict[str, int | None]
 ) -> MemoryPlan:
     """Return the memory that all replicas take. Raises `ConfigError` where it is not there."""
-    keeps_checkpoints = settings.checkpoint_every and settings.faults.has_crashes
     return plan_memory(
         engine.layout,
         engine.training,
@@ -304,7 +312,7 @@ def _check_memory(
         num_replicas=_num_peers(settings),
         num_syncers=settings.method.num_syncers,
         is_batched=isinstance(engine, BatchedEngine),
-        num_checkpoints=CHECKPOINTS_KEPT if keeps_checkpoints else 0,
+        num_checkpoints=CHECKPOINTS_KEPT if settings.own_checkpoint_every else 0,
         free=free,
         activations=lambda: activation_bytes(engine.task, engine.training),
     ).check()
@@ -331,7 +339,8 @@ def check_kinds(method: object, task: object, sections: tuple[object, ...]) -> N
 def _check_sizes(task: Task, training: Training) -> None:
     """Refuse sizes of batches that a task with sizes of its own would ignore."""
     for name in SIZES:
-        asked, own = getattr(training, name), getattr(task, name, None)
+        asked = getattr(training, name)
+        own = getattr(task, name, None)
         if name in training.model_fields_set and own not in (None, asked):
             raise ConfigError(
                 f"training: {name} = {asked} would be ignored, as the task has its own, {own}; "
@@ -356,11 +365,9 @@ def _check(settings: SimulationSettings, numerics: str, *, resumes: bool) -> Non
         raise ConfigError(f"checkpoint_every = {every} needs a checkpoint_dir to write to")
     settings.network.validate_for(_num_peers(settings))
     settings.timing.validate_for(settings.num_workers)
-    total, most = (
-        settings.num_workers + len(settings.faults.join_times),
-        settings.founding.max_workers,
-    )
-    if settings.faults.joins and total > (most or total):
+    total = settings.num_workers + len(settings.faults.join_times)
+    most = settings.founding.max_workers
+    if settings.faults.joins and most and total > most:
         raise ConfigError(
             f"faults.joins: {total} workers in all, and cluster.max_workers allows {most}; raise it"
         )
@@ -385,7 +392,7 @@ def _header(
     batched: bool,
 ) -> str:
     """Return the settings that decide the run, as JSON; a resumed run must agree with them."""
-    every = settings.checkpoint_every if settings.faults.has_crashes else None
+    every = settings.own_checkpoint_every
     revision = engine.task.revision if isinstance(engine.task, Revised) else 1
     unset = {name for name in _LATER_TIMING if not getattr(settings.timing, name)}
     return json.dumps(
@@ -416,11 +423,12 @@ def _result(run: RunState) -> SimulationResult:
         weights = shares_among(run.engine.data_weights, finished)
         agreed = [own for w, own in zip(finished, vectors, strict=True) if w in run.agreed_ns]
         anchored = [run.anchored.get(w) for w in finished]
-        model = (
-            (agreed[0][0].clone(), *agreed[0][1:])
-            if agreed
-            else final_model(vectors, anchored, weights)
-        )
+        model: tuple[Tensor, Tensor, Tensor] | None
+        if agreed:
+            agreed_parameters, buffers, counters = agreed[0]
+            model = agreed_parameters.clone(), buffers, counters
+        else:
+            model = final_model(vectors, anchored, weights)
         for worker, parameters in run.own_parameters.items():  # as a recipe's workers save them
             run.replicas[worker].parameters.copy_(parameters)
         averaged = averaged_state(run.engine, vectors, weights, model)
@@ -454,6 +462,7 @@ def _summary(run: RunState) -> dict[str, Any]:
     samples = sum(s.samples for s in stats)
     retries = [s.records.get("retries", [0.0])[0] for s in stats]
     unit = run.engine.unit
+    weights = run.engine.data_weights
     return {
         "schema_version": SCHEMA_VERSION,
         "method": run.method.name,
@@ -465,7 +474,7 @@ def _summary(run: RunState) -> dict[str, Any]:
         "unit": unit,
         "tokens": samples if unit == "tokens" else None,
         "samples": samples,
-        **({"data_weights": list(shares)} if (shares := run.engine.data_weights) else {}),
+        **({"data_weights": list(weights)} if weights else {}),
         "train_loss": rounds[-1]["train_loss"] if rounds else None,
         **dict.fromkeys(EVALUATIONS),
         **{k: v for k, v in last.items() if k in EVALUATIONS or k.startswith("eval_")},
@@ -491,8 +500,10 @@ def _summary(run: RunState) -> dict[str, Any]:
 
 def _num_parameters(run: RunState) -> int:
     """Return the size of the trained model; where nothing is trained, of the planned one."""
-    planned = None if run.engine.real else run.timing.parameters
-    return run.engine.layout.numel if planned is None else round(planned)
+    planned = run.timing.parameters
+    if run.engine.real or planned is None:
+        return run.engine.layout.numel
+    return round(planned)
 
 
 def _alive_ns(stats: Any) -> int:

@@ -79,7 +79,8 @@ class SimLetters:
 
     def send(self, src: int, letter: Outgoing, num_bytes: int, was_had: bool = False) -> None:
         """Start a transfer of `num_bytes`, in place of an older letter that is still being sent."""
-        dst, tag = letter.dst, letter.tag
+        dst = letter.dst
+        tag = letter.tag
         older = self._leaving.pop((dst, (src, tag.kind, tag.part)), None)
         if older in self._in_flight and older.state is not FlowState.ARRIVING:
             del self._in_flight[older]
