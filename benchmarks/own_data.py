@@ -30,13 +30,13 @@ from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult
 
 DATA = Path(gm.__file__).parent / "data"
-INNER_STEPS = 30  # as the presets have
+INNER_STEPS = 30  # as the default has; all methods' runs are counted in such rounds
 SHARES = (None, 0.0, 0.01, 0.2, 0.5, 0.8, 0.99)
 METHODS: dict[str, dict[str, Any]] = {
     "recommended": {},
     "diloco": {"inner_steps": INNER_STEPS, "outer": "auto"},
-    "factored_gossip-auto": {},
-    "gasloc-auto": {"local_steps": "by_speed"},
+    "factored_gossip-auto": {"inner_steps": INNER_STEPS},
+    "gasloc-auto": {"inner_steps": INNER_STEPS, "local_steps": "by_speed"},
     "local_mixvr": {"inner_steps": INNER_STEPS},
 }
 PLAIN_SGD = {"optimizer": "sgd", "weight_decay": 0, "clip_norm": 0, "final_learning_rate": 0}

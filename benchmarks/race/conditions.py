@@ -15,16 +15,16 @@ from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import simulate
 
 SITES = 4
-INNER_STEPS = 30  # as the presets have
+INNER_STEPS = 30  # as the default has; all methods' runs are counted in such rounds
 STEP_S = 0.2  # of the fastest sites
 PAYLOAD_SHARE = (MTU - 52) / (MTU + 14)  # of a link, beside the headers of TCP, IP and Ethernet
 
-# The presets choose their own settings. DiLoCo, which has none, gets what the manual advises.
+# The presets choose their other settings. DiLoCo, which has none, gets what the manual advises.
 METHODS: dict[str, dict[str, Any]] = {
     "recommended": {},
     "diloco": {"inner_steps": INNER_STEPS, "codec": "int8", "outer": "auto"},
-    "factored_gossip-auto": {},
-    "gasloc-auto": {"local_steps": "by_time"},
+    "factored_gossip-auto": {"inner_steps": INNER_STEPS},
+    "gasloc-auto": {"inner_steps": INNER_STEPS, "local_steps": "by_time"},
 }
 
 

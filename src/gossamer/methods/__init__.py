@@ -88,7 +88,8 @@ RECOMMENDED = "recommended"
 WITHOUT_SYNCER = "diloco:codec=int8,outer=auto"
 """The method to take if no machine can hold that preset's syncer."""
 
-_DEFAULTS_RULES = {"inner_steps": 30, "outer": "auto", "step_factor": "always"}
+# Rounds cannot adapt to the links here. These are as long as the default's merges on fast links.
+_DEFAULTS_RULES = {"inner_steps": 12, "outer": "auto", "step_factor": "always"}
 
 AUTO_PRESETS = (RECOMMENDED, "factored_gossip-auto", "gasloc-auto")
 """The presets that choose their settings for a run. Later releases may improve them."""
