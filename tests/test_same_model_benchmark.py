@@ -51,16 +51,15 @@ def test_the_sites_get_the_examples_and_rates_of_the_program_alone() -> None:
     output_of("-c", SHORT_RUNS)
 
 
-def test_the_page_has_the_table_of_the_stored_runs() -> None:
-    headline = output_of(str(FOLDER / "table.py"), "--show").strip().split("\n\n")[0]
-    assert "transformer_deep" in headline
-    assert headline in (ROOT / "docs" / "performance.md").read_text("utf-8")
-
-
-def test_the_page_has_the_tables_of_usual_batches() -> None:
-    tables = output_of(str(FOLDER / "usual_batches.py"), "--show").strip()
-    assert "transformer_64" in tables
-    assert tables in (ROOT / "docs" / "performance.md").read_text("utf-8")
+def test_the_pages_have_the_tables_of_the_stored_runs() -> None:
+    tables = output_of(str(FOLDER / "table.py"), "--show").strip().split("\n\n")
+    shares, presets, hard_cases, real = tables
+    assert "transformer_deep_32" in shares
+    assert "|  |" not in presets + real
+    for table in shares, presets:
+        assert table in (ROOT / "docs" / "performance.md").read_text("utf-8")
+    for table in hard_cases, real:
+        assert table in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
 
 
 def test_the_picture_and_its_table_come_from_the_stored_curves(tmp_path: Path) -> None:

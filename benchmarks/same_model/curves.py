@@ -3,8 +3,8 @@
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/curves.py
 
 Stored runs are not repeated, and `--show` uses only those. Each point is a whole run with its own
-schedule, on a part or a multiple of the task's epochs. One machine and DDP each have their best
-learning rate for the task's own length; Gossamer gets one machine's, and 0.7.0's defaults.
+schedule, on a part or a multiple of the task's epochs. All have one machine's best learning rate
+for the task's own length. DDP has the program's batch, and Gossamer its default settings.
 The speed-up is one machine's time, divided by the time to its loss. That time is interpolated
 between two points, on a logarithmic axis.
 """
@@ -20,15 +20,16 @@ import numpy as np
 from matplotlib.figure import Figure
 from numpy.typing import NDArray
 from results import RESULTS, SEEDS, Results
-from runs import DDP, WITH_TREND, Run
+from runs import DDP, DEFAULT, Run
 
 from gossamer.report.plots import COLOURS, INK, STYLE
 
 ROOT = Path(__file__).parents[2]
-TITLES = {"pythia_full": "fine-tuning", "transformer": "from scratch"}
+TITLES = {"pythia_full_16": "fine-tuning", "transformer_64": "from scratch"}
 SITES = 4
-ALONE, GOSSAMER, TUNED_DDP = "one machine", "Gossamer, four sites", "DDP, four sites"
-EPOCHS = {ALONE: (0.125, 0.25, 0.5, 1), GOSSAMER: (0.5, 1, 2), TUNED_DDP: (0.5, 1, 2)}
+LINK = "C"
+ALONE, GOSSAMER, PARALLEL = "one machine", "Gossamer, four sites", "DDP, four sites"
+EPOCHS = {ALONE: (0.125, 0.25, 0.5, 1), GOSSAMER: (0.5, 1, 2), PARALLEL: (0.125, 0.25, 0.5, 1)}
 HOURS, GIGABYTES, LOSS = range(3)
 
 Curves = dict[str, NDArray[np.float64]]  # by run: [seeds, lengths, hours and gigabytes and loss]
@@ -36,19 +37,22 @@ Curves = dict[str, NDArray[np.float64]]  # by run: [seeds, lengths, hours and gi
 
 def point(results: Results, run: Run) -> list[float]:
     """Return a run's hours, a site's gigabytes and the loss; NaN if the run is missing."""
-    if (score := results.score(run)) is None:
-        return [np.nan] * 3
     is_ddp = run.method == DDP
-    seconds, sent = run.ddp_costs(score["steps"]) if is_ddp else (score["seconds"], score["bytes"])
-    return [seconds / 3600, sent / 1e9, score["loss"]]
+    score = results.score(replace(run, sites=1, case="job") if is_ddp else run)
+    if score is None:
+        return [np.nan] * 3
+    if is_ddp:
+        score["seconds"] = score["steps"] * run.ddp_step_s
+        score["bytes"] = score["steps"] * run.ddp_step_bytes
+    return [score["seconds"] / 3600, score["bytes"] / 1e9, score["loss"]]
 
 
 def curves_of(results: Results, task: str, seeds: list[int]) -> Curves:
     """Return a task's curves, for the seeds that have all points."""
     runs = {
         ALONE: results.tuned(Run(task)),
-        GOSSAMER: results.tuned(Run(task, SITES, WITH_TREND)),
-        TUNED_DDP: Run(task, SITES, rate=results.best_rate(task, SITES)),
+        GOSSAMER: results.tuned(Run(task, SITES, DEFAULT, case=LINK)),
+        PARALLEL: results.tuned(Run(task, SITES, case=LINK)),
     }
     curves = {
         name: np.array(
@@ -86,9 +90,9 @@ def print_table(by_task: dict[str, Curves]) -> None:
 def draw(by_task: dict[str, Curves], path: Path) -> None:
     """Draw the mean and the range of the seeds, with a line at one machine's final loss."""
     with mpl.rc_context(STYLE | {"font.size": 11, "axes.grid": False}):
-        figure = Figure(figsize=(7.6, 3.0), layout="constrained")
+        figure = Figure(figsize=(7.6, 3.3), layout="constrained")
         for axes, (task, curves) in zip(figure.subplots(1, 2), by_task.items(), strict=True):
-            for name, colour in {ALONE: INK, GOSSAMER: COLOURS[0], TUNED_DDP: COLOURS[1]}.items():
+            for name, colour in {ALONE: INK, GOSSAMER: COLOURS[0], PARALLEL: COLOURS[1]}.items():
                 hours, losses = curves[name][..., HOURS].mean(axis=0), curves[name][..., LOSS]
                 axes.fill_between(
                     hours, losses.min(0), losses.max(0), color=colour, alpha=0.2, lw=0
@@ -98,7 +102,10 @@ def draw(by_task: dict[str, Curves], path: Path) -> None:
             axes.set(title=TITLES[task], xscale="log", xlabel="simulated hours")
             axes.xaxis.set_major_formatter("{x:g}")
         figure.axes[0].set_ylabel("final held-out loss")
-        figure.axes[1].legend(frameon=False, labelcolor="linecolor")
+        lines = figure.axes[0].get_legend_handles_labels()
+        figure.legend(
+            *lines, loc="outside upper center", ncols=3, frameon=False, labelcolor="linecolor"
+        )
         figure.savefig(path, transparent=True, metadata={"Date": None, "Creator": None})
 
 

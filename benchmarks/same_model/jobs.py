@@ -67,8 +67,9 @@ class Job:
 
     def timing(self, speeds: tuple[float, ...] | None = None) -> gm.Timing:
         """Return the timing with which a model of any size merges as this job's model does."""
-        ranks = {"ranks": self.ranks} if "ranks" in gm.Timing.model_fields else {}  # since 0.7.0
-        return gm.Timing(step_time=self.step_s, parameters=self.parameters, speeds=speeds, **ranks)
+        return gm.Timing(
+            step_time=self.step_s, parameters=self.parameters, speeds=speeds, ranks=self.ranks
+        )
 
 
 JOBS = {

@@ -74,18 +74,22 @@ def site(given: Run) -> None:
     model, examples = task.model(given.seed), task.data().train
     optimizer = task.optimizer(model)
     run = gm.join(model=model, optimizer=optimizer)
-    loader = DataLoader(examples, task.batch_size, shuffle=True)
+    parts = run.accumulation(task.accumulate)
+    loader = DataLoader(examples, task.batch_size // task.accumulate, shuffle=True)
     loader, scheduler = run.prepare(loader, task.scheduler(optimizer, task.steps))
+    step_s = REAL_STEP_S * parts / task.accumulate
     for _ in run.epochs(int(task.epochs)):
-        for batch in loader:
-            end_s = time.monotonic() + REAL_STEP_S
-            optimizer.zero_grad()
+        for number, batch in enumerate(loader):
+            if number % parts == 0:
+                end_s = time.monotonic() + step_s
+                optimizer.zero_grad()
             loss = task.loss(model, batch)
-            loss.backward()
-            optimizer.step()
-            scheduler.step()
-            time.sleep(max(0, end_s - time.monotonic()))
-            run.step(loss)
+            (loss / parts).backward()
+            if (number + 1) % parts == 0:
+                optimizer.step()
+                scheduler.step()
+                time.sleep(max(0, end_s - time.monotonic()))
+                run.step(loss)
     if run.worker == 0:
         Path("score.json").write_text(json.dumps(task.judge(model, given.seed)))
 

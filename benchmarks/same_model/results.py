@@ -1,7 +1,7 @@
 """The stored runs of the benchmark, to which missing ones are added.
 
 A stored run is not repeated. Delete a task's lines when you change it, and those of the default
-when you change its rules. The runs of release 0.6.0 need that release installed.
+when you change its rules.
 """
 
 from __future__ import annotations
@@ -14,14 +14,11 @@ from pathlib import Path
 
 import torch
 from launched import launch
-from runs import DDP, FORMER, Run, Score, train_data_parallel
+from runs import DDP, Run, Score, train_data_parallel
 from simulated import simulate
-
-import gossamer as gm
 
 RESULTS = Path(__file__).parents[1] / "results" / "same_model.jsonl"
 SEEDS = (0, 1, 2)
-_LEARNT_ACCURACY = 0.2  # guessing gives 1 / 77
 
 
 @dataclass(frozen=True)
@@ -37,35 +34,27 @@ class Results:
         stored = _scores_in(self.path.read_text() if self.path.exists() else "")
         if (key := frozenset(wanted.items())) in stored:
             return dict(stored[key])
-        is_installed = run.method == DDP or (run.method == FORMER) == (gm.__version__ == FORMER)
-        if not (self.trains and is_installed):
+        if not self.trains:
             return None
         score = _train(run)
         with self.path.open("a") as file:
             print(json.dumps({"run": wanted, "score": score}), file=file)
         return score
 
-    def best_rate(self, task: str, sites: int = 1) -> float:
-        """Return the best multiple of a task's learning rate, alone or under DDP.
+    def best_rate(self, task: str) -> float:
+        """Return the best multiple of a task's learning rate, for the program alone.
 
         It is a power of two whose neighbours are both worse, in the mean over all seeds.
         """
 
         def loss(rate: float) -> float:
-            scores = (self.score(Run(task, sites, rate=rate, seed=seed)) or {} for seed in SEEDS)
+            scores = (self.score(Run(task, rate=rate, seed=seed)) or {} for seed in SEEDS)
             value = sum(score.get("loss", math.nan) for score in scores)
             return math.inf if math.isnan(value) else value
 
-        rate = 1.0 if sites == 1 else self.best_rate(task, sites // 2)
+        rate = 1.0
         while (better := min(rate, rate / 2, rate * 2, key=loss)) != rate:
             rate = better
-        return rate
-
-    def highest_rate(self, task: str) -> float:
-        """Return the highest multiple at which a classifier still learns alone: a power of two."""
-        rate = 1.0
-        while (self.score(Run(task, rate=2 * rate)) or {}).get("accuracy", 0) > _LEARNT_ACCURACY:
-            rate *= 2
         return rate
 
     def tuned(self, run: Run) -> Run:

@@ -2,7 +2,6 @@
 
 The sites draw that program's batches from one queue, as `run.prepare` lets them. The simulator's
 optimizer differs from the program's in one way: only matrices have weight decay.
-This file also runs with release 0.6.0.
 """
 
 from __future__ import annotations
@@ -12,16 +11,13 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-import torch
-from runs import DEFAULT, FORMER, GROW, REAL_STEP_S, WITH_TREND, Run, Score
+from runs import DEFAULT, GROW, REAL_STEP_S, Run, Score
 from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.errors import NonFiniteError
 from gossamer.metrics import EFFECTIVE_STEPS
 from tasks import SGD, WARM_UP
-
-SORTED = 0.9  # of the examples, where sites have their own data
 
 
 class Program:
@@ -34,19 +30,9 @@ class Program:
         self.seed = run.seed
         self.divisor = run.batch_divisor
         self.units_per_batch = self.divisor  # so that `tokens` counts the sites' steps
-        batches = self.task.batches(run.seed).view(-1, self.task.batch_size // self.divisor)
-        self.queues = self._by_target(batches, run.sites) if run.case == "own data" else [batches]
-        self.taken = [0] * len(self.queues)
-        self.count = len(batches)
-        self.done = 0
-
-    def _by_target(self, batches: Tensor, sites: int) -> list[Tensor]:
-        rows, generator = batches.flatten(), torch.Generator().manual_seed(self.seed)
-        keys = self.task.data().train.tensors[1][rows].view(len(rows), -1).float().mean(dim=1)
-        is_sorted = torch.rand(len(rows), generator=generator) < SORTED
-        keys = keys.where(is_sorted, keys[torch.randperm(len(rows), generator=generator)])
-        parts = keys.argsort(stable=True).chunk(sites)
-        return [rows[part.sort().values].view(-1, self.task.batch_size) for part in parts]
+        self.queue = self.task.batches(run.seed).view(-1, self.task.batch_size // self.divisor)
+        self.count = len(self.queue)
+        self.newest = -1  # the place in the queue of the batch that was taken last
 
     def build(self) -> nn.Module:
         return self.task.model(self.seed)
@@ -55,11 +41,8 @@ class Program:
         return self.task.loss(model, batch)
 
     def train_batch(self, worker: int, step: int) -> tuple[Tensor, ...]:
-        index = worker % len(self.queues)
-        queue, position = self.queues[index], self.taken[index]
-        self.taken[index] += 1
-        self.done = position * len(self.queues)
-        rows = queue[position % len(queue)]
+        self.newest += 1
+        rows = self.queue[self.newest % self.count]
         return self.task.data().train[rows.repeat(self.divisor)]  # the step takes one of the parts
 
     def eval_batches(self) -> list[tuple[Tensor, ...]]:
@@ -67,19 +50,17 @@ class Program:
 
     def learning_rate(self, *_: object) -> float:
         """Return the newest batch's rate; 0 in the steps until a site hears of the run's end."""
-        if self.done >= self.count:
+        if self.newest >= self.count:
             return 0.0
-        share = self.task.rate_share(self.done // self.divisor, self.count // self.divisor)
+        step = max(0, self.newest) // self.divisor
+        share = self.task.rate_share(step, self.count // self.divisor)
         return self.task.learning_rate * share
 
 
 def _method_of(run: Run) -> gm.Method:
-    if run.method not in (DEFAULT, GROW, WITH_TREND, FORMER):
+    if run.method not in (DEFAULT, GROW):
         return gm.build_method(run.method, {})
-    changes = {"began_with": WITH_TREND} if run.method == WITH_TREND else {}
-    if run.case == "narrow":
-        return gm.build_method("recommended", changes)
-    method = run.job.method(changes)
+    method = run.job.method()
     return method if run.batch_divisor == 1 else method.with_batch_divisor(run.batch_divisor)
 
 
@@ -88,13 +69,9 @@ def _links_and_timing(run: Run) -> tuple[gm.Network, gm.Timing]:
         network = gm.Network(bandwidth=f"{run.scaled_bits_per_s:.0f}bit/s")
         return network, gm.Timing(step_time=REAL_STEP_S)
     job = run.job
-    network = job.network()
-    if run.case == "narrow":
-        syncer = {"worker": run.sites, "bandwidth": f"{run.sites * job.bits_per_s:.0f}bit/s"}
-        network = gm.Network(bandwidth=network.bandwidth, latency=network.latency, workers=[syncer])
     further_s = (run.batch_divisor - 1) * job.optimizer_s
     speeds = (1.0,) * (run.sites - 1) + (0.5,) if run.case == "slow site" else None
-    return network, replace(job, step_s=job.step_s + further_s).timing(speeds)
+    return job.network(), replace(job, step_s=job.step_s + further_s).timing(speeds)
 
 
 def run_sites(run: Run) -> gm.SimulationResult:
@@ -117,7 +94,6 @@ def run_sites(run: Run) -> gm.SimulationResult:
         learning_rate=task.learning_rate,
         warmup_steps=round(WARM_UP * steps),
         clip_norm=0,
-        data_weights="equal" if run.case == "own data" else None,
         device="cpu",
         **settings,
     )

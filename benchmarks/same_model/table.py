@@ -1,14 +1,14 @@
-"""The model that the default gives with small batches and the outer trend, beside DDP's.
+"""The model that sites give, beside that of the program alone.
 
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/table.py [TASK ...]
 
 `task_data.py` says what the folder holds. Stored runs are not repeated, and `--show` prints only
-those. For the figures of 0.6.0, run this file with that release installed.
+those. The runs between real processes need root.
 
-Every task runs at one machine's best learning rate. The *gain* is the loss of one machine in the
-sites' steps, less its loss after all steps. A run's *share* is the percentage of the gain that it
-keeps. Figures are means over seeds, with half their range, and their number unless it is three.
-† marks the tasks that were not used to choose the default's rules.
+Tasks run at one machine's best learning rate, unless a case names another. The *gain* is the
+program's loss alone in 1/M of its steps, less its loss after all steps. A run's *share* is the
+percentage of the gain that it keeps. DDP with the program's batch has 100. Figures are means over
+seeds, with half their range, and their number unless it is three.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from pathlib import Path
 from statistics import mean
 
 from results import RESULTS, SEEDS, Results
-from runs import DDP, FORMER, WITH_TREND, Run
+from runs import DEFAULT, GROW, Run
 
-from tasks import HELD_APART, MAIN, SMALL, TASKS
+from tasks import TASKS, USUAL
 
-HARD_TASKS = ("transformer", "bert_full")
-LONG = Run("transformer", 2, WITH_TREND, epochs=30)  # 1,000 rounds
-ENCODER = Run("encoder_12", 4, WITH_TREND)
-REAL = Run("cnn_sgd", 4, WITH_TREND), Run("pythia_full", 4, WITH_TREND)
+SMALL_BATCHES = ("transformer", "bert_full")
+HARD_TASKS = ("transformer_64", "bert_full_32", "cnn_sgd_128")
+REAL_TASKS = ("bert_full_32", "pythia_full_16")
+PRESETS = ("factored_gossip-auto", "gasloc-auto")
 
 Figure = Callable[[Run], float | None]
 
@@ -42,20 +42,11 @@ class Cells:
     def value(self, run: Run, key: str = "loss") -> float | None:
         return (self.results.score(run) or {}).get(key)
 
-    def paired(self, figure: Figure, *runs: Run) -> Cells:
-        """Return the cells of one row, with only the seeds for which all its runs have a figure.
-
-        The long run and the 12-layer encoder have one seed, as they compute for minutes.
-        """
-        is_slow = any(run.task not in MAIN or run.epochs == LONG.epochs for run in runs)
-        wanted = self.seeds[:1] if is_slow else self.seeds
-        seeds = [s for s in wanted if None not in [figure(replace(run, seed=s)) for run in runs]]
-        return replace(self, seeds=seeds or wanted)
-
     def text(self, figure: Figure, run: Run, digits: int = 0) -> str:
         """Return a figure of a run, for all seeds."""
         values = [figure(replace(run, seed=seed)) for seed in self.seeds]
-        if not (found := [value for value in values if value is not None]):
+        found = [value for value in values if value is not None]
+        if not found:
             return ""
         spread = f"±{(max(found) - min(found)) / 2:.{digits}f}"
         if len(found) != len(SEEDS):
@@ -63,7 +54,9 @@ class Cells:
         return f"{mean(found):z.{digits}f}" + spread * (len(found) > 1)
 
     def alone(self, run: Run, epochs: float = 1) -> Run:
-        return self.results.tuned(Run(run.task, epochs=epochs, seed=run.seed))
+        """Return the same program, with its learning rates, on one machine."""
+        case = "job" if run.program.decays else run.case
+        return Run(run.task, rate=run.rate, epochs=epochs, case=case, seed=run.seed)
 
     def share(self, run: Run) -> float | None:
         runs = run, self.alone(run, 1 / run.sites), self.alone(run)
@@ -79,6 +72,12 @@ class Cells:
 
         return figure
 
+    def speed(self, run: Run) -> float | None:
+        """Return one machine's time for the same examples, divided by the run's."""
+        seconds = self.value(run, "seconds")
+        steps = self.value(self.alone(run), "steps")
+        return None if None in (seconds, steps) else steps * run.job.step_s / seconds
+
 
 def print_row(*cells: object) -> None:
     print("|", " | ".join(map(str, cells)), "|", flush=True)
@@ -90,70 +89,92 @@ def print_head(*cells: str) -> None:
     print("|---" * len(cells) + "|")
 
 
-def _main_runs(results: Results, names: Sequence[str]) -> Iterator[tuple[list[object], Run]]:
-    """Yield the default's runs of the main table, each with the cells that name it."""
-    for name in (name for name in names if name in MAIN):
-        narrow = [(8, "job")] if TASKS[name].is_fine_tuning else [(4, "narrow"), (8, "narrow")]
-        for sites, case in [(2, "job"), (4, "job"), *narrow]:
-            link = TASKS[name].job if case == "job" else case
-            run = results.tuned(Run(name, sites, WITH_TREND, case=case))
-            yield [name + "†" * (name in HELD_APART), link, sites], run
+def _speed_text(speed: float | None) -> str:
+    return "" if speed is None else f"{speed:#.2g}"
+
+
+def _main_runs(name: str) -> Iterator[Run]:
+    """Yield the default's runs of a task in the main table."""
+    link = TASKS[name].job
+    if name not in USUAL:
+        yield Run(name, 4, DEFAULT, case=link)
+        return
+    for sites in 2, 4, 8:
+        yield Run(name, sites, DEFAULT, case="D" if link == "D" else "A")
+    if link != "D":
+        yield Run(name, 4, DEFAULT, case="C")
 
 
 def print_shares(cells: Cells, names: Sequence[str]) -> None:
-    columns = "steps between merges", "**Gossamer**", "DDP", "DDP, best rate", "moved", "forgot"
-    print_head("task", "link", "sites", *columns)
-    for label, run in _main_runs(cells.results, names):
-        ddp = replace(run, method=DDP, case="job")
-        best = replace(ddp, rate=cells.results.best_rate(run.task, run.sites))
-        interval = cells.value(run, "interval")
-        row = cells.paired(cells.share, run, ddp, best)
-        shares = (row.text(cells.share, each) for each in (run, ddp, best))
-        ratios = (row.text(cells.ratio(key), run, 2) for key in ("moved", "forgot"))
-        print_row(*label, f"{interval:.0f}" if interval else "", *shares, *ratios)
+    columns = "steps between merges", "**default**", "`grow`", "moved", "forgot"
+    print_head("task", "link", "sites", *columns, "speed", "DDP's speed")
+    for name in names:
+        for run in map(cells.results.tuned, _main_runs(name)):
+            interval = cells.value(run, "interval")
+            share = cells.text(cells.share, run)
+            grown = cells.text(cells.share, replace(run, method=GROW)) if name in USUAL else ""
+            ratios = [cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot")]
+            speeds = cells.speed(run), run.job.step_s / run.ddp_step_s
+            steps = f"{interval:.0f}" if interval else ""
+            print_row(
+                name, run.case, run.sites, steps, share, grown, *ratios, *map(_speed_text, speeds)
+            )
 
 
-def _hard_runs(results: Results, names: Sequence[str]) -> Iterator[tuple[list[object], Run]]:
+def print_presets(cells: Cells, names: Sequence[str]) -> None:
+    head = ["task", "**default**", "speed"]
+    for preset in PRESETS:
+        head += f"`{preset}`", "speed"
+    print_head(*head)
+    for name in names:
+        if name not in USUAL or TASKS[name].job == "D":
+            continue
+        row = []
+        for method in DEFAULT, *PRESETS:
+            run = cells.results.tuned(Run(name, 4, method, case="A"))
+            row.append(cells.text(cells.share, run))
+            row.append(_speed_text(cells.speed(run)))
+        print_row(name, *row)
+
+
+def _hard_runs(run: Run) -> dict[str, Run]:
+    return {
+        "a tenth of the best rate": replace(run, rate=run.rate / 10),
+        "twice the best rate": replace(run, rate=run.rate * 2),
+        "a constant rate": replace(run, case="constant on A"),
+        "a site of half the speed": replace(run, case="slow site"),
+    }
+
+
+def print_hard_cases(cells: Cells, names: Sequence[str]) -> None:
+    print_head("task", "case", "**default**", "`grow`", "moved", "forgot")
     for name in (name for name in names if name in HARD_TASKS):
-        run = results.tuned(Run(name, 4, WITH_TREND))
-        yield [name, "twice the best learning rate", 4], replace(run, rate=2 * run.rate)
-        yield [name, "a constant learning rate", 4], replace(run, case="constant")
-        yield [name, "own data", 4], replace(run, case="own data")
-    if LONG.task in names:
-        yield [LONG.task, "1,000 rounds", LONG.sites], results.tuned(LONG)
-    if ENCODER.task in names:
-        rate = results.highest_rate(ENCODER.task)
-        label = [ENCODER.task, "the highest learning rate that trains alone", ENCODER.sites]
-        yield label, replace(ENCODER, rate=rate)
-
-
-def print_former(cells: Cells, names: Sequence[str]) -> None:
-    print_head("task", "link or case", "sites", "held-out loss", f"with {FORMER}")
-    for label, run in (*_main_runs(cells.results, names), *_hard_runs(cells.results, names)):
-        runs = run, replace(run, method=FORMER)
-        row = cells.paired(cells.value, *runs)
-        print_row(*label, *(row.text(cells.value, each, 3) for each in runs))
+        usual = cells.results.tuned(Run(name, 4, DEFAULT, case="A"))
+        for label, run in _hard_runs(usual).items():
+            shares = [cells.text(cells.share, each) for each in (run, replace(run, method=GROW))]
+            ratios = [cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot")]
+            print_row(name, label, *shares, *ratios)
 
 
 def print_real(cells: Cells, names: Sequence[str]) -> None:
-    print_head("task", "sites", "real processes", "simulated", "simulated as the large job")
-    for run in (cells.results.tuned(run) for run in REAL if run.task in names):
+    print_head("task", "real processes", "simulated", "simulated as the large job")
+    for name in (name for name in names if name in REAL_TASKS):
+        run = cells.results.tuned(Run(name, 4, DEFAULT, case="A"))
         runs = replace(run, case="real"), replace(run, case="true size"), run
-        row = cells.paired(cells.share, *runs)
-        print_row(run.task, run.sites, *(row.text(cells.share, each) for each in runs))
+        print_row(name, *(cells.text(cells.share, each) for each in runs))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("tasks", nargs="*", default=list(SMALL), help=", ".join(SMALL))
+    parser.add_argument("tasks", nargs="*", default=[*USUAL, *SMALL_BATCHES], help=", ".join(TASKS))
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--show", action="store_true", help="print the stored runs, and add none")
     options = parser.parse_args()
-    if unknown := [name for name in options.tasks if name not in SMALL]:
-        parser.error(f"unknown tasks: {', '.join(unknown)}; choose from {', '.join(SMALL)}")
+    if unknown := [name for name in options.tasks if name not in TASKS]:
+        parser.error(f"unknown tasks: {', '.join(unknown)}; choose from {', '.join(TASKS)}")
     cells = Cells(Results(options.results, trains=not options.show), options.seeds)
-    for print_table in print_shares, print_former, print_real:
+    for print_table in print_shares, print_presets, print_hard_cases, print_real:
         print_table(cells, options.tasks)
 
 

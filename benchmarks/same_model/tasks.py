@@ -1,6 +1,6 @@
 """The benchmark's training programs, as written for one machine.
 
-The default's rules were chosen on tasks like `CHOOSING`. Nothing was tuned on `HELD_APART`.
+`USUAL` has usual batches, which are accumulated in eight parts, and `SMALL` small ones.
 Fine-tuning trains all transformer layers, or adapters in all of them; embeddings are frozen.
 """
 
@@ -14,7 +14,7 @@ from functools import partial
 import networks
 import task_data
 import torch
-from task_data import BERT, CHARACTERS, INTENTS, LENGTH, MINILM, PYTHIA, Data, pretrained
+from task_data import BERT, CHARACTERS, INTENTS, LENGTH, PYTHIA, Data, pretrained
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import Optimizer
@@ -144,7 +144,7 @@ def _characters(source: str, width: int, layers: int, count: int) -> partial[Tas
 
 
 # Each learning rate is where the search for the best one begins.
-CHOOSING = {
+SMALL = {
     "transformer": _characters("plays", 32, 1, 16_000)(batch_size=8, learning_rate=8e-3, job="C"),
     "cnn_sgd": Task(
         network=networks.cnn,
@@ -155,8 +155,6 @@ CHOOSING = {
         job="C",
     ),
     "pythia_full": _language("plays", 6, 2400)(batch_size=2, learning_rate=5e-5, job="C"),
-}
-HELD_APART = {
     "transformer_deep": _characters("queries", 32, 4, 8000)(
         batch_size=4, learning_rate=4e-3, job="C"
     ),
@@ -165,7 +163,6 @@ HELD_APART = {
         batch_size=2, learning_rate=8e-4, job="D"
     ),
 }
-MAIN = CHOOSING | HELD_APART
 _WITH_USUAL_BATCHES = {
     "transformer": _characters("plays", 32, 1, 60_000)(
         batch_size=64, learning_rate=1.6e-2, job="C"
@@ -174,13 +171,13 @@ _WITH_USUAL_BATCHES = {
         batch_size=32, learning_rate=8e-3, job="C"
     ),
     "cnn_sgd": replace(
-        MAIN["cnn_sgd"],
+        SMALL["cnn_sgd"],
         data=partial(task_data.clothes, 60_000),
         batch_size=128,
         epochs=2,
         learning_rate=0.16,
     ),
-    "bert_full": replace(MAIN["bert_full"], batch_size=32, epochs=2, learning_rate=1.6e-3),
+    "bert_full": replace(SMALL["bert_full"], batch_size=32, epochs=2, learning_rate=1.6e-3),
     "pythia_full": _language("plays", 6, 4800)(batch_size=16, learning_rate=2e-4, job="C"),
     "pythia_lora": _language("queries", 6, 4800, lora=True)(
         batch_size=16, learning_rate=3.2e-3, job="D"
@@ -190,6 +187,5 @@ USUAL = {
     f"{name}_{task.batch_size}": replace(task, accumulate=8)
     for name, task in _WITH_USUAL_BATCHES.items()
 }
-SMALL = MAIN | {"encoder_12": _intents(MINILM, 12, 1600)(batch_size=4, learning_rate=2e-4, job="A")}
 TASKS = SMALL | USUAL
 TWO_MACHINES = _language("queries", 2, 1920)(batch_size=8, learning_rate=5e-5, job="A")
