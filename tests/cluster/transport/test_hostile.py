@@ -233,7 +233,8 @@ async def test_a_replayed_message_is_refused() -> None:
         other = frames(header(message_id=b"o" * 16))  # the same tag, as another message
         assert await reason_for(opened, other) is Reason.REPLAY
         retry = frames(header(retry=True))  # what an honest sender does: told, not delivered
-        assert (await say(opened, retry))[-1].kind == "accepted"
+        # The header ends the call, and gRPC loses the answer if a write crosses that end.
+        assert (await say(opened, retry[:1], hang_up=False))[-1].kind == "accepted"
         with pytest.raises(TimedOut):
             await there.transport.recv(0, Tag("evil", 0), 0.01)
         there.transport.begin_round(1)
