@@ -6,7 +6,6 @@ Each job has one syncer, which shares the link of site 0.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 import gossamer as gm
 from gossamer.tasks.models.llama import SHAPES, LlamaShape
@@ -57,9 +56,9 @@ class Job:
         """The number of trained parameters."""
         return sum(rows * columns for rows, columns in self.tensor_shapes())
 
-    def method(self, changes: dict[str, Any] | None = None) -> gm.Method:
+    def method(self) -> gm.Method:
         """Return the default method, with its syncer at site 0."""
-        return gm.build_method("recommended", {"syncers_at": "sites", **(changes or {})})
+        return gm.build_method("recommended", {"syncers_at": "sites"})
 
     def network(self) -> gm.Network:
         """Return the sites' links."""
