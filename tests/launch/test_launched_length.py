@@ -20,10 +20,13 @@ import torch, gossamer as gm
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 run = gm.join(model=model, optimizer=optimizer)
-batches = iter(run.prepare(torch.utils.data.DataLoader(torch.rand(100, 1))))
+batches = iter(run.prepare(torch.utils.data.DataLoader(torch.arange(100.0))))
 for step in run.steps({}):
+    example = next(batches)
+    with open("examples", "a") as file:
+        print(int(example), file=file)
     optimizer.zero_grad()
-    loss = (model(next(batches)) - 5).square().sum()
+    loss = (model(example / 100) - 5).square().sum()
     loss.backward()
     optimizer.step()
     run.step(loss, num_samples=1)
@@ -39,14 +42,22 @@ def test_a_launched_run_follows_its_edited_program(tmp_path, monkeypatch, capsys
         assert cli.run([words[0], "--json", *words[1:]]) == 0
         return json.loads(capsys.readouterr().out)
 
+    def check_examples(summary, count):
+        trained = [int(line) for line in Path("examples").read_text().split()]
+        assert set(trained) == set(range(count)) and summary["samples"] == len(trained)
+        # A learner that is held up misses merges, and then trains those examples again.
+        assert len(trained) == count or method == "recommended"
+
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(PROGRAM.format(27))
     asked = ["--method", f"{method}:inner_steps=5,outer=auto", "--workers", "2", "--out", "run"]
     first = answer("launch", *asked, "--", "python", "train.py")
-    assert (first["rounds"], first["samples"]) == (6, 2 * 27)
+    assert first["rounds"] == 6
+    check_examples(first, 2 * 27)
     Path("train.py").write_text(PROGRAM.format(34))
     longer = answer("launch", "--resume", "run")
-    assert longer["samples"] == 2 * 34 and longer["status"]["outer"] == first["status"]["outer"]
+    assert longer["status"]["outer"] == first["status"]["outer"]
+    check_examples(longer, 2 * 34)
     assert answer("export", "run", "--out", "model")["round"] == longer["rounds"]
     if method == "diloco":
         assert longer["rounds"] == 6 + 2
