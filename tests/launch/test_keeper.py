@@ -93,3 +93,25 @@ def test_a_wrapper_does_not_cut_saving_short(tmp_path: Path, script: str, signal
         os.kill(wrapper if signalled == "wrapper" else process.pid, signal.SIGTERM)
         process.wait(PATIENCE_S)
     assert (tmp_path / "saved").exists()
+
+
+# The keeper's new child signals it, and is then held up before it can ask to end with it.
+SIGNALLED_AT_FORK = """
+import os, signal, sys, time
+from gossamer.launch import reaper
+
+def signal_keeper():
+    os.kill(os.getppid(), signal.SIGTERM)
+    time.sleep(0.5)
+
+os.register_at_fork(after_in_child=signal_keeper)
+print(reaper.main(".", "sleep", "30"))
+"""
+
+
+@pytest.mark.processes
+def test_a_signal_while_the_program_starts_reaches_it(tmp_path: Path) -> None:
+    words, pipe = [sys.executable, "-c", SIGNALLED_AT_FORK], subprocess.PIPE
+    with subprocess.Popen(words, cwd=tmp_path, stdin=pipe, stdout=pipe, text=True) as process:
+        told, _ = output_at_exit(process)
+    assert (process.returncode, told) == (0, f"{-signal.SIGTERM}\n")

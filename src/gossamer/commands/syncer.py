@@ -163,8 +163,10 @@ async def _wait_for_settings(link: ProcessLink, *, tied: bool) -> RunSettings:
     from gossamer.cluster.coordinator.run_settings import fetch_settings
 
     task = asyncio.create_task(fetch_settings(link.coordinator, link.credentials, link.proxy))
+    is_stopped = asyncio.Event()
 
     def stop() -> None:
+        is_stopped.set()
         task.cancel()
 
     if tied:
@@ -173,7 +175,8 @@ async def _wait_for_settings(link: ProcessLink, *, tied: bool) -> RunSettings:
         ).start()
     with signals_call(stop, aborts=not (tied or is_supervised())):
         await asyncio.wait([task])
-    if task.cancelled():
+    await asyncio.sleep(0)  # for a signal that has come together with the settings
+    if is_stopped.is_set():
         raise Interrupted(f"stopped while waiting for the coordinator at {link.coordinator}")
     return task.result()
 

@@ -32,6 +32,7 @@ PAUSE_S = 0.01  # between two checks for processes that are being killed
 WRAPPER_S = 1.0  # in which a wrapper may pass on the last output and exit code of joined processes
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36  # linux/prctl.h
+_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 def main(directory: str, *words: str) -> int:
@@ -46,7 +47,10 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
 
     def end_with_reaper() -> None:
         control(PR_SET_PDEATHSIG, signal.SIGTERM)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
+    # Before the handlers are set, a signal would end the reaper and leave its program running.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:
         child = subprocess.Popen(
             words,
@@ -64,7 +68,8 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
         has_joined = bool(relay.joined)
         relay.send(number)
         await_joined()
-        time.sleep(WRAPPER_S * has_joined)
+        if has_joined:
+            time.sleep(WRAPPER_S)
         is_srun = Path(words[0]).name == "srun"
         if child.returncode is None and not (is_srun and signal_tasks(child.pid, number)):
             _send(child.pid, number)
@@ -74,8 +79,9 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
             time.sleep(PAUSE_S)
 
     launcher = threading.Thread(target=_wait_for_launcher, args=(child.pid,), daemon=True)
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+    for number in _SIGNALS:
         signal.signal(number, lambda received, _: _in_thread(pass_on, received))
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     launcher.start()
     _in_thread(relay.serve)
     # A blocking wait would not run the handler of a signal that comes just before it.

@@ -72,6 +72,7 @@ def start(folder: Path, command: Command) -> int:
     """Run `gossamer start` detached; return the offset of its output in the log."""
     code = folder.with_name(command["site"]) / CODE
     variables = _variables_of(folder, code, command)
+    (folder / "run").mkdir(exist_ok=True)  # a launcher fetches it, also after a very early stop
     words = ["sh", "-c", _KEEPER, str(folder), str(code), *_gossamer_of(folder), "start"]
     words += [str(folder / f"{folder.name}.json"), f"--out={folder / 'run'}"]
     if command["is_tunnelled"]:
