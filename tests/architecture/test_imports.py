@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -188,6 +189,11 @@ def offences(source: str, path: Path) -> list[str]:
         if is_below(name, {"pickle", "marshal", "shelve", "dill", "cloudpickle"}):
             found.append(where)
     return found
+
+
+def test_no_collective_unpickles() -> None:
+    collectives = re.compile(r"\.(\w*gather_object|\w+_object_list)\b")
+    assert [path for path in SOURCES if collectives.search(path.read_text())] == []
 
 
 def test_the_import_rules_hold() -> None:

@@ -14,6 +14,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import IO, Any
 
+import torch
+
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.storage.output_lock import lock_output
 from gossamer.integrations.hooks import wrap
@@ -90,8 +92,9 @@ class OutputFolder:
 
     def _on_leader(self, decide: Callable[[], bool]) -> bool:
         """Return rank 0's decision, by the Trainer's process group, which outlasts the run's."""
-        broadcast = import_module("accelerate.utils").broadcast_object_list
-        return bool(broadcast([self._args.process_index == 0 and decide()])[0])
+        decision = self._args.process_index == 0 and decide()
+        flag = torch.tensor(int(decision), device=self._args.device)
+        return bool(import_module("accelerate.utils").broadcast(flag))
 
     def _claim(self) -> bool:
         """Return whether this site is the first that has asked for the folder."""
