@@ -227,7 +227,9 @@ class EncodedVector:
     @property
     def goes_by_blocks(self) -> bool:
         """Return whether each block is decoded, averaged, encoded and digested in the cache."""
-        return has_blocks(self.values) and (not self.pieces or self._block_codec is not None)
+        if not has_blocks(self.values):
+            return False
+        return not self.pieces or self._block_codec is not None
 
     @property
     def _block_codec(self) -> BlockCodec | None:
@@ -334,7 +336,8 @@ class EncodedVector:
         Raises `PayloadCorrupt` unless there are n, of the dtype of mine, and all finite.
         """
         values = self.decode(payload)
-        if self._block_codec is not None and has_blocks(values) and self._is_surely_finite(payload):
+        has_block_scales = self._block_codec is not None and has_blocks(values)
+        if has_block_scales and self._is_surely_finite(payload):
             return values  # the scales show it, which saves a pass
         return checked(values, self.values)
 
@@ -343,7 +346,9 @@ class EncodedVector:
 
         If it shows that its values are finite it stays encoded, and they take no memory.
         """
-        return payload if self.pieces and self._is_surely_finite(payload) else self.read(payload)
+        if self.pieces and self._is_surely_finite(payload):
+            return payload
+        return self.read(payload)
 
     def _is_surely_finite(self, payload: Tensor) -> bool:
         """Return whether a bound on a payload's values is finite. Raises `PayloadCorrupt`."""
@@ -409,7 +414,8 @@ class EncodedVector:
         self.decode(payload, self.values)
         if digest is not None:
             digest.add(self.values)
-        return Averaged(payload, None if self.residual is None else mean, parts)
+        unrounded = None if self.residual is None else mean
+        return Averaged(payload, unrounded, parts)
 
     def _average_blocks(
         self, combine: Callable[..., Tensor], sources: Sequence[Tensor], digest: Digest | None
@@ -418,7 +424,8 @@ class EncodedVector:
         columns = zip(*map(self.blocks, (self.values, *sources)), strict=True)
         means: Iterator[Tensor] = (combine(given, out=out) for out, *given in columns)
         payload = self.values
-        if (codec := self._block_codec) is not None:
+        codec = self._block_codec
+        if codec is not None:
             payload = codec.new_payload(self.values)
             means = codec.encode_pieces(means, self.values, payload, rounds=True)
         _drain(means, digest)
@@ -496,7 +503,9 @@ def _pieces_within(pieces: Sequence[_Piece], start: int, end: int) -> tuple[_Pie
 
 def _num_bytes(piece: _Piece, like: Tensor) -> int:
     size, codec = piece
-    return size * like.element_size() if codec == PLAIN else codec_of(codec).num_bytes(size)
+    if codec == PLAIN:
+        return size * like.element_size()
+    return codec_of(codec).num_bytes(size)
 
 
 def _encoded(values: Tensor, codec: str) -> Tensor:

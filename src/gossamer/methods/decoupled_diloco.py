@@ -280,7 +280,9 @@ class DecoupledDiLoCo(OuterMethod):
         if not keeps_errors or self.merge == "rda" or self.blend:  # those two rescale the errors
             return "int8"
         has_momentum = self.outer == "fixed" and self.outer_momentum
-        return "ternary" if self.merge_every == "auto" and not has_momentum else "int4"
+        if self.merge_every == "auto" and not has_momentum:
+            return "ternary"
+        return "int4"
 
     def _may_keep_error(self, codec: str) -> bool:
         """Return whether the settings let a codec's sender keep its rounding errors for later."""
@@ -323,7 +325,9 @@ class DecoupledDiLoCo(OuterMethod):
 
     def is_asynchronous(self, num_workers: int) -> bool:
         # One worker alone has K = 1, the default, and others may come, whom it must not wait for.
-        return not (self.quorum == num_workers > 1 if self.waits is None else self.waits)
+        needs_all = num_workers > 1 and self.quorum == num_workers
+        waits = needs_all if self.waits is None else self.waits
+        return not waits
 
     def unmerged_steps(self, state: MethodState) -> int:
         return int(state_of(LearnerState, state).steps.max())  # until all fragments have them
@@ -400,6 +404,7 @@ class DecoupledDiLoCo(OuterMethod):
 
     def _rule(self, ctx: Context) -> MergeRule:
         is_frequent = self.merges_often(ctx.num_workers)
+        limits_outer_step = is_frequent or self.scales_steps
         return MergeRule(
             schedule=Schedule(len(self.cut(ctx.replica.layout)), self.inner_steps),
             due_steps=self._due_steps(ctx.num_workers),
@@ -411,7 +416,7 @@ class DecoupledDiLoCo(OuterMethod):
             beside=self.syncers_divide == "learners",
             has_data_weights=ctx.data_weights is not None,
             tells_speedup=self.scales_steps,
-            tells_rates=(is_frequent or self.scales_steps) and not self.began_before("0.7.0"),
+            tells_rates=limits_outer_step and not self.began_before("0.7.0"),
             is_frequent=is_frequent,
             batch_divisor=max(self.batch_divisor, ctx.batch_divisor),
             release=self.release,
@@ -574,7 +579,9 @@ class DecoupledDiLoCo(OuterMethod):
             # A learner that has not received the last merge it was in would be counted twice.
             if weight > 0 and answer.version >= int(state.merged_in[p, answer.sender]):
                 deltas.append(answer.payload)
-                weights.append(weight if shares is None else shares[answer.sender] / steps)
+                if shares is not None:
+                    weight = shares[answer.sender] / steps
+                weights.append(weight)
                 merged[answer.sender] = tokens, steps
         if not any(weights):
             return []

@@ -56,14 +56,17 @@ class MergeCost:
     def __init__(self, estimate_s: float, num_fragments: int, overhead_s: Callable[[], float]):
         self.seconds = estimate_s
         self._recent = deque([estimate_s], maxlen=_COSTS_KEPT)
-        self._num_fragments, self._num_updates = num_fragments, 0
-        self._overhead_s, self._total_s = overhead_s, overhead_s()
+        self._num_fragments = num_fragments
+        self._num_updates = 0
+        self._overhead_s = overhead_s
+        self._total_s = overhead_s()
 
     def count_update(self) -> None:
         """Count one fragment's update, and take a measurement after a whole model's."""
         self._num_updates += 1
         if self._num_updates % self._num_fragments == 0:
-            before_s, self._total_s = self._total_s, self._overhead_s()
+            before_s = self._total_s
+            self._total_s = self._overhead_s()
             if self._total_s > before_s:
                 messages_s = self._num_fragments * FRAGMENT_S
                 self._recent.append(self._total_s - before_s + messages_s)

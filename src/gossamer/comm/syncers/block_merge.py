@@ -59,12 +59,14 @@ def payload_readers(payloads: Sequence[Tensor], codec: str, like: Tensor) -> lis
         assert found is not None
         return found.span_decoder(like)
 
-    return [
-        partial(decoder_of(codec_of_payload(given, codec, like.numel())), given)
-        if given.dtype is torch.uint8
-        else given.__getitem__
-        for given in payloads
-    ]
+    readers: list[SpanReader] = []
+    for given in payloads:
+        if given.dtype is torch.uint8:
+            decoder = decoder_of(codec_of_payload(given, codec, like.numel()))
+            readers.append(partial(decoder, given))
+        else:
+            readers.append(given.__getitem__)
+    return readers
 
 
 def difference_readers(
@@ -83,7 +85,10 @@ def difference_readers(
         touched = slices[first : bisect(starts, span.stop)]
         _, pieces = cut_slices(touched, [span.start - starts[first], size])
         out = room[:size]
-        base = weights[pieces[0]] if len(pieces) == 1 else gather(weights, pieces, out)
+        if len(pieces) == 1:
+            base = weights[pieces[0]]
+        else:
+            base = gather(weights, pieces, out)
         return torch.sub(base, vector[span], out=out)
 
     return [partial(read, vector) for vector in vectors]
@@ -111,7 +116,8 @@ def merge_by_blocks(
     """
     shares = relative_weights(readers, weights)
     averaged = []
-    for span, direct, count in zip(tensors, is_direct, rows or [1] * len(tensors), strict=True):
+    row_counts = rows or [1] * len(tensors)
+    for span, direct, count in zip(tensors, is_direct, row_counts, strict=True):
         if direct or len(readers) == 1:
             averaged.append(span)
         elif width := (span.stop - span.start) // max(1, count):
@@ -218,7 +224,8 @@ def _merge_row(
         return radius
 
     radius = write_mean(is_plain=False)
-    if (length := _norm(sums)) >= CANCELLED:
+    length = _norm(sums)
+    if length >= CANCELLED:
         for total in sums:
             total.mul_(radius / length)
     elif radius > 0:
@@ -270,7 +277,7 @@ def _sum_of_squares(rows: NDArray[Any]) -> NDArray[np.float64]:
     runs = rows[:, :whole].reshape(len(rows), -1, _RUN)
     threads = min(torch.get_num_threads(), runs.size // _THREAD_VALUES)
     if threads > 1:
-        axis = int(len(rows) < threads)
+        axis = 1 if len(rows) < threads else 0
         of_runs = np.concatenate(on_threads(_dot, np.array_split(runs, threads, axis)), axis)
     else:
         of_runs = _dot(runs)
@@ -278,7 +285,8 @@ def _sum_of_squares(rows: NDArray[Any]) -> NDArray[np.float64]:
     if whole < rows.shape[1]:
         sums += _dot(rows[:, whole:])
     listed = sums.tolist()  # usually one, which Python compares faster
-    if (min(listed) < _SQUARES_LEAST or math.inf in listed) and rows.any():
+    is_out_of_range = min(listed) < _SQUARES_LEAST or math.inf in listed
+    if is_out_of_range and rows.any():
         is_unsafe = (sums < _SQUARES_LEAST) | np.isinf(sums)
         sums[is_unsafe] = _dot(rows[is_unsafe].astype(np.float64))
     beat()

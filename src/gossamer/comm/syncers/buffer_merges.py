@@ -23,7 +23,8 @@ from gossamer.training.turn import BufferWrite
 from gossamer.utils.tensors import is_finite
 
 _SENT = "buffers."  # in `residuals`: a chunk as it was sent
-_CHUNK_VALUES, _CHUNKS_MAX = 1 << 16, 64
+_CHUNK_VALUES = 1 << 16
+_CHUNKS_MAX = 64
 _ROUNDS_AWAITED = 4  # after which an answer counts as lost
 _KEPT_RATIO = 3  # steps to train before sending again, for each step that an answer has overwritten
 
@@ -61,7 +62,8 @@ class LearnerBuffers:
             if digest != known["mark"] and step >= known["next"]:
                 lost_at = step + _ROUNDS_AWAITED * self._round_steps
                 known.update(mark=digest, step=step, next=lost_at)
-                sent = state.residuals[f"{_SENT}{index}"] = await ctx.compute(chunk.clone)
+                sent = await ctx.compute(chunk.clone)
+                state.residuals[f"{_SENT}{index}"] = sent
                 message = Buffers(step=step, part=index, payload=sent, is_current=known["counts"])
                 send(ctx, in_charge(ctx, 0), message)
 
@@ -71,13 +73,16 @@ class LearnerBuffers:
 
     async def receive(self) -> BufferWrite:
         """Read the merged buffers from the syncer, and return them as a write for the model."""
-        ctx, state = self._ctx, self._state
+        ctx = self._ctx
+        state = self._state
         write = await ctx.compute(BufferWrite.blank, ctx.replica.buffers, ctx.replica.counters)
         targets = _chunks_of(*write)
         for mean in read_all(ctx, MergedBuffers):
             index = mean.part
             known = state.buffers_sent.get(str(mean.part))
-            if known and mean.step == known["step"] and _fits(mean.payload, self._chunks[index]):
+            if not known or mean.step != known["step"]:  # it answers no chunk that is awaited
+                continue
+            if _fits(mean.payload, self._chunks[index]):
                 sent = state.residuals.pop(f"{_SENT}{index}")
                 await ctx.compute(_enter, targets[index], mean.payload, sent)
                 next_step = state.step + _KEPT_RATIO * (state.step - mean.step)
@@ -96,7 +101,9 @@ def _chunks_of(*vectors: Tensor) -> list[Tensor]:
 
 def _fits(values: Tensor, like: Tensor) -> bool:
     is_alike = (values.shape, values.dtype) == (like.shape, like.dtype)
-    return is_alike and (not values.is_floating_point() or is_finite(values))
+    if not is_alike:
+        return False
+    return not values.is_floating_point() or is_finite(values)
 
 
 def _enter(target: Tensor, mean: Tensor, sent: Tensor) -> None:
@@ -114,8 +121,10 @@ async def merge_buffers(ctx: LetterContext, awaited: Callable[[], list[int]]) ->
     for index, learners in sorted(senders.items()):
         if not learners.issuperset(awaited()):
             continue
-        chunks = [chunk for m in sorted(learners) if (chunk := read(ctx, Buffers, m, index))]
-        if (mean := await ctx.compute(_merged, chunks, ctx.data_weights)) is not None:
+        received = [read(ctx, Buffers, learner, index) for learner in sorted(learners)]
+        chunks = [chunk for chunk in received if chunk]
+        mean = await ctx.compute(_merged, chunks, ctx.data_weights)
+        if mean is not None:
             for chunk in chunks:
                 send(ctx, chunk.sender, MergedBuffers(step=chunk.step, part=index, payload=mean))
 
@@ -124,7 +133,8 @@ def _merged(chunks: list[Buffers], shares: tuple[float, ...] | None) -> Tensor |
     weights = {chunk.sender: shares[chunk.sender] if shares else 1.0 for chunk in chunks}
     sound = [chunk for chunk in chunks if _fits(chunk.payload, chunks[0].payload)]
     counted = [chunk for chunk in sound if chunk.is_current and weights[chunk.sender]] or sound
-    if not (vectors := [chunk.payload for chunk in counted]):
+    vectors = [chunk.payload for chunk in counted]
+    if not vectors:
         return None
     if not vectors[0].is_floating_point():
         return torch.stack(vectors).amax(0)

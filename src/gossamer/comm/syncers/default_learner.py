@@ -175,7 +175,8 @@ class DefaultLearner(Learner):
 
         It requests the missing merges from the syncers, and gives up after a timeout.
         """
-        ctx, state = self.ctx, self.state
+        ctx = self.ctx
+        state = self.state
         if not ctx.ends_at(boundary):
             return
         step_s = self._step_s
@@ -184,7 +185,8 @@ class DefaultLearner(Learner):
             self.merges.longest_s, self.rule.schedule.period * step_s
         )
         asked: dict[int, int] = {}
-        since_s = began_s = ctx.now()
+        began_s = ctx.now()
+        since_s = began_s
         seen = 0
         report_at_s = began_s + idle_steps * step_s
         self._is_idle = True
@@ -194,17 +196,20 @@ class DefaultLearner(Learner):
             await self._take_turn(0)
             await self._finish_work()
             now_s = ctx.now()
-            since_s = now_s if state.tokens.sum() < tokens else since_s
+            if state.tokens.sum() < tokens:
+                since_s = now_s
             unmerged = self._awaited_versions()
             others_train = False
             is_leaving = boundary < ctx.num_rounds or ctx.ends_at(boundary - 1)  # as at a signal
             outage = self._outage if state.tokens.any() and not is_leaving else None
-            if outage and (not unmerged or now_s > since_s + ctx.deadline / 2):
+            expects_no_merge = not unmerged or now_s > since_s + ctx.deadline / 2
+            if outage and expects_no_merge:
                 since_s = max(since_s, outage.shared_s)
                 if outage.gives_up(now_s > since_s + patience_s):
                     break
                 others_train = outage.ask()
-            if not (unmerged or others_train) or now_s > since_s + patience_s:
+            has_reason_to_wait = unmerged or others_train
+            if not has_reason_to_wait or now_s > since_s + patience_s:
                 break
             if now_s > since_s + ctx.deadline:
                 text = f"worker {ctx.worker} waits up to {patience_s:.0f} s for its last merge"
@@ -316,7 +321,9 @@ class DefaultLearner(Learner):
 
     @property
     def _step_s(self) -> float:
-        return max(1e-6, self._step_ns() / 1e9) if self.state.step_times else _REPORT_S
+        if not self.state.step_times:
+            return _REPORT_S
+        return max(1e-6, self._step_ns() / 1e9)
 
     @property
     def _interval(self) -> int:
@@ -333,11 +340,14 @@ class DefaultLearner(Learner):
             run_steps = ctx.num_rounds * self.rule.schedule.period
             share = ctx.replica.share_of_run or ctx.replica.steps_completed / run_steps
             report = replace(report, interval=self._interval, progress=round(share * WHOLE_RUN))
-        self._send_report(self._with_rates(report) if self.rule.tells_rates else report)
+        if self.rule.tells_rates:
+            report = self._with_rates(report)
+        self._send_report(report)
 
     def _with_rates(self, report: Report) -> Report:
         """Return `report` with the limits on the outer step that the inner learning rate sets."""
-        replica, state = self.ctx.replica, self.state
+        replica = self.ctx.replica
+        state = self.state
         state.highest_rate = max(state.highest_rate, float(replica.used_rate))
         share = replica.used_rate / state.highest_rate if state.highest_rate else 1.0
         gain = replica.outer_gain_max
@@ -380,13 +390,15 @@ class DefaultLearner(Learner):
 
     async def _read_messages(self, *, is_training: bool) -> None:
         if self._outage is not None:
-            self._outage.read(None if self._is_idle else int(self.state.versions.min()))
+            oldest_version = None if self._is_idle else int(self.state.versions.min())
+            self._outage.read(oldest_version)
         if not self._has_suspect:  # the guard needs the anchor as it is
             await self._receive_updates(
                 partial(self._decode, is_training=is_training), waits=self._is_idle
             )
-        for syncer in self.ctx.syncers if not self._has_updates else ():
-            await self._answer_restore(syncer)
+        if not self._has_updates:
+            for syncer in self.ctx.syncers:
+                await self._answer_restore(syncer)
         self._take_pulls()
 
     # ---------------------------------------------------------------------------------------- pulls
@@ -404,13 +416,15 @@ class DefaultLearner(Learner):
         A pull is a syncer's request for a fragment of the parameters.
         """
         for p, record in enumerate(self.records):
-            if (pull := record.pull) is None or record.is_busy:
+            pull = record.pull
+            if pull is None or record.is_busy:
                 continue
             if int(self.state.versions[p]) >= pull.version:
                 # Steps from before the last update are stale; alone they make momentum overshoot.
                 carried = record.carried_steps or 0
                 fresh = max(1, min(carried // 2, pull.delay_max))
-                yield pull, 0 if self._is_idle else carried + fresh - int(self.state.steps[p])
+                steps_left = carried + fresh - int(self.state.steps[p])
+                yield pull, 0 if self._is_idle else steps_left
             elif not record.update_step and record.sent is None:
                 # The update was sent before this learner came. Otherwise the pull has overtaken it.
                 yield pull, 0
@@ -446,7 +460,8 @@ class DefaultLearner(Learner):
         assert answer is not None
         await self.ctx.spend(MergeWork.ENCODE, draft.weights.numel())
         if self.ctx.encoding.keeps_error:
-            sent = payload = await self.ctx.compute(draft.payload, self._codec_for(answer))
+            payload = await self.ctx.compute(draft.payload, self._codec_for(answer))
+            sent = payload
         else:
             sent = draft.weights
             payload = await self._payload_of(self.fragments[record.index], sent)
@@ -454,7 +469,8 @@ class DefaultLearner(Learner):
         if answer.message.version >= answer.pull.version:  # an older version is never merged
             self.state.residuals[f"{SENT}{record.index}"] = sent
         self._copying.remove(record)
-        record.answer = answer.weights = None
+        record.answer = None
+        answer.weights = None
         record.enter(State.SENT)
         record.release()
 
@@ -502,7 +518,8 @@ class DefaultLearner(Learner):
         state = self.state
         p = part.index
         record = self.records[part.index]
-        record.update_step, record.answered_at = update.step, -1
+        record.update_step = update.step
+        record.answered_at = -1
         if update.version <= int(state.versions[p]):
             return
         await self.ctx.spend(MergeWork.APPLY, part.numel)
@@ -515,13 +532,17 @@ class DefaultLearner(Learner):
         age_max = kept_age_max(self.rule.schedule.period, num_rounds)
         # A learner that was paused right after its answer finds that answer merged long ago.
         is_stale = drops_stale and update.version - update.merged_in > age_max
-        if is_stale or sent is None or work is None or not 0 < merged == work.tokens:
+        includes_answer = sent is not None and work is not None and 0 < merged == work.tokens
+        if is_stale or not includes_answer:
             # The steps are kept for the next merge. After a restart the update may have some of
             # them already, which then count twice.
             age = max(steps, update.version - int(state.versions[p]))  # as after a pause
             sent = None
             work = Work(0, 0, state.settled_s[p]) if age <= age_max else None
-        replaces = work is None or not (is_training or self.rule.blend or steps > work.steps)
+        replaces = True
+        if work is not None:
+            keeps_progress = is_training or self.rule.blend or steps > work.steps
+            replaces = not keeps_progress
         write = await self.ctx.compute(self._move_anchor, part, update.payload, sent, replaces)
         record.update = PendingUpdate(update.version, write, merged, work)
 
@@ -534,7 +555,8 @@ class DefaultLearner(Learner):
         or without `sent` since the last update. `values` is overwritten. `sent` is not, as it may
         be a payload that is still being transmitted.
         """
-        anchor, blend = self.state.anchor, self.rule.blend
+        anchor = self.state.anchor
+        blend = self.rule.blend
         if replaces or values.is_meta:
             return Write(part.slices, self._write_anchor(part, values), replaces=True)
         if sent is not None and sent.dtype is torch.uint8:
@@ -543,7 +565,9 @@ class DefaultLearner(Learner):
         else:
             sent = gather(anchor, part.slices) if sent is None else sent
             change = self._write_anchor(part, values).sub_(sent)
-        return Write(part.slices, change.mul_(1 - blend) if blend else change)
+        if blend:
+            change.mul_(1 - blend)
+        return Write(part.slices, change)
 
     def _take_writes(self) -> list[Write]:
         """Record the decoded updates as applied, and return their pending parameter writes."""
@@ -564,15 +588,16 @@ class DefaultLearner(Learner):
             record.end_merge(carried_steps=int(state.steps[p]))
             record.release()
         if updates:
-            unmerged = int((state.steps * (state.tokens > 0)).max())
+            unmerged = int(torch.where(state.tokens > 0, state.steps, 0).max())
             is_lost = any(update.replaced is None for _, update in updates)
-            num_settled = self._steps_here - (0 if is_lost else unmerged)
+            num_settled = self._steps_here if is_lost else self._steps_here - unmerged
             self.ctx.replica.on_settled(num_settled, is_lost, state.versions.tolist())
         return [update.write for _, update in updates]
 
     def _note_overwritten(self, p: int) -> None:
         """Record that an update replaces a fragment's unmerged steps; warn if they took long."""
-        ctx, state = self.ctx, self.state
+        ctx = self.ctx
+        state = self.state
         steps = int(state.steps[p])
         ctx.record(OVERWRITTEN_STEPS, float(steps))
         if state.train_s - state.settled_s[p] > _LOST_QUIETLY_S:

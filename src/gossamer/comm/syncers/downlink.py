@@ -110,7 +110,8 @@ class UpdateSender:
         if not self._sends_steps:
             self._step(part.slices, self._decoded(part, delta))
             return
-        state, encoding = self._state, self._ctx.encoding
+        state = self._state
+        encoding = self._ctx.encoding
         name = encoding.codec_down
         if self.is_precise and encoding.keeps_error_down:
             name = precise_codec(name, part.numel)
@@ -176,7 +177,8 @@ class UpdateSender:
 
         Return the step's payload, and the checksum of the new weights.
         """
-        state, encoding = self._state, self._ctx.encoding
+        state = self._state
+        encoding = self._ctx.encoding
         before = gather(state.point, part.slices)
         self._step(part.slices, delta)
         values = gather(state.point, part.slices)
@@ -203,7 +205,8 @@ class UpdateSender:
 
     async def payload(self, part: Fragment) -> Tensor | None:
         """Return the payload of a fragment's update; None if only its version is to be sent."""
-        ctx, state = self._ctx, self._state
+        ctx = self._ctx
+        state = self._state
         if self._sends_steps:
             return state.residuals.pop(_UNSENT, None)
         return await ctx.compute(lambda: encode(ctx, gather(state.point, part.slices)))
@@ -234,10 +237,14 @@ class UpdateSender:
 
     async def serve(self) -> None:
         """Answer the learners' pending `WeightsRequest`s with uncompressed fragment weights."""
-        ctx, state = self._ctx, self._state
+        if not self._sends_steps:
+            return
+        ctx = self._ctx
+        state = self._state
         payloads: dict[int, Tensor] = {}
-        for request in read_all(ctx, WeightsRequest) if self._sends_steps else ():
-            learner, p = request.sender, request.part
+        for request in read_all(ctx, WeightsRequest):
+            learner = request.sender
+            p = request.part
             version = int(state.versions[p]) if p < len(self._fragments) else LOST
             if version == LOST:
                 continue
@@ -285,7 +292,8 @@ class StepReceiver:
             if merged is not None:
                 record.unusable_step = None
                 return replace(update, payload=merged)
-        record.unusable_step, record.needs_weights = update.step, True
+        record.unusable_step = update.step
+        record.needs_weights = True
         return None
 
     async def _merged(self, part: Fragment, update: StepUpdate) -> Tensor | None:
@@ -312,11 +320,14 @@ class StepReceiver:
         """
         ctx = self._ctx
         steps = {r.index: r.unusable_step for r in self._records if r.unusable_step is not None}
-        if not steps or (not at_once and any(k == ExactUpdate.kind for _, k, _ in ctx.arriving())):
+        if not steps:
+            return
+        if not at_once and any(kind == ExactUpdate.kind for _, kind, _ in ctx.arriving()):
             return
         # The fragment that was merged last has the most time until its next merge.
         order = sorted(steps, key=lambda p: (steps[p], str(p)))
-        for p in order if at_once else order[-1:]:
+        wanted = order if at_once else order[-1:]
+        for p in wanted:
             self._records[p].unusable_step = None
             request = WeightsRequest(step=self._state.step, part=p, update_step=steps[p])
             send(ctx, syncers[p], request)

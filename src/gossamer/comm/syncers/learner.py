@@ -122,9 +122,13 @@ class LearnerState(MethodState):
 
     def store(self, records: list[FragmentRecord]) -> None:
         """Write each fragment's merge status to this state's fields, for the next checkpoint."""
-        self.owed, self.sent, self.carried, self.lacking = {}, {}, {}, {}
+        self.owed = {}
+        self.sent = {}
+        self.carried = {}
+        self.lacking = {}
         for p, record in enumerate(records):
-            self.pulled[p], self.heard[p] = record.answered_at, record.update_step
+            self.pulled[p] = record.answered_at
+            self.heard[p] = record.update_step
             self.asked[p] = record.first_pull_step
             if pull := record.pull:
                 self.owed[str(p)] = [pull.sender, pull.step, pull.version, pull.delay_max]
@@ -165,7 +169,10 @@ class Learner(ABC):
             state.asked.zero_()  # from its own checkpoint, so earlier pulls were its own too
             for p in state.sent:
                 state.residuals.pop(SENT + p, None)
-            state.owed, state.sent, state.carried, state.lacking = {}, {}, {}, {}
+            state.owed = {}
+            state.sent = {}
+            state.carried = {}
+            state.lacking = {}
         if state.owner != ctx.worker:  # state copied from another worker, which reports that work
             state.owner = ctx.worker
             state.steps.zero_()
@@ -175,7 +182,8 @@ class Learner(ABC):
             if rule.in_step and not ctx.rules.awaits_earlier_merges:
                 state.heard.fill_(state.step)  # those updates may have left before it connected
             state.settled_s = []
-        state.settled_s = state.settled_s or [state.train_s] * len(fragments)
+        if not state.settled_s:
+            state.settled_s = [state.train_s] * len(fragments)
         self.unmerged = Unmerged(ctx, has_due_steps=rule.due_steps is not None)
         self.merges = MergeWatch(ctx, rule.schedule.period)
         self.records = list(state.records())
@@ -244,7 +252,9 @@ class Learner(ABC):
     def _syncers_of(self, part: Fragment) -> tuple[int, ...]:
         """Return the syncers that can merge a fragment."""
         syncers = self.ctx.syncers
-        return syncers if self.rule.beside else (syncers[part.index % len(syncers)],)
+        if self.rule.beside:
+            return syncers
+        return (syncers[part.index % len(syncers)],)
 
     def _check_merges(self) -> None:
         """After the last round, mark the result as failed if merges stopped or never began."""
@@ -259,7 +269,8 @@ class Learner(ABC):
         state = self.state
         for part, settled_s in zip(self.fragments, state.settled_s, strict=True):
             sent = self.records[part.index].sent
-            self._discard(part, state.train_s - (sent.until_s if sent else settled_s))
+            safe_until_s = sent.until_s if sent else settled_s
+            self._discard(part, state.train_s - safe_until_s)
 
     def _discard(self, part: Fragment, seconds: float) -> None:
         self.ctx.record("discarded_s", seconds * part.numel / self.state.anchor.numel())
@@ -316,11 +327,15 @@ class Learner(ABC):
                 difference.sub_(values)
             return encoding.posted(str(part.index), difference)
 
-        return values if encoding.is_exact else await self.ctx.compute(encoded)
+        if encoding.is_exact:
+            return values
+        return await self.ctx.compute(encoded)
 
     async def _answer_restore(self, syncer: int) -> None:
-        ctx, state = self.ctx, self.state
-        if (request := read(ctx, RestoreRequest, syncer)) and self._accept(request):
+        ctx = self.ctx
+        state = self.state
+        request = read(ctx, RestoreRequest, syncer)
+        if request and self._accept(request):
             p = request.fragment
             version = int(state.versions[p])
             total = state.trained
@@ -341,8 +356,9 @@ class Learner(ABC):
 
     def _senders(self) -> list[int]:
         """Return the syncer that sends each fragment's updates."""
-        home = in_charge(self.ctx, self.ctx.worker) if self.rule.beside else None
-        return [self._syncers_of(part)[0] if home is None else home for part in self.fragments]
+        if self.rule.beside:
+            return [in_charge(self.ctx, self.ctx.worker)] * len(self.fragments)
+        return [self._syncers_of(part)[0] for part in self.fragments]
 
     async def _read_updates(self, syncers: list[int], take: Take) -> None:
         """Validate and decode the syncers' updates that are due, and call `take` with each."""
@@ -356,7 +372,8 @@ class Learner(ABC):
         return sorted(self.ctx.arrived())
 
     async def _read_update(self, syncer: int, kind: str, part: Fragment, take: Take) -> None:
-        if (update := await self._step_receiver.take(syncer, kind, part)) is not None:
+        update = await self._step_receiver.take(syncer, kind, part)
+        if update is not None:
             await take(part, update)
 
     def _merged_tokens(self, update: Update) -> int:
@@ -370,15 +387,17 @@ class Learner(ABC):
         """Store `values` in the learner's copy of a fragment's global weights; return them."""
         anchor = self.state.anchor
         scatter(anchor, part.slices, values)
-        # In a site each value is on its own rank now.
-        return gather(anchor, part.slices) if isinstance(anchor, ShardedTensor) else values
+        if isinstance(anchor, ShardedTensor):  # in a site each value is on its own rank now
+            return gather(anchor, part.slices)
+        return values
 
     def _settle(self, part: Fragment, merged: int, replaced: Work) -> None:
         """Subtract the work that an update has `replaced` from a fragment's unmerged counters.
 
         The update includes `merged` of those tokens; the rest is recorded as discarded.
         """
-        state, p = self.state, part.index
+        state = self.state
+        p = part.index
         steps, tokens, until_s = replaced
         # Below zero where an update came between answer and merge: those counted as discarded.
         self.ctx.record("discarded_tokens", float(tokens - merged))

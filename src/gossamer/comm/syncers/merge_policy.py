@@ -350,7 +350,8 @@ class MergePolicy:
             self._reached[learner] = max(reached, self._now - _JITTER_STEPS)
         else:
             self._reached[learner] = max(report.step, self._now)
-        self._steps[learner], self._step_s[learner] = report.step, report.step_ns / 1e9
+        self._steps[learner] = report.step
+        self._step_s[learner] = report.step_ns / 1e9
         if report.interval is not None and report.progress is not None:
             limits = report.rate_percent, report.gain_percent_max
             self._paces[learner] = _Pace(report.interval, report.progress, *limits)
@@ -359,7 +360,8 @@ class MergePolicy:
         """Advance the global step by the new reports, and queue the fragments that fall due."""
         before = self._now
         least = before + 1 if self._is_requested else before  # each pull needs a step of its own
-        self._now, self._is_requested = max([least, *self._reached.values()]), False
+        self._now = max([least, *self._reached.values()])
+        self._is_requested = False
         if self._now - before > self._jitter():
             self._gap_ended = self._now  # the syncer was cut off, so the others were not silent
         schedule = Schedule(len(self._sizes), self._pace_of_all().interval)
@@ -490,7 +492,8 @@ class MergePolicy:
         begin_timeout, end_timeout = self._timeouts(exchange)
         for learner in awaited:
             late = age - self._jitter(learner)
-            if late <= begin_timeout or (late <= end_timeout and learner in seen.begun):
+            may_yet_end = late <= end_timeout and learner in seen.begun
+            if late <= begin_timeout or may_yet_end:
                 return []
             missing[learner] = Reason.NOT_BEGUN if late <= end_timeout else Reason.UNFINISHED
         timed_out = [m for m, why in missing.items() if why not in (Reason.LEFT, Reason.STRAGGLER)]
@@ -518,10 +521,12 @@ class MergePolicy:
 
     def _count_misses(self, read: AnswersRead) -> None:
         """Finish a fragment's pull: record its duration, and count each learner's missed merges."""
-        exchange, answered = self._exchanges[read.fragment], read.steps
+        exchange = self._exchanges[read.fragment]
+        answered = read.steps
         assert exchange.pulled is not None
         exchange.usual_delay = max(exchange.age_at_half or 0, (self._now - exchange.pulled) // 2)
-        exchange.answered = exchange.pulled if answered else exchange.answered
+        if answered:
+            exchange.answered = exchange.pulled
         exchange.pulled = None
         exchange.previous_duration = exchange.age_at_newest
         has_timed_out = exchange.age_at_half is None
@@ -556,7 +561,9 @@ class MergePolicy:
         is_last = exchange.is_last
         exchange.is_last = False
         # Answers from before a pause get no momentum: the learners have already moved that far.
-        paused = self._gap_ended - (exchange.pulled or 0) if self._rules.averages_after_pause else 0
+        paused = 0
+        if self._rules.averages_after_pause:
+            paused = self._gap_ended - (exchange.pulled or 0)
         is_overdue = max(steps, paused) > overdue_steps
         exchange.was_special = is_overdue or is_last
         kind = MergeKind.LAST if is_last else MergeKind.USUAL

@@ -58,8 +58,11 @@ class Message:
         """Return the fields that the subclass adds, as the flat tuple of integers that is sent."""
         numbers: list[int] = []
         for field in self._header_fields():
-            if (value := getattr(self, field.name)) is not None:
-                numbers += value if isinstance(value, tuple) else [value]
+            value = getattr(self, field.name)
+            if isinstance(value, tuple):
+                numbers += value
+            elif value is not None:
+                numbers.append(value)
         return tuple(numbers)
 
     @classmethod
@@ -73,7 +76,8 @@ class Message:
         tuples = declared[len(singles) :]
         length = len(rest) // max(1, len(tuples))
         for field in tuples:
-            values[field.name], rest = rest[:length], rest[length:]
+            values[field.name] = rest[:length]
+            rest = rest[length:]
         is_complete = all(field.name in values or field.default is None for field in declared)
         if rest or not is_complete or min(header, default=0) < cls.minimum:
             raise PayloadCorrupt(f"a {cls.kind!r} message cannot have the header {header[:8]}")
@@ -110,7 +114,9 @@ def read(mail: Mail, expected: type[M], sender: int, part: int = 0) -> M | None:
 def read_all(mail: Mail, expected: type[M]) -> Iterator[M]:
     """Take and yield all valid received messages of type `expected`, from any sender."""
     for sender, kind, part in mail.arrived():
-        if kind == expected.kind and (message := read(mail, expected, sender, part)):
+        if kind != expected.kind:
+            continue
+        if message := read(mail, expected, sender, part):
             yield message
 
 
@@ -120,7 +126,9 @@ def encode(ctx: LetterContext, values: Tensor) -> Tensor:
 
 
 def _codec_of(ctx: LetterContext, sender: int) -> str:
-    return ctx.encoding.codec_down if sender in ctx.syncers else ctx.encoding.codec
+    if sender in ctx.syncers:
+        return ctx.encoding.codec_down
+    return ctx.encoding.codec
 
 
 def _usual_codec(ctx: LetterContext, message: Message) -> str:
@@ -128,7 +136,9 @@ def _usual_codec(ctx: LetterContext, message: Message) -> str:
 
 
 def _keeps_error(ctx: LetterContext, sender: int) -> bool:
-    return ctx.encoding.keeps_error_down if sender in ctx.syncers else ctx.encoding.keeps_error
+    if sender in ctx.syncers:
+        return ctx.encoding.keeps_error_down
+    return ctx.encoding.keeps_error
 
 
 def codec_of_message(ctx: LetterContext, message: Message, numel: int) -> str:
@@ -162,7 +172,9 @@ async def decode(
 
     def decoded(payload: Tensor) -> Tensor:
         vector = (coding or Coding(codec)).of(like)
-        return vector.accept(payload) if lazily and vector.goes_by_blocks else vector.read(payload)
+        if lazily and vector.goes_by_blocks:
+            return vector.accept(payload)
+        return vector.read(payload)
 
     try:
         return replace(message, payload=await ctx.compute(decoded, message.payload))
@@ -224,7 +236,8 @@ class PaperPull(Message):
 class Answer(Message):
     """A learner's reply to the `Pull` of `step`: a fragment's weights, or their encoded change."""
 
-    kind, traffic = "fragment", PAYLOAD
+    kind = "fragment"
+    traffic = PAYLOAD
     version: int  # of the fragment, as the learner has last received it
     steps: int  # trained since then and not merged yet; likewise `tokens`
     tokens: int
@@ -234,7 +247,8 @@ class Answer(Message):
 class Update(Message):
     """A syncer's message to a learner with the merged weights of one fragment of the model."""
 
-    kind, traffic = "update", PAYLOAD
+    kind = "update"
+    traffic = PAYLOAD
     version: int
     merged_in: int  # the version of the last merge that the receiver was in
     merged_tokens: int  # the receiver's tokens in that merge
@@ -255,7 +269,8 @@ class EmptyUpdate(Update):
     It is sent under `codec_down`, when there is no new outer step to encode.
     """
 
-    kind, traffic = "version", CONTROL
+    kind = "version"
+    traffic = CONTROL
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -331,7 +346,8 @@ class ExactUpdate(Update):
     It has a kind of its own, so that no later `StepUpdate` replaces it in transit.
     """
 
-    kind, is_exact = "exact", True
+    kind = "exact"
+    is_exact = True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -346,7 +362,9 @@ class RestoreRequest(Message):
 class RestoredWeights(Message):
     """A learner's reply to the `RestoreRequest` of `step`: uncompressed global weights."""
 
-    kind, traffic, is_exact = "received", PAYLOAD, True
+    kind = "received"
+    traffic = PAYLOAD
+    is_exact = True
     version: int
     total_tokens: int  # in its newest `TokensTotal`
 
@@ -378,7 +396,8 @@ class RelayedAnswer(Answer):
 class MergedGradient(Message):
     """A syncer sends the others a merge's outer gradient, so that all take the same step."""
 
-    kind, traffic = "merged", PAYLOAD
+    kind = "merged"
+    traffic = PAYLOAD
     base_checksum: int  # of the copy that the step starts from
     numbers: tuple[int, ...] = ()  # those of the merge's `Occasion`, then each learner's tokens
 
@@ -398,7 +417,9 @@ class Copy(Message):
     `step` is their version.
     """
 
-    kind, traffic, is_exact = "whole", PAYLOAD, True
+    kind = "whole"
+    traffic = PAYLOAD
+    is_exact = True
     merged_in: tuple[int, ...] = ()  # by learner, as in `Update`
     merged_tokens: tuple[int, ...] = ()
 
@@ -418,14 +439,17 @@ class Fetch(Message):
 class Weights(Message):
     """A peer's reply to the `Fetch` of `step`: a fragment's uncompressed weights."""
 
-    kind, traffic, minimum = "weights", PAYLOAD, LOST
+    kind = "weights"
+    traffic = PAYLOAD
+    minimum = LOST
     version: int
 
 
 class NoWeights(Weights):
     """A reply to a `Fetch` without weights, as the peer's version is below `min_version`."""
 
-    kind, traffic = "no_weights", CONTROL
+    kind = "no_weights"
+    traffic = CONTROL
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -440,7 +464,8 @@ class FetchMetadata(Fetch):
 class Metadata(Message):
     """A reply to `FetchMetadata`: the parameter layout, or a worker's state other than weights."""
 
-    kind, minimum = "metadata", LOST
+    kind = "metadata"
+    minimum = LOST
     version: int = 0  # of a remainder: the rounds that its learner had completed
     origin: tuple[int, ...] = ()  # that learner, its generation and its incarnation
 

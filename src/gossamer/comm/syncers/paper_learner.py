@@ -19,7 +19,8 @@ from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, scatter, subtract_from_
 from gossamer.training.replica import TrainReport
 
-_REPEAT_S, _REPEATS_MAX = 5.0, 32  # repeats of a report: shortest pause, most in one deadline
+_REPEAT_S = 5.0  # the shortest pause between repeats of a report
+_REPEATS_MAX = 32  # in one deadline
 
 
 class PaperLearner(Learner):
@@ -96,7 +97,8 @@ class PaperLearner(Learner):
 
     async def _answer_requests(self) -> None:
         for syncer in self.ctx.syncers:
-            if (pull := read(self.ctx, PaperPull, syncer)) and self._accept(pull):
+            pull = read(self.ctx, PaperPull, syncer)
+            if pull and self._accept(pull):
                 await self._answer(syncer, pull.step, self.fragments[pull.fragment])
             await self._answer_restore(syncer)
 
@@ -145,7 +147,8 @@ class PaperLearner(Learner):
         # A syncer that is back from an old checkpoint repeats steps that nobody waits for.
         is_monotonic = self.rule.in_step and ctx.rules.restores_any_merge
         record = self.records[p]
-        record.update_step = max(update.step, record.update_step if is_monotonic else 0)
+        least_step = record.update_step if is_monotonic else 0
+        record.update_step = max(update.step, least_step)
         record.answered_at = -1
         if update.version <= int(state.versions[p]):
             return

@@ -169,7 +169,8 @@ class Reports:
 
     def collect(self) -> list[Joined | Left | Report]:
         """Return the learners' progress reports, joins and exits since the last call."""
-        before, self._connected = self._connected, self._ctx.connected()
+        before = self._connected
+        self._connected = self._ctx.connected()
         events: list[Joined | Left | Report] = [Left(m) for m in before if m not in self._connected]
         for learner in self._connected:
             if learner not in before:
@@ -177,13 +178,16 @@ class Reports:
                 self._steps.pop(learner, None)
                 events.append(Joined(learner))
             if report := read(self._ctx, Report, learner):
-                self._steps[learner], self._step_s[learner] = report.step, report.step_ns / 1e9
+                self._steps[learner] = report.step
+                self._step_s[learner] = report.step_ns / 1e9
                 events.append(report)
         return events
 
     def _has_reported(self, learner: int, step: int) -> bool:
         done = self._steps.get(learner, 0)
-        return done >= (step if self._in_step else self._counted.get(learner, 0) + 1)
+        if self._in_step:
+            return done >= step
+        return done > self._counted.get(learner, 0)
 
     async def gather(self, step: int, *, grace: float) -> tuple[int, ...]:
         """Wait for a quorum of learners to report for `step`, then briefly for more; return them.
@@ -217,7 +221,8 @@ class Reports:
                     request.lower(self._needed(), ctx.now())
                     if event.kind != "ready" or self._has_reported(event.contributor, step):
                         return event
-                if not await self._listen(None if until_s is None else until_s - ctx.now()):
+                left_s = None if until_s is None else until_s - ctx.now()
+                if not await self._listen(left_s):
                     return None
                 events.extend(map(_quorum_event, self.collect()))
 
@@ -240,7 +245,8 @@ class Reports:
 
     async def wait(self, timeout_s: float | None = None) -> bool:
         """Wait for a message, or for a worker to join or leave; return False after a timeout."""
-        before, self._news = self._news, await self._ctx.mail(self._news, timeout_s)
+        before = self._news
+        self._news = await self._ctx.mail(self._news, timeout_s)
         return self._news > before
 
     def _needed(self) -> int:
@@ -253,7 +259,8 @@ class Reports:
         """
         if self._ctx.rules.syncers_catch_up:
             # Fragments are pulled at one step and close in any order, but only newer steps count.
-            step = self._restore_step = max(step, self._restore_step + 1)
+            step = max(step, self._restore_step + 1)
+            self._restore_step = step
         return await self._ask((learner,), RestoreRequest(step=step, fragment=part), answer)
 
     async def pull(
@@ -277,7 +284,10 @@ class Reports:
         ctx = self._ctx
         began_s = self._ctx.now()
         answers = dict[int, M]()
-        due_s = ctx.deadline if self._in_step else self._due_steps * self.estimate().step_s
+        if self._in_step:
+            due_s = ctx.deadline
+        else:
+            due_s = self._due_steps * self.estimate().step_s
         asked = list[int]()
         to_ask = list(learners)
         while True:
@@ -312,10 +322,14 @@ class Reports:
         """Return the timeout for one more answer, in seconds since the request was sent."""
         if not num_answers:
             return self._ctx.deadline * float(2**self._doublings)
-        return due_s if num_answers >= needed else max(due_s, self._ctx.deadline)
+        if num_answers < needed:
+            return max(due_s, self._ctx.deadline)
+        return due_s
 
 
 def _quorum_event(event: Joined | Left | Report) -> QuorumEvent:
     if isinstance(event, Report):
         return QuorumEvent("ready", event.sender)
-    return QuorumEvent("joined" if isinstance(event, Joined) else "left", event.learner)
+    if isinstance(event, Joined):
+        return QuorumEvent("joined", event.learner)
+    return QuorumEvent("left", event.learner)

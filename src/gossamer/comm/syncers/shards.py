@@ -272,7 +272,9 @@ class ByLearner(ByFragment):
     async def _computed_checksum(self, part: Fragment) -> int:
         """Return a fragment's cached checksum, or compute it through `ctx.compute`."""
         known = self._checksums.get(part.index)
-        return await self._ctx.compute(self._checksum, part) if known is None else known
+        if known is not None:
+            return known
+        return await self._ctx.compute(self._checksum, part)
 
     # ------------------------------------------------------------------------ what it merges itself
 
@@ -283,10 +285,12 @@ class ByLearner(ByFragment):
         empty if a learner or syncer has a newer version of the fragment. This syncer then requests
         that version; see `is_outdated` if no syncer has it.
         """
-        p, restores = part.index, self._ctx.rules.restores_any_merge
+        p = part.index
+        restores = self._ctx.rules.restores_any_merge
         copies = _copy_versions(answers)
         latest = max([_latest_received(answers), *copies])
-        if latest > self.version(part) and (restores or latest > self._sought.get(p, 0)):
+        may_seek = restores or latest > self._sought.get(p, 0)
+        if latest > self.version(part) and may_seek:
             self._sought[p] = latest
             if not (restores and self._is_copy_coming(part)):
                 self._ask(part, self._others())
@@ -352,8 +356,9 @@ class ByLearner(ByFragment):
             self._result = await self._ctx.compute(self._empty_result, part)
         else:
             self._checksums.pop(p, None)
-        (before, payload), self._result = self._result, None
-        merged_tokens = state.merged_tokens[p] * (state.merged_in[p] == step)
+        before, payload = self._result
+        self._result = None
+        merged_tokens = torch.where(state.merged_in[p] == step, state.merged_tokens[p], 0)
         occasion = [number for number in self._outer.occasion if number is not None]
         merged = MergedGradient(
             step=step,
@@ -408,7 +413,8 @@ class ByLearner(ByFragment):
         if merged is None:
             return
         occasion = merged.numbers[: -state.merged_in.shape[1]][: len(Occasion._fields)]
-        if not self._is_usable(merged, tokens := merged.numbers[len(occasion) :]):
+        tokens = merged.numbers[len(occasion) :]
+        if not self._is_usable(merged, tokens):
             return
         for learner, count in enumerate(tokens):
             self._encoding.settle(f"{learner}.{p}", is_merged=count > 0)
@@ -419,7 +425,8 @@ class ByLearner(ByFragment):
             self._outer.occasion = Occasion(*occasion)
             await self._ctx.compute(self._take_step, part, merged.payload)
             is_in = torch.tensor(tokens, device="cpu") > 0
-            state.merged_in[p, is_in] = state.versions[p] = merged.step
+            state.merged_in[p, is_in] = merged.step
+            state.versions[p] = merged.step
             state.merged_tokens[p, is_in] = torch.tensor(tokens, device="cpu")[is_in]
             self._checksums.pop(p, None)
         await self._broadcast(part, merged.step)

@@ -112,7 +112,7 @@ class SyncerFragments:
         state.has_trend = rule.is_frequent
         run_steps = ctx.num_rounds * rule.schedule.period if rule.is_frequent else None
         rare = outer_rule(ctx.num_workers, ctx.num_rounds, rule.schedule.period)
-        outer = self._outer = OuterStep(
+        self._outer = OuterStep(
             state.point,
             state.momentum,
             values,
@@ -122,17 +122,21 @@ class SyncerFragments:
             trend=1.0 if is_before(rule.release, "0.8.0") else 0.0,
             batch_divisor=rule.batch_divisor,
         )
-        self._may_be_apart = self._are_apart = False  # the replicas; see `weights_if_apart`
+        self._may_be_apart = False  # the replicas; see `weights_if_apart`
+        self._are_apart = False
         self._share = 1.0  # of the merge under way; see `_share_of`
-        self._updates = UpdateSender(ctx, state, fragments, outer)
-        follow = self._updates.take_step
-        self.shards = (
-            ByLearner(ctx, state, rule, fragments, outer, take_step=follow, tell=self._send_update)
-            if rule.beside
-            else ByFragment(ctx, state, rule)
-        )
+        self._updates = UpdateSender(ctx, state, fragments, self._outer)
+        self.shards: ByLearner | ByFragment
+        if rule.beside:
+            follow = self._updates.take_step
+            self.shards = ByLearner(
+                ctx, state, rule, fragments, self._outer, take_step=follow, tell=self._send_update
+            )
+        else:
+            self.shards = ByFragment(ctx, state, rule)
         self._tally = None
-        if (budget := budget_of(ctx, in_step=rule.in_step)) is not None:
+        budget = budget_of(ctx, in_step=rule.in_step)
+        if budget is not None:
             self._tally = Tally(ctx, budget, state.trained, tells_all=rule.due_steps is not None)
         saved = state.reports if ctx.continues else {}
         self._reports = Reports(
@@ -167,8 +171,10 @@ class SyncerFragments:
         fragments.
         """
         state = self._state
+        if not state.step:
+            return
         unsent_index = state.newest if self._ctx.continues else None
-        for part in self._fragments if state.step else ():
+        for part in self._fragments:
             if self.shards.merges(part) and unsent_index in (None, part.index):
                 await self._send_update(part, state.step)
 
@@ -176,14 +182,18 @@ class SyncerFragments:
         """Wait for the learners' answers for the next merge, and advance the global step to it."""
         state = self._state
         while True:
-            pulled = await (self._pulls.next(state.step) if self._pulls else self._pull_quorum())
+            if self._pulls:
+                pulled = await self._pulls.next(state.step)
+            else:
+                pulled = await self._pull_quorum()
             part = pulled.part
             is_outdated = self.shards.is_outdated(part, pulled.answers, self._rule.schedule.period)
             if is_outdated and not await self._restore(part, pulled.answers):
                 state.step = pulled.step
                 continue
             version = int(state.versions[part.index])
-            if version >= pulled.step and self._rule.in_step and self._ctx.rules.syncers_catch_up:
+            catches_up = self._rule.in_step and self._ctx.rules.syncers_catch_up
+            if catches_up and version >= pulled.step:
                 # That merge is done. Another would take the step of one that learners wait for.
                 state.step = max(pulled.step, version - self._rule.schedule.period)
                 await self._send_update(part, version)
@@ -244,16 +254,18 @@ class SyncerFragments:
         # Work on an older version would undo the merges since.
         answers = [answer for answer in answers if not self._is_behind(answer, pulled.part)]
         await self._spend_on(answers, pulled.part)
-        kind, steps, *_ = self._outer.occasion = pulled.occasion
+        self._outer.occasion = pulled.occasion
+        kind, steps, *_ = pulled.occasion
         has_shared_data = self._ctx.data_weights is None
         self._may_be_apart = steps > APART_STEPS and has_shared_data and kind == MergeKind.OVERDUE
-        self._share = self._share_of(answers, pulled.part) if kind == MergeKind.LAST else 1.0
-        # Learners that round their answers have weighed the cost of precision already.
-        self._updates.is_precise = (
-            any(answer.is_precise for answer in answers)
-            if self._ctx.encoding.keeps_error
-            else kind != MergeKind.USUAL
-        )
+        self._share = 1.0
+        if kind == MergeKind.LAST:
+            self._share = self._share_of(answers, pulled.part)
+        if self._ctx.encoding.keeps_error:
+            # Learners that round their answers have weighed the cost of precision already.
+            self._updates.is_precise = any(answer.is_precise for answer in answers)
+        else:
+            self._updates.is_precise = kind != MergeKind.USUAL
         return answers
 
     async def _spend_on(self, answers: Sequence[Answer], part: Fragment) -> None:
@@ -267,7 +279,8 @@ class SyncerFragments:
         It scales a merge that an exiting learner has requested. Learners finish one after the
         other, and the last one must not get more weight than it had in earlier merges.
         """
-        state, shares = self._state, self._ctx.data_weights
+        state = self._state
+        shares = self._ctx.data_weights
         since = int(state.versions[part.index]) - self._rule.schedule.period
         contributors = {answer.sender for answer in answers if answer.tokens}
         merged_in = enumerate(state.merged_in[part.index].tolist())
@@ -286,7 +299,8 @@ class SyncerFragments:
 
     def _subtracts_in_merge(self, part: Fragment) -> bool:
         """Return whether answers are raw weights, turned into pseudo-gradients block by block."""
-        return self._ctx.encoding.is_exact and not self._rule.beside and self._goes_by_blocks(part)
+        are_raw_weights = self._ctx.encoding.is_exact and not self._rule.beside
+        return are_raw_weights and self._goes_by_blocks(part)
 
     def reusing_memory(self) -> AbstractContextManager[None]:
         """Return a context in which each merge reuses the previous merge's host memory.
@@ -296,7 +310,8 @@ class SyncerFragments:
         usual = self._state.point[: median_high(part.numel for part in self._fragments)]
         codec = block_codec_of(self._codec)
         answer = usual.nbytes if codec is None else codec.num_bytes(usual.numel())
-        sizes = 2 * [usual.nbytes, *[answer] * (self._ctx.num_workers + 1)]  # merges overlap
+        of_one_merge = [usual.nbytes] + [answer] * (self._ctx.num_workers + 1)
+        sizes = 2 * of_one_merge  # merges overlap
         return keeping_blocks(sizes[: bisect(list(accumulate(sizes)), _KEPT_BYTES_MAX)])
 
     def merge(
@@ -317,18 +332,18 @@ class SyncerFragments:
             given = list(weights)
             weights = weights_if_apart(given, lambda index: self._replica_of(part, payloads[index]))
             self._are_apart = weights != given
-        if all(is_direct) and (codec := self._common_codec(part, payloads)):
+        codec = self._common_codec(part, payloads) if all(is_direct) else None
+        if codec:
             mean = EncodedMean(payloads, weights, codec)
             if self._share == 1 and not self._rule.beside:  # nothing changes the mean
                 self._updates.take_step(part, mean)
                 return
             delta = mean.decoded(like)
         elif self._goes_by_blocks(part):
-            readers = (
-                difference_readers(self._state.point, part.slices, payloads)
-                if self._subtracts_in_merge(part)
-                else payload_readers(payloads, self._codec, like)
-            )
+            if self._subtracts_in_merge(part):
+                readers = difference_readers(self._state.point, part.slices, payloads)
+            else:
+                readers = payload_readers(payloads, self._codec, like)
             delta = new_like(like)
             merge_by_blocks(readers, weights, part.tensors, is_direct, rows, out=delta)
         else:

@@ -67,11 +67,13 @@ class RoundLength:
         self._replica = ctx.replica
         self._state = state
         self._inner_steps = rule.schedule.period
-        self._round = self._steps = 0
+        self._round = 0
+        self._steps = 0
         self._shared: SharedRounds | None = None
         budget = budget_of(ctx, in_step=rule.in_step)
         # A program's rounds are shared already, by its data order.
-        if budget is not None and (ctx.tokens is not None or ctx.replica.rounds_passed is None):
+        is_shared_by_order = ctx.tokens is None and ctx.replica.rounds_passed is not None
+        if budget is not None and not is_shared_by_order:
             if ctx.tokens is None and not state.trained and not state.told[0]:
                 state.told[0] = state.rounds_completed * ROUND_UNITS  # weights set at a resume
             self._shared = SharedRounds(ctx, budget, state.trained, state.told, self._inner_steps)
@@ -79,7 +81,8 @@ class RoundLength:
 
     def begin_round(self, index: int) -> None:
         """Start counting the steps of round `index`, from zero."""
-        self._round, self._steps = index, 0
+        self._round = index
+        self._steps = 0
 
     def add(self, steps: int, tokens: int) -> None:
         """Count finished steps and their tokens towards the current round and the run's budget."""
@@ -92,7 +95,8 @@ class RoundLength:
         """Return an upper bound on the steps left in the current round; 0 if the round is over."""
         if self._shared is not None:
             return 0 if self._shared.is_over(self._round) else _ANY_STEPS
-        if (passed := self._replica.rounds_passed) is not None:
+        passed = self._replica.rounds_passed
+        if passed is not None:
             return 0 if passed > self._round else _ANY_STEPS
         return max(0, self._inner_steps - self._steps)
 
@@ -210,7 +214,9 @@ class Tally:
         self._told = sum(trained.values()) if ctx.continues else 0
         self._at_least = 0
         # Counts from a checkpoint, which may be old, until their learners report.
-        self._stale = set(trained if ctx.rules.restores_any_merge and not ctx.continues else ())
+        self._stale: set[str] = set()
+        if ctx.rules.restores_any_merge and not ctx.continues:
+            self._stale = set(trained)
 
     def raise_to(self, total: int) -> None:
         """Set a lower bound on the token total, from a learner, after the syncer lost its state."""
@@ -225,7 +231,8 @@ class Tally:
             self._close(name)
         reporters = []
         for name, learner in connected.items():
-            if (report := read(ctx, TokensTrained, learner)) is None:
+            report = read(ctx, TokensTrained, learner)
+            if report is None:
                 continue
             if report.tokens < trained.get(name, 0):  # it has left, and is back already
                 self._close(name)
@@ -240,7 +247,8 @@ class Tally:
         if total > self._told:
             is_for_all = self._tells_all or self._rounds_in(total) > self._rounds_in(self._told)
             self._told = total
-            for learner in connected.values() if is_for_all else reporters:
+            receivers = connected.values() if is_for_all else reporters
+            for learner in receivers:
                 send(ctx, learner, TokensTotal(step=total, tokens=total))
 
     def _rounds_in(self, total: int) -> float:
