@@ -134,7 +134,9 @@ class BlockCodec:
     def new_payload(self, like: Tensor, numel: int | None = None) -> Tensor:
         """Return memory for the payload of `like`, or of `numel` values on its device."""
         size = self.num_bytes(like.numel() if numel is None else numel)
-        return returned_memory(size) if like.is_cpu else like.new_empty(size, dtype=torch.uint8)
+        if like.is_cpu:
+            return returned_memory(size)
+        return like.new_empty(size, dtype=torch.uint8)
 
     def sections(self, payload: Tensor, numel: int) -> Sections:
         """Return a payload as kernels take it. Raises as `decode` does."""
@@ -233,7 +235,8 @@ class BlockCodec:
     ) -> None:
         """Write the values of packed codes with the scales `stored` [blocks, 1] to `out`."""
         size = out.numel()
-        if (kernels := self._kernels_for(out, codes)) is not None:
+        kernels = self._kernels_for(out, codes)
+        if kernels is not None:
             kernels.decode(self._for_kernels(stored, codes, size), out, factor=factor)
             return
         scales = stored.float() if factor == 1 else stored.float() * factor
@@ -305,13 +308,16 @@ class BlockCodec:
     def pieces_of(self, values: Tensor) -> tuple[Tensor, ...]:
         """Return the views of a vector that are encoded and decoded one after the other."""
         cuts = self._cuts(values)
-        return values.tensor_split([cut * self.block for cut in cuts]) if cuts else (values,)
+        if not cuts:
+            return (values,)
+        return values.tensor_split([cut * self.block for cut in cuts])
 
     def _pieces(
         self, values: Tensor, scales: Tensor, codes: Tensor
     ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Yield matching views of a vector, its scales and its packed codes."""
-        if not (cuts := self._cuts(values)):
+        cuts = self._cuts(values)
+        if not cuts:
             yield values, scales, codes
             return
         parts = (
@@ -421,7 +427,9 @@ class IntegerCodec(BinaryCodec):
     @property
     def _top(self) -> int:
         """The largest level, in units of the scale."""
-        return (1 << (self.bits - 1)) - 1 if self._has_zero else (1 << self.bits) - 1
+        if self._has_zero:
+            return (1 << (self.bits - 1)) - 1
+        return (1 << self.bits) - 1
 
     def scales_of(self, largest: Tensor) -> Tensor:
         bits = (largest / _number(self._top, largest.dtype)).view(torch.int32)
@@ -437,7 +445,9 @@ class IntegerCodec(BinaryCodec):
         if self._has_zero:  # two's complement, in the lowest bits
             # Scales are rounded up, so no value rounds to more than the largest level.
             nearest = units.round_().to(torch.int8).view(torch.uint8)
-            return nearest if self.bits == 8 else nearest.bitwise_and_((1 << self.bits) - 1)
+            if self.bits < 8:
+                nearest.bitwise_and_((1 << self.bits) - 1)
+            return nearest
         # Levels are odd: code c stands for 2 c - top. Zero has the code below it.
         codes = units.add_(self._top).mul_(0.5).add_(0.5).ceil_().sub_(1.0)
         return codes.clamp_(0, self._top).to(torch.int8).view(torch.uint8)  # faster than to uint8

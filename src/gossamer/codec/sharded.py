@@ -56,7 +56,9 @@ def decode_sharded(payload: Tensor, name: str, out: ShardedTensor) -> None:
         _decode_largest(payload, codec, out)
         return
     blocks = block_placement(out.placement, name)
-    target = out if blocks == out.placement else new_sharded(group, blocks, out.dtype)
+    target = out
+    if blocks != out.placement:
+        target = new_sharded(group, blocks, out.dtype)
     own = placed(group, payload, payload_placement(blocks, name))
     group.call(_decode_blocks, own, name, target)
     if target is not out:
@@ -106,7 +108,8 @@ def _decode_blocks(group: ShardGroup, payload: LocalShard, name: str, out: Local
 
 def _encode_largest(values: ShardedTensor, codec: TopKCodec) -> Tensor:
     check_encodable(values, codec, LARGEST)
-    group, placement = values.group, values.placement
+    group = values.group
+    placement = values.placement
     threshold, num_ties = _threshold(values, codec.num_kept(values.numel()))
     above, ties = np.zeros((2, len(placement.ranks)), np.int64)
     for rank, counts in enumerate(group.call(_count_by_run, values, threshold)):
@@ -127,7 +130,8 @@ def _threshold(values: ShardedTensor, count: int) -> tuple[int, int]:
         counts = np.sum(values.group.call(_count_digits, values, known, high, low), axis=0)
         from_top = np.cumsum(counts[::-1])
         position = int(np.searchsorted(from_top, count))
-        count -= int(from_top[position - 1]) if position else 0
+        if position:
+            count -= int(from_top[position - 1])
         known = known << (high - low) | len(counts) - 1 - position
         high = low
     return known, count
@@ -180,7 +184,8 @@ def _keep_largest(
 
 
 def _decode_largest(payload: Tensor, codec: TopKCodec, out: ShardedTensor) -> None:
-    group, placement = out.group, out.placement
+    group = out.group
+    placement = out.placement
     dtype = codec.index_dtype(out.numel())
     split = codec.num_kept(out.numel()) * dtype.itemsize
     indices = codec.checked_indices(gathered(payload[:split]), out.numel())
@@ -194,7 +199,8 @@ def _put_largest(
     group: ShardGroup, payload: LocalShard, dtype: torch.dtype, out: LocalShard
 ) -> None:
     out.local.zero_()
-    if not (own := payload.local.to(out.local.device)).numel():
+    own = payload.local.to(out.local.device)
+    if not own.numel():
         return
     split = own.numel() // (dtype.itemsize + 4) * dtype.itemsize
     indices = from_bytes(own[:split], dtype).long()

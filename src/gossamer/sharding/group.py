@@ -46,9 +46,13 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 TICK_S = 0.5  # idle ranks are called this often: they free memory then, and can leave
 _LAST_TICKS = 10  # a rank that leaves before the first waits so long for more work, such as saving
-_CALL, _POST, _ASK = "?", "!", "&"  # a command's first character
-_LINE, _VALUES = 0, 1  # gloo's tags
-_POLL_S, _POLL_MAX_S = 0.001, 0.05
+_CALL = "?"  # a command's first character; likewise the next two
+_POST = "!"
+_ASK = "&"
+_LINE = 0  # a tag of gloo; likewise the next
+_VALUES = 1
+_POLL_S = 0.001
+_POLL_MAX_S = 0.05
 _EXPECTED = (
     GossamerError,
     MemoryError,
@@ -128,7 +132,8 @@ class ShardGroup:
     def __init__(self, backend: Any) -> None:
         self.rank: int = backend.rank()
         self.size: int = backend.size()
-        self.num_calls = self.num_posts = 0
+        self.num_calls = 0
+        self.num_posts = 0
         self._device = torch.device("cpu")
         self._stream: Any = None
         self.kept: dict[str, Any] = {}
@@ -273,7 +278,8 @@ class ShardGroup:
             key = next(self._keys)
             released = [self._released.popleft() for _ in range(len(self._released))]
             line = f'{kind}["{_name_of(function)}",{key},{released},{arguments}]'
-            self._has_posted |= kind != _CALL
+            if kind != _CALL:
+                self._has_posted = True
             self._send(line)
             try:
                 result = self._run(line, plain)
@@ -297,7 +303,8 @@ class ShardGroup:
             raise self._failure
         for asked, results in self._asked.items():
             results += [reply["asked"][str(asked)][0] for reply in replies]
-        self._asked, self._has_posted = {}, False
+        self._asked = {}
+        self._has_posted = False
         if any(reply["left"] for reply in replies):
             self._failure = _ended("it has left the run")
         errors = [reply["error"] for reply in replies if "error" in reply]
@@ -346,7 +353,8 @@ class ShardGroup:
             with suppress(RunFailed):  # the user's thread notices that in its own group
                 for line in lines:
                     self._num_served += 1
-                    idle = idle + 1 if line.startswith(tick) and self._closing.is_set() else 0
+                    is_idle_tick = line.startswith(tick) and self._closing.is_set()
+                    idle = idle + 1 if is_idle_tick else 0
                     if line.startswith(_CALL):
                         self._answer(line, leaves=idle >= _LAST_TICKS)
                     else:
@@ -562,8 +570,9 @@ def _raisable(kinds: Sequence[str], text: str) -> Exception:
     for name in kinds:
         kind = getattr(gossamer.errors, name, None) or getattr(builtins, name, None)
         if isinstance(kind, type) and issubclass(kind, Exception):
-            # Some of Gossamer's types make their text of other things.
-            return kind.__new__(kind, text) if issubclass(kind, GossamerError) else kind(text)
+            if issubclass(kind, GossamerError):  # some of these make their text of other things
+                return kind.__new__(kind, text)
+            return kind(text)
     return RunFailed(text)
 
 

@@ -62,9 +62,12 @@ class Placement:
         """Return these runs without empty ones, and with neighbours of one rank joined."""
         sizes = np.asarray(lengths, np.int64)
         owners = np.asarray(ranks, np.int64)
-        if (known := _IN_USE.get(sizes.tobytes() + owners.tobytes())) is not None:
+        known = _IN_USE.get(sizes.tobytes() + owners.tobytes())
+        if known is not None:
             return known
-        sizes, owners = sizes[sizes > 0], owners[sizes > 0]
+        is_filled = sizes > 0
+        sizes = sizes[is_filled]
+        owners = owners[is_filled]
         firsts = np.flatnonzero(np.diff(owners, prepend=-1))
         sizes = np.add.reduceat(sizes, firsts) if len(sizes) else sizes
         runs = sizes.tobytes() + owners[firsts].tobytes()
@@ -80,7 +83,9 @@ class Placement:
     def joined(cls, parts: Iterable[Placement]) -> Placement:
         """Return the placement of the concatenation of tensors."""
         runs = [(part.lengths, part.ranks) for part in parts]
-        return cls.of(*map(np.concatenate, zip(*runs, strict=True))) if runs else cls.of([], [])
+        if not runs:
+            return cls.of([], [])
+        return cls.of(*map(np.concatenate, zip(*runs, strict=True)))
 
     def __eq__(self, other: object) -> bool:
         return self is other or (
@@ -122,7 +127,8 @@ class Placement:
         """
         found: list[tuple[int, slice]] = []
         for whole, own in self.runs(rank):
-            start, first = whole.start, own.start
+            start = whole.start
+            first = own.start
             if found and (found[-1][0] - found[-1][1].start - start + first) % period == 0:
                 start, before = found.pop()
                 first = before.start

@@ -135,7 +135,9 @@ class ShardedTensor(Tensor, Handle):
             result = _mean(named)
         else:
             result = _reduced(op, named)
-        return _in_first_process(op, named) if result is NotImplemented else result
+        if result is NotImplemented:
+            return _in_first_process(op, named)
+        return result
 
 
 def call(
@@ -242,11 +244,13 @@ def _view(op: OpOverload, named: dict[str, Any]) -> Any:
                 f"the method takes a view ({name}) with gaps or of another type, of a vector that "
                 f"is divided over this site's ranks; only slices and reshaping are possible there"
             )
-        first = base._first + (view.storage_offset() if view.numel() else 0)
-        return ShardedTensor(base._values_of, first, view.shape)
+        offset = view.storage_offset() if view.numel() else 0
+        return ShardedTensor(base._values_of, base._first + offset, view.shape)
 
     views = op(torch.empty(base.shape, dtype=base.dtype, device="meta"), *others)
-    return handle(views) if isinstance(views, Tensor) else [handle(view) for view in views]
+    if isinstance(views, Tensor):
+        return handle(views)
+    return [handle(view) for view in views]
 
 
 @cache
@@ -262,7 +266,9 @@ def _written_names(op: OpOverload) -> list[str]:
 def _written(op: OpOverload, named: dict[str, Any]) -> list[Any]:
     """Return the arguments that an operation writes to."""
     values = [named[name] for name in _written_names(op)]
-    return values if all(isinstance(value, Tensor) for value in values) else tree_leaves(values)
+    if all(isinstance(value, Tensor) for value in values):
+        return values
+    return tree_leaves(values)
 
 
 def _with_tensors(change: Callable[[Tensor], Tensor], named: dict[str, Any]) -> dict[str, Any]:
@@ -277,9 +283,11 @@ def _pointwise(op: OpOverload, named: dict[str, Any]) -> Any:
     like = written[0] if written else next(sharded, None)
     if not isinstance(like, ShardedTensor) or len(op._schema.returns) != 1:
         return NotImplemented
-    if any(t.shape != like.shape and (t.numel() != 1 or t.dim() > like.dim()) for t in tensors):
+    broadcast = (t for t in tensors if t.shape != like.shape)
+    if any(t.numel() != 1 or t.dim() > like.dim() for t in broadcast):
         return NotImplemented
-    group, placement = like.group, like.placement
+    group = like.group
+    placement = like.placement
 
     def operand(value: Tensor) -> Tensor:
         if value.shape == like.shape:
@@ -308,7 +316,8 @@ def _new(named: dict[str, Any], value: float | None) -> Tensor:
     shape = named["size"]
     dtype = named.get("dtype") or like.dtype
     numel = math.prod(shape)
-    if len(shape) == 1 and like.numel() and numel and numel % like.numel() == 0:
+    is_multiple = like.numel() and numel and numel % like.numel() == 0
+    if len(shape) == 1 and is_multiple:
         placement = Placement.joined([like.placement] * (numel // like.numel()))
     elif numel < FEW_VALUES:
         return torch.full(shape, value or 0, dtype=dtype, device="cpu")
@@ -339,12 +348,16 @@ def _reduced(op: OpOverload, named: dict[str, Any]) -> Any:
     name = op.overloadpacket.__name__
     values = named.get("self")
     is_pair = name in ("dot", "equal")
-    is_known = is_pair or name == "aminmax" or (name in _REPEATABLE and named.get("ord") != 0)
+    is_repeatable = name in _REPEATABLE and named.get("ord") != 0
+    is_known = is_pair or name == "aminmax" or is_repeatable
     is_whole = named.get("dim") in (None, []) and not named.get("keepdim")
-    if not (is_known and is_whole and isinstance(values, ShardedTensor) and values.numel()):
+    if not is_known or not is_whole:
+        return NotImplemented
+    if not isinstance(values, ShardedTensor) or not values.numel():
         return NotImplemented
     others = [v for key, v in named.items() if key != "self" and isinstance(v, Tensor)]
-    if len(others) != is_pair or any(other.shape != values.shape for other in others):
+    num_others = 1 if is_pair else 0
+    if len(others) != num_others or any(other.shape != values.shape for other in others):
         return NotImplemented
     group = values.group
     operands = _with_tensors(lambda t: placed(group, t, values.placement), named)
@@ -400,7 +413,9 @@ def _allocate(
     group: ShardGroup, placement: Placement, dtype: torch.dtype, value: float | None
 ) -> LocalShard:
     local = _empty(placement.local_numel(group.rank), dtype, group.device)
-    return LocalShard(placement, local if value is None else local.fill_(value))
+    if value is not None:
+        local.fill_(value)
+    return LocalShard(placement, local)
 
 
 @on_ranks
@@ -411,7 +426,9 @@ def _copy(group: ShardGroup, pairs: Sequence[tuple[LocalShard, LocalShard]]) -> 
 
 @on_ranks
 def _own_bytes(group: ShardGroup, values: LocalShard) -> str:
-    return raw_bytes(values.local.cpu()).numpy().tobytes().hex() if values.local.numel() else ""
+    if not values.local.numel():
+        return ""
+    return raw_bytes(values.local.cpu()).numpy().tobytes().hex()
 
 
 @on_ranks
@@ -430,7 +447,9 @@ def _run(name: str, named: dict[str, Any]) -> Any:
     local = {key: v.local if isinstance(v, LocalShard) else v for key, v in named.items()}
     if packet != "copy_":  # a payload may still be in host memory
         tensors = [value for value in local.values() if isinstance(value, Tensor)]
-        device = (_written(op, local) or [t for t in tensors if not t.is_cpu] or tensors)[0].device
+        off_host = [tensor for tensor in tensors if not tensor.is_cpu]
+        deciding = _written(op, local) or off_host or tensors
+        device = deciding[0].device
         local = _with_tensors(lambda tensor: tensor.to(device), local)
     return op(**local)
 
