@@ -127,7 +127,8 @@ class MemberRecord:
     @property
     def failure(self) -> str:
         """Return why the result of a process that has finished is spoilt; empty if it is not."""
-        return self.reason if (self.phase, self.cause) == ("finished", SPOILT) else ""
+        is_spoilt = self.phase == "finished" and self.cause == SPOILT
+        return self.reason if is_spoilt else ""
 
     @property
     def steps_per_s(self) -> float | None:
@@ -140,7 +141,8 @@ class MemberRecord:
 
     def note_step(self, step: int, now_s: float) -> None:
         """Note a reported count of steps."""
-        if step > (self.steps_seen[-1][0] if self.steps_seen else 0):
+        newest = self.steps_seen[-1][0] if self.steps_seen else 0
+        if step > newest:
             self.steps_seen = (*self.steps_seen[-_REPORTS_TIMED:], (step, now_s))
             self.has_stepped = True
 
@@ -237,7 +239,8 @@ def check_vacant(record: MemberRecord, now_s: float, plan: RunSpec) -> None:
     is_known = record.attached or record.settling or not record.ever_attached
     if not is_known or now_s - record.last_report_s > timeout_s:
         return
-    if not record.attached and (record.suspicion is None or record.suspicion.since_s is None):
+    is_dialled = record.suspicion is not None and record.suspicion.since_s is not None
+    if not record.attached and not is_dialled:
         record.suspicion = Suspicion(now_s)
     state = "takes part already" if record.attached else "may still take part"
     raise EventRefused(
@@ -264,11 +267,8 @@ def overdue(record: MemberRecord, now_s: float, plan: RunSpec, newest_started: i
         return f"nothing heard for {plan.deadline_s:g} s"
     if record.phase == "waiting":
         return None
-    if (
-        record.phase == "joining"
-        and record.entry is not None
-        and newest_started < record.entry.round
-    ):
+    is_before_entry = record.entry is not None and newest_started < record.entry.round
+    if record.phase == "joining" and is_before_entry:
         return None
     if record.phase == "running" and record.waiting_for_peer:
         # Its peers may train for longer than any deadline, unless they are in later rounds.
@@ -305,10 +305,10 @@ def _why_overdue(record: MemberRecord, plan: RunSpec) -> str:
         )
     if record.phase == "running" and record.waiting_for_peer:
         return f"no progress for {2 * plan.deadline_s:g} s: it waits for workers in later rounds"
-    if record.phase == "joining" and record.entry is not None and record.entry.donor is not None:
+    if record.donor is not None:
         return (
             f"no progress for {plan.deadline_s:g} s with the state of "
-            f"{plan.name_of(record.entry.donor)}; check the link between the two"
+            f"{plan.name_of(record.donor)}; check the link between the two"
         )
     if record.starting and plan.founding.first_step > plan.deadline_s:
         return (
@@ -361,7 +361,9 @@ def choose_lender(
         return max(worker.round_started, worker.rounds_completed, entered)
 
     first = max(map(next_round, workers_of(records)))
-    return (syncers[0].worker, first) if first < plan.num_rounds else None
+    if first >= plan.num_rounds:
+        return None
+    return syncers[0].worker, first
 
 
 def choose_donor(
@@ -392,7 +394,8 @@ def choose_donor(
 
     def first_round(donor: MemberRecord) -> int:
         if plan.num_syncers:
-            return donor.round_started + (lead if joiner.attempts else 1)
+            rounds_ahead = lead if joiner.attempts else 1
+            return donor.round_started + rounds_ahead
         return newest_started + lead
 
     def can_give(donor: MemberRecord) -> bool:
@@ -467,7 +470,9 @@ def rounds_to_resume_from(
         for record in records
     }
     chosen = choose_round(held.values(), num_rounds)
-    return None if chosen is None else {w: chosen for w, own in held.items() if chosen in own}
+    if chosen is None:
+        return None
+    return {worker: chosen for worker, own in held.items() if chosen in own}
 
 
 def check_none_left_behind(
@@ -587,7 +592,8 @@ def find_peer_id(records: list[MemberRecord], request: JoinRequest, plan: RunSpe
             )
     if index >= plan.num_admitted or plan.role_of(index) != role:
         more = "its method takes no more while it runs"
-        if plan.takes_newcomers and plan.founding.max_workers and index >= plan.num_admitted:
+        is_beyond_limit = plan.founding.max_workers and index >= plan.num_admitted
+        if plan.takes_newcomers and is_beyond_limit:
             more = f"cluster.max_workers allows {plan.founding.max_workers} workers"
         elif plan.takes_newcomers:
             more = f"those that join it while it runs begin with {plan.num_planned}"

@@ -199,10 +199,10 @@ class Membership:
     def begins_at_s(self) -> float:
         """Return from when fewer workers are enough to begin; infinity if nobody waits for that."""
         since_s = self._gathering_since_s
-        takes_fewer = self.phase == "gathering" and (
-            self.plan.founding.min_workers or self.num_expected
-        )
-        if not takes_fewer or since_s is None:
+        if self.phase != "gathering" or since_s is None:
+            return math.inf
+        takes_fewer = self.plan.founding.min_workers or self.num_expected
+        if not takes_fewer:
             return math.inf
         least_s = RETURN_S if self.base else 0.0  # others may train, and be further on
         return since_s + max(self.plan.founding.start_timeout, least_s)
@@ -304,7 +304,8 @@ class Membership:
             return
         record = self.seats[worker]
         suspicion = record.suspicion
-        if record.incarnation != incarnation or suspicion is None or suspicion.since_s is None:
+        is_dialled = suspicion is not None and suspicion.since_s is not None
+        if record.incarnation != incarnation or not is_dialled:
             return
         record.suspicion = Suspicion(now_s + self.plan.keepalive_s)
         # Accepted: it lives, or hangs, or is about to end: dialled again until it is attached.
@@ -335,7 +336,8 @@ class Membership:
         record.saving = report.saving
         self.saved.note(record, self.generation)
         record.trains = report.trains
-        record.note_step(report.step if report.steps_here is None else report.steps_here, now_s)
+        steps = report.step if report.steps_here is None else report.steps_here
+        record.note_step(steps, now_s)
         record.waiting_for_peer = report.waiting
         record.repeats = report.repeats
         record.unreached = {peer: record.unreached.get(peer, now_s) for peer in report.unreached}
@@ -364,9 +366,11 @@ class Membership:
     def reassign(self, request: ReassignRequest, now_s: float) -> None:
         """Find another donor and round for a joiner that its donor's state does not reach."""
         self.living(request)
-        record = self.seats[request.joiner] if request.joiner < len(self.seats) else None
-        entry = None if record is None else record.entry
-        if record is None or entry is None or entry.start != "donor":
+        if request.joiner >= len(self.seats):
+            return
+        record = self.seats[request.joiner]
+        entry = record.entry
+        if entry is None or entry.start != "donor":
             return
         if record.phase != "joining" or entry.attempt != request.attempt:
             return  # it has been settled otherwise
@@ -390,7 +394,8 @@ class Membership:
         if not record.alive:
             return
         self._note_effort(record, request.effort, now_s)
-        record.kept = record.kept if request.kept is None else request.kept
+        if request.kept is not None:
+            record.kept = request.kept
         self.saved.note(record, self.generation)
         if request.cause == "finished":
             self.accounts.end(record.worker, "finished")
@@ -437,7 +442,9 @@ class Membership:
         if end != self.early_end:
             self.early_end = end
             self.holds = {}
-            last = self._planned_rounds if end is None or end.round is None else end.round
+            last = self._planned_rounds
+            if end is not None and end.round is not None:
+                last = end.round
             self.plan = replace(self.plan, num_rounds=last)
             self.revision += 1
 
@@ -653,7 +660,8 @@ class Membership:
             if joiner not in still_early:
                 joiner.last_progress_s = now_s  # a lease begins
         entry = record.entry
-        if record.alive and takes_part and entry is not None and rounds_completed > entry.round:
+        has_done_round = entry is not None and rounds_completed > entry.round
+        if record.alive and takes_part and has_done_round:
             self.attendance.note(record.worker, rounds_completed)
         if record.phase == "joining" and entry is not None and round_started >= entry.round:
             record.phase = "running"
@@ -741,7 +749,8 @@ class Membership:
             lately_s = now_s - self.plan.deadline_s / 2
             alone_is_heard = record.last_report_s < lately_s <= other.last_report_s
             exchanges = other.phase == "running" and not other.trains and other.busy is None
-            if other.waiting_for_peer or (alone_is_heard and exchanges):
+            may_await_receipt = alone_is_heard and exchanges
+            if other.waiting_for_peer or may_await_receipt:
                 other.last_progress_s = now_s
             if other.donor == record.worker:
                 self._requeue(other)
@@ -787,7 +796,8 @@ class Membership:
         self.revision += 1
         # With syncers one learner may finish long before those that a stop has interrupted.
         stopped = self.is_stopping and ("lost", "stopped") in {(s.phase, s.cause) for s in workers}
-        if any(s.phase == "finished" for s in workers) and not (stopped and self.plan.num_syncers):
+        is_interrupted = stopped and self.plan.num_syncers
+        if any(s.phase == "finished" for s in workers) and not is_interrupted:
             self.phase = "ended"
             if self.lost_data and not any(record.failure for record in workers):
                 self._spoil(next(s for s in workers if s.phase == "finished"), self.lost_data)
@@ -804,7 +814,8 @@ class Membership:
         # After a restart it may lack the exchanges that join two groups.
         if len(mixing) < len(finished) or any(record.failure for record in finished):
             return
-        if (split := split_of(mixing)) is not None:
+        split = split_of(mixing)
+        if split is not None:
             group, since = split
             names = ", ".join(map(str, group[:8]))
             if len(group) > 8:
@@ -877,7 +888,7 @@ class Membership:
         """Start the run, from the seed or from checkpoints, if there are enough processes."""
         ready = self._gathered(now_s)
         workers = [record for record in ready if record.role == "worker"]
-        self.lacks_state &= bool(workers)
+        self.lacks_state = self.lacks_state and bool(workers)
         source = self._resume_point(ready, now_s) if workers else None
         if source is None:
             return
@@ -940,7 +951,8 @@ class Membership:
     def _serve_joiners(self) -> None:
         """Assign donors to joiners, as far as there are any."""
         for record in sorted(self.seats, key=lambda own: own.saving.borrows):  # after the syncers
-            if record.phase != "waiting" or not record.attached or record.worker in self.leaving:
+            is_ready = record.phase == "waiting" and record.attached
+            if not is_ready or record.worker in self.leaving:
                 continue
             if record.role == "syncer":
                 record.phase = "running"

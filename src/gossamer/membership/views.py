@@ -61,10 +61,10 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
     if overdue := list(membership.overdue):
         machines = ", ".join(filter(None, (records[peer_id].machine for peer_id in overdue[:8])))
         who = with_machine(_names(overdue, plan), machines)
+        verb = "is" if len(overdue) == 1 else "are"
         return (
-            f"{who} {'is' if len(overdue) == 1 else 'are'} overdue, and still "
-            f"waited for: {membership.overdue[overdue[0]]}; kill a process that hangs, and start "
-            f"it again"
+            f"{who} {verb} overdue, and still waited for: {membership.overdue[overdue[0]]}; "
+            f"kill a process that hangs, and start it again"
         )
     busy = [
         f"{s.label(plan)} is {s.busy.described()}"
@@ -88,20 +88,21 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
         most_s = max(plan.founding.first_step, plan.deadline_s)
         return f"the first step of {_names(starting, plan)} may take up to {most_s:g} s"
     queue = [s.worker for s in waiting]
+    if membership.phase != "running" or not queue:
+        return ""
     first = membership.log.next_change + membership.unheard_rounds  # of one that joins now
-    if membership.phase == "running" and queue and first >= plan.num_rounds:
+    if first >= plan.num_rounds:
         return f"{_names(queue, plan)} came too late for the last rounds, and wait for the end"
     for record in waiting:
-        peers = cut_from(records, record) if membership.phase == "running" else None
+        peers = cut_from(records, record)
         if peers:
             return (
                 f"worker {record.worker} waits until it and {_names(peers, plan)} can reach each "
                 f"other: {link_advice([record, *(records[peer] for peer in peers)])}"
             )
-    if membership.phase == "running" and queue:
-        waits = f"{_names(queue, plan)} {'waits' if len(queue) == 1 else 'wait'}"
-        return f"{waits} for a donor (at most {plan.founding.joiners_per_donor} joiners each)"
-    return ""
+    verb = "waits" if len(queue) == 1 else "wait"
+    most = plan.founding.joiners_per_donor
+    return f"{_names(queue, plan)} {verb} for a donor (at most {most} joiners each)"
 
 
 def _why_gathering(membership: Membership) -> str:
@@ -113,7 +114,8 @@ def _why_gathering(membership: Membership) -> str:
     if workers and membership.listing.is_wanted and not membership.lacks_state:
         return "the coordinator looks for the newest checkpoint in the bucket"
     # Syncers and the bucket are asked only when all are here.
-    is_early = (plan.num_syncers or plan.has_bucket) and not membership.lacks_state
+    has_other_source = plan.num_syncers or plan.has_bucket
+    is_early = has_other_source and not membership.lacks_state
     has_none = workers and not any(s.checkpoint_rounds for s in workers)
     if membership.history and has_none and not is_early:
         if membership.generation < last_generation(membership.rollbacks):
@@ -299,6 +301,7 @@ def _worker_status(
     trouble: Trouble | None,
 ) -> WorkerStatus:
     did_all = record.phase == "finished" and not record.came_late
+    has_succeeded = did_all and not record.failure
     return WorkerStatus(
         worker=record.worker,
         role=record.role,
@@ -316,7 +319,7 @@ def _worker_status(
         **(record.figures | {"ages": ages_of(record, now_s)}),
         donor=record.donor,
         joiners=joiners,
-        why="" if record.alive or (did_all and not record.failure) else record.reason,
+        why="" if record.alive or has_succeeded else record.reason,
         waits_for=waits_for,
         goodput=goodput,
         retired=record.retired,
