@@ -71,21 +71,15 @@ class StartStates:
             for about in (part.about for part in parts)
             if about["start"] == "donor"
         }
-        self.saved = {
-            (part.name, number)
-            for part in parts
-            for number in (
-                part.about.get("merge", part.about["round"])
-                if part.about["start"] == "checkpoint"
-                else None,
-                part.about.get("moments_of"),
-            )
-        }
-        self.saved |= {
-            (part.donor_name, part.about["round"])
-            for part in parts
-            if part.about["start"] == "checkpoint" and part.about.get("donor") is not None
-        }
+        self.saved: set[tuple[str, int | None]] = set()
+        for part in parts:
+            about = part.about
+            resumes = about["start"] == "checkpoint"
+            resumed_from = about.get("merge", about["round"]) if resumes else None
+            self.saved.add((part.name, resumed_from))
+            self.saved.add((part.name, about.get("moments_of")))
+            if resumes and about.get("donor") is not None:
+                self.saved.add((part.donor_name, about["round"]))
         self.donations: dict[tuple[int, int, int], tuple[WorkerContext, Donation]] = {}
         self.checkpoints: dict[tuple[str, int], MemoryCheckpoint] = {}
         self.borrowed = {key for part in parts for key in _borrowed_by(part)}
@@ -203,7 +197,8 @@ class Player:
             passed=self._note_passed,
         )
         self._store = store
-        engine = (job.on_host() if part.is_syncer_on_host else job).build_engine()
+        placed_job = job.on_host() if part.is_syncer_on_host else job
+        engine = placed_job.build_engine()
         engine.step_offset = part.about.get("step_offset") or 0
         engine.norms_by_blocks = part.rules.norms_by_blocks
         _, (self.replica,) = engine.new_replicas(1)
@@ -335,7 +330,10 @@ class Player:
             return self._checkpoint(about["round"]).restore(replica, type(blank))
         if about["start"] == "seed":
             return blank
-        state = self._take_loan() if about.get("loan") else await self._take_donation(blank)
+        if about.get("loan"):
+            state = self._take_loan()
+        else:
+            state = await self._take_donation(blank)
         if about.get("moments_of") is not None and self.replica.optimizer is not None:
             kept = self._checkpoint(about["moments_of"]).tensors
             self.replica.optimizer.load_state_tensors(below("moments.", kept))

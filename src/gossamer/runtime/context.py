@@ -108,7 +108,9 @@ class _RecordedTransfer:
 def in_host_memory(message: Outgoing) -> Outgoing:
     """Return a message or letter with its payload in host memory."""
     payload = to_host(message.payload)
-    return message if payload is message.payload else replace(message, payload=payload)
+    if payload is message.payload:
+        return message
+    return replace(message, payload=payload)
 
 
 class WorkerContext(Outlet, Mail):
@@ -208,7 +210,9 @@ class WorkerContext(Outlet, Mail):
         self._settings = training
         self._trainer = trainer
         self._parts = trainer if isinstance(trainer, PartsTrainer) else None
-        self._turns = trainer if isinstance(trainer, TurnTrainer) and trainer.takes_turns else None
+        self._turns: TurnTrainer | None = None
+        if isinstance(trainer, TurnTrainer) and trainer.takes_turns:
+            self._turns = trainer
         self._endpoint = endpoint
         self._in_thread = in_thread
         self._copies = not endpoint_copies
@@ -283,13 +287,19 @@ class WorkerContext(Outlet, Mail):
 
     def _taped(self, name: str, value: R) -> R:
         """Pass an answer that depends on timing through the recorder, if there is one."""
-        return value if self.recorder is None else self.recorder.record_value((name,), value)
+        if self.recorder is None:
+            return value
+        return self.recorder.record_value((name,), value)
 
     def _taped_wait(self, key: tuple[Any, ...], work: Awaitable[R]) -> Awaitable[R]:
-        return work if self.recorder is None else self.recorder.record_wait(key, work)
+        if self.recorder is None:
+            return work
+        return self.recorder.record_wait(key, work)
 
     def _taped_work(self, name: str, work: Awaitable[R]) -> Awaitable[R]:
-        return work if self.recorder is None else self.recorder.record_work((name,), work)
+        if self.recorder is None:
+            return work
+        return self.recorder.record_work((name,), work)
 
     def ends_at(self, boundary: int) -> bool:
         """See `gossamer.comm.syncers.letters.LetterContext`."""
@@ -297,12 +307,14 @@ class WorkerContext(Outlet, Mail):
         return self._taped("ends", ends)
 
     def bytes_ahead(self) -> int:
-        return self._taped("ahead", 0 if self.needed_ahead is None else self.needed_ahead())
+        num_bytes = 0 if self.needed_ahead is None else self.needed_ahead()
+        return self._taped("ahead", num_bytes)
 
     def stall_s(self, peer: int) -> float:
         """See `gossamer.comm.syncers.letters.LetterContext`."""
         measured = self.measured_stall_s
-        return self._taped("stall", 0.0 if measured is None else measured(peer))
+        seconds = 0.0 if measured is None else measured(peer)
+        return self._taped("stall", seconds)
 
     def overhead_s(self) -> float:
         """See `gossamer.comm.syncers.letters.LetterContext`."""
@@ -330,8 +342,9 @@ class WorkerContext(Outlet, Mail):
             result = self.progress.compute(partial(work, *args, **kwargs))
         else:
             done: Awaitable[R] = self._in_thread(partial(work, *args, **kwargs))
-            recorder = self.recorder
-            result = await (done if recorder is None else recorder.compute(done))
+            if self.recorder is not None:
+                done = self.recorder.compute(done)
+            result = await done
         return result
 
     async def compute_untaped(self, work: Callable[[], float]) -> float:
@@ -339,7 +352,9 @@ class WorkerContext(Outlet, Mail):
         return await self._untaped().compute(work)
 
     def now(self) -> float:
-        return asyncio.get_running_loop().time() if self.recorder is None else self.recorder.now()
+        if self.recorder is None:
+            return asyncio.get_running_loop().time()
+        return self.recorder.now()
 
     def rng(self, name: str) -> torch.Generator:
         return torch_stream(self.seed, "method", name, self.worker, self.round_index)
@@ -383,7 +398,8 @@ class WorkerContext(Outlet, Mail):
             self.recorder.leave()
         transfer: Transfer = _Unsent(message.dst)
         if self._members().takes_part(message.dst, round_index):
-            transfer = self._endpoint.dispatch(in_host_memory(message) if self._copies else message)
+            sent = in_host_memory(message) if self._copies else message
+            transfer = self._endpoint.dispatch(sent)
         if self.recorder is None:
             return transfer
         return _RecordedTransfer(transfer, self.recorder, message)
@@ -415,7 +431,8 @@ class WorkerContext(Outlet, Mail):
         if tag.attempt > 0:
             self._note_repeats()
         asks = timeout is None and tag.kind not in STATE_KINDS
-        with progress.during("waits"), self.waiting_for((src,) if asks else ()):
+        awaited = (src,) if asks else ()
+        with progress.during("waits"), self.waiting_for(awaited):
             try:
                 work = self._received(src, tag, wait_s)
                 payload = await self._taped_wait(("recv", src, tag), work)
@@ -482,9 +499,9 @@ class WorkerContext(Outlet, Mail):
             self._note_repeats()
             broadcast(PRESENCE)  # if all else was lost, the peer takes this worker for absent too
 
-        return self._endpoint.averaging(
-            Average(tag, self.deadline, notify, self.progress.count, absent if needs_all else None)
-        )
+        on_absent = absent if needs_all else None
+        average = Average(tag, self.deadline, notify, self.progress.count, on_absent)
+        return self._endpoint.averaging(average)
 
     def note_survivors(self, tag: Tag, group: Sequence[int], survivors: Sequence[int]) -> None:
         decision = tag._replace(part=digest_of(survivors, 4))
@@ -542,12 +559,12 @@ class WorkerContext(Outlet, Mail):
     def note_retry(self, kind: str, error: CollectiveFailed) -> None:
         self.record(RETRIES, 1.0)
         own = (cause for (k, _), cause in self._recv_errors.items() if k == kind)
-        why = next(own, "a message of this attempt has not reached another worker")
+        of_messages = next(own, "a message of this attempt has not reached another worker")
+        why = error if isinstance(error, WorkerFaulty) else of_messages
         self.warn_once(
             RETRIES,
             f"worker {self.worker} repeats an average ({kind}) in round {self.round_index}: "
-            f"{error if isinstance(error, WorkerFaulty) else why}. Further repetitions are only "
-            f"counted, in the status and the summary",
+            f"{why}. Further repetitions are only counted, in the status and the summary",
         )
 
     def _note_invalid(self, src: int, error: PayloadCorrupt) -> None:
@@ -588,18 +605,22 @@ class WorkerContext(Outlet, Mail):
         self._charge(self.round_index, letter)
         if self.recorder is not None:
             self.recorder.leave()
-        self._endpoint.dispatch_letter(in_host_memory(letter) if self._copies else letter)
+        sent = in_host_memory(letter) if self._copies else letter
+        self._endpoint.dispatch_letter(sent)
 
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
         take = partial(self._endpoint.poll, src, kind, part)
         key = ("poll", src, kind, part)
         letter = take() if self.recorder is None else self.recorder.poll(key, take)
-        if letter is not None and letter.payload.numel() and self.worker not in self.syncers:
+        has_payload = letter is not None and letter.payload.numel() > 0
+        if has_payload and self.worker not in self.syncers:
             self.progress.mark("exchange")
         if letter is None or not self._copies:
             return letter
         payload = to_device(letter.payload, self.replica.parameters.device)
-        return letter if payload is letter.payload else replace(letter, payload=payload)
+        if payload is letter.payload:
+            return letter
+        return replace(letter, payload=payload)
 
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
         return self._recorded_keys("arrived", self._endpoint.arrived())
@@ -630,7 +651,10 @@ class WorkerContext(Outlet, Mail):
     async def train(
         self, num_steps: int, *, in_parts: bool = False, base: Tensor | None = None
     ) -> TrainReport:
-        train = self._parts.train_in_parts if in_parts and self._parts else self._trainer.train
+        if in_parts and self._parts:
+            train = self._parts.train_in_parts
+        else:
+            train = self._trainer.train
         self._is_in_parts = in_parts
         if self._guard is not None:
             await self._guard.before_training(base, in_parts=in_parts)
@@ -659,7 +683,10 @@ class WorkerContext(Outlet, Mail):
         if has_steps and self._guard is not None:
             await self._guard.before_training(None, in_parts=True)
         work = self._turns.take_turn(turn, on_steps, self._count_losses)
-        await (self._training("train", work) if has_steps else work)
+        if has_steps:
+            await self._training("train", work)
+        else:
+            await work
 
     async def _take_turn_by_steps(self, turn: Turn) -> None:
         replica = self.replica
@@ -795,12 +822,16 @@ class WorkerContext(Outlet, Mail):
 
         The parameters stay in the model if nothing is known to need them; see `complete_boundary`.
         """
-        parts, guard = self._parts, self._guard
+        parts = self._parts
+        guard = self._guard
         is_handed_on = self.hands_on is None or self.hands_on(state)
         is_needed = is_handed_on or self.is_replayable
         if parts is not None:
             is_spared = not is_needed and guard is not None and guard.estimates_round()
-            await (parts.refresh_rest() if is_spared else parts.refresh(None))
+            if is_spared:
+                await parts.refresh_rest()
+            else:
+                await parts.refresh(None)
         if guard is not None:
             await guard.end_round(is_handed_on=is_handed_on)
         elif parts is not None and self._is_in_parts:

@@ -207,7 +207,8 @@ class Mailbox(Generic[P]):
     def _wake_left_behind(self, src: int) -> None:
         """Fail the waits for messages that `src` will never send."""
         for key in [key for key in self._waiting if key[0] == src]:
-            if (error := self._why_never(key)) is not None:
+            error = self._why_never(key)
+            if error is not None:
                 self._abandon(key, error)
 
     def decide(self, decision: Tag, announce: Callable[[], None]) -> None:
@@ -244,7 +245,11 @@ class Mailbox(Generic[P]):
         key = (src, tag)
         incoming = self._incoming.get(key)
         if incoming is None or incoming.state not in ("arrived", "failed") or incoming.told:
-            error = PeerLost(f"worker {src} is gone") if src in self._lost else self._why_never(key)
+            error: CommError | None
+            if src in self._lost:
+                error = PeerLost(f"worker {src} is gone")
+            else:
+                error = self._why_never(key)
             if error is not None:
                 self._closed.add(key)
                 raise error
@@ -287,7 +292,8 @@ class Mailbox(Generic[P]):
                 incoming.state = "arrived" if incoming.error is None else "failed"
             raise
         finally:
-            if (timer := self._timers.pop(key, None)) is not None:
+            timer = self._timers.pop(key, None)
+            if timer is not None:
                 timer.cancel()
             del self._waits_since[key]
             if self._waiting.get(key) is waiter:

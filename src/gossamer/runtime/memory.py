@@ -149,11 +149,12 @@ def plan_memory(
     state = _state_bytes(method.init, layout)
     if method.compresses and method.sends is not None and method.sends.points:
         state += size  # the point to which differences are encoded
+    num_processes = num_workers if in_processes else 1
     sure = {
         "parameters": num_workers * size,
-        "frozen parameters": layout.frozen_bytes * (num_workers if in_processes else 1),
+        "frozen parameters": num_processes * layout.frozen_bytes,
         "optimizer state": num_workers * moments,
-        "gradient": num_workers * size if in_processes else size,
+        "gradient": num_processes * size,
         "the method's state": num_workers * state,
     }
     if num_syncers:  # in processes they divide one state; simulated, each has all and a replica
@@ -296,5 +297,6 @@ def free_bytes(device: torch.device) -> dict[str, int | None]:
 def free_host_bytes() -> int | None:
     """Return the free memory of the host, or of this process's job or container if that is less."""
     available_kib = read_number(Path("/proc/meminfo"), "MemAvailable:")
-    free = [None if available_kib is None else 1024 * available_kib, memory_left_bytes()]
+    available = None if available_kib is None else 1024 * available_kib
+    free = [available, memory_left_bytes()]
     return min((size for size in free if size is not None), default=None)

@@ -58,8 +58,10 @@ def for_straggler(method: Method, speed: float) -> str:
         waits = {"waits": False} if getattr(method, "waits", None) else {}  # unset: by the quorum
         changes = _changes(method, quorum=1, **waits)
         return f"With {changes} nobody waits" if changes else shorten
-    gossip = " or gasloc:local_steps=by_speed" if _changes(method, local_steps="by_speed") else ""
-    return f"{shorten}, or use the preset `recommended`{gossip}"
+    advice = f"{shorten}, or use the preset `recommended`"
+    if _changes(method, local_steps="by_speed"):
+        advice += " or gasloc:local_steps=by_speed"
+    return advice
 
 
 def for_slow_link(method: Method, exchange: RoundSeconds) -> str:
@@ -81,7 +83,7 @@ def for_exchanges(method: Method, size: ModelSize, exchange: RoundSeconds) -> st
     # Fragments are due after a number of steps that does not grow with H.
     has_due_fragments = hasattr(method, "fragments")
     is_hidden = overlaps_whole_round and not has_blocking_mix and not has_due_fragments
-    room_s = exchange.train_s * (1.0 if is_hidden else _WAITING)
+    room_s = exchange.train_s if is_hidden else exchange.train_s * _WAITING
     if method.name in EACH_STEP:
         # An all-reduce sends up to twice as much as an exchange with one peer.
         all_reduce_factor = 1 if method.name == "data_parallel" else 2
@@ -136,9 +138,10 @@ def traffic_line(
         if num_workers > syncers:
             sent += f" ({format_bytes(syncers * up)} without one)"
     else:
+        which = "each syncer" if syncers > 1 else "the syncer"
         sent = (
-            f"each site about {format_bytes(syncers * up)}, and {'each' if syncers > 1 else 'the'} "
-            f"syncer {format_bytes(num_workers * down)}"
+            f"each site about {format_bytes(syncers * up)}, and {which} "
+            f"{format_bytes(num_workers * down)}"
         )
     line = (
         f"the run merges about every {interval:.0f} steps. Expected to send in total, as updates: "
@@ -248,7 +251,9 @@ def _sentence(choices: list[str]) -> str:
 
 def _share(size: ModelSize, codec: str) -> float:
     """Return the bytes of an encoded model as a share of the plain one's."""
-    return 1.0 if codec == PLAIN else codec_of(codec).num_bytes(size.numel) / size.num_bytes
+    if codec == PLAIN:
+        return 1.0
+    return codec_of(codec).num_bytes(size.numel) / size.num_bytes
 
 
 def _codec_down(method: Method) -> str:

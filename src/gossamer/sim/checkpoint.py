@@ -220,11 +220,12 @@ class CheckpointWriter:
         observed_values, observed_tensors = observed
         self._write("observed", observed_tensors)
         weights = run.engine.data_weights
+        weighting = {"data_weights": list(weights)} if weights else {}
         document = {
             "schema_version": SCHEMA_VERSION,
             "header": json.loads(run.header),
             "model": run.model,
-            **({"data_weights": list(weights)} if weights else {}),
+            **weighting,
             "round": self.round_index,
             "time_ns": self.begun_ns,
             "begun": self.begun,
@@ -254,7 +255,8 @@ def _unshared(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
 
 
 def _name_of(peer_id: int, *, is_syncer: bool) -> str:
-    return f"{'syncer' if is_syncer else 'worker'}-{peer_id:03d}"
+    role = "syncer" if is_syncer else "worker"
+    return f"{role}-{peer_id:03d}"
 
 
 def _rotate(newest: Path) -> None:

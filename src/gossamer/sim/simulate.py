@@ -164,7 +164,8 @@ def simulate(
         stop=stop or StopFlag(),
         saved=None if resume is None else load_checkpoint(Path(resume), header, model),
     )
-    simulation.state.model, simulation.state.best_file = model, best_file
+    simulation.state.model = model
+    simulation.state.best_file = best_file
     if plan is not None and plan.is_large:
         simulation.state.emit("memory", {"message": str(plan)})
     return _run(simulation, is_alone=not isinstance(batched, JointPass), resumes=resume is not None)
@@ -395,22 +396,23 @@ def _header(
     every = settings.own_checkpoint_every
     revision = engine.task.revision if isinstance(engine.task, Revised) else 1
     unset = {name for name in _LATER_TIMING if not getattr(settings.timing, name)}
-    return json.dumps(
-        {
-            **({"checkpoint_every": every} if every else {}),  # it decides what happens there
-            **({"batched": True} if batched else {}),
-            **({"task_revision": revision} if revision > 1 else {}),
-            "seed": settings.seed,
-            "numerics": numerics,
-            "method": settings.method.identity(),
-            "train": training.identity(),
-            "network": settings.network.identity(),
-            "timing": settings.timing.model_dump(mode="json", exclude=unset),
-            "faults": settings.faults.identity(),
-            "layout": engine.layout.fingerprint(),
-        },
-        sort_keys=True,
-    )
+    header: dict[str, Any] = {
+        "seed": settings.seed,
+        "numerics": numerics,
+        "method": settings.method.identity(),
+        "train": training.identity(),
+        "network": settings.network.identity(),
+        "timing": settings.timing.model_dump(mode="json", exclude=unset),
+        "faults": settings.faults.identity(),
+        "layout": engine.layout.fingerprint(),
+    }
+    if every:  # it decides what happens there
+        header["checkpoint_every"] = every
+    if batched:
+        header["batched"] = True
+    if revision > 1:
+        header["task_revision"] = revision
+    return json.dumps(header, sort_keys=True)
 
 
 def _result(run: RunState) -> SimulationResult:
@@ -463,6 +465,7 @@ def _summary(run: RunState) -> dict[str, Any]:
     retries = [s.records.get("retries", [0.0])[0] for s in stats]
     unit = run.engine.unit
     weights = run.engine.data_weights
+    weighting = {"data_weights": list(weights)} if weights else {}
     return {
         "schema_version": SCHEMA_VERSION,
         "method": run.method.name,
@@ -474,7 +477,7 @@ def _summary(run: RunState) -> dict[str, Any]:
         "unit": unit,
         "tokens": samples if unit == "tokens" else None,
         "samples": samples,
-        **({"data_weights": list(weights)} if weights else {}),
+        **weighting,
         "train_loss": rounds[-1]["train_loss"] if rounds else None,
         **dict.fromkeys(EVALUATIONS),
         **{k: v for k, v in last.items() if k in EVALUATIONS or k.startswith("eval_")},
@@ -528,5 +531,6 @@ def _explain(error: GossamerError, run: RunState) -> None:
     """Attach what is needed to understand a failure; the same seed and settings repeat it."""
     plan = run.plan.describe()
     error.add_note(f"seed {run.seed}, at {run.loop.time():.6f} s of virtual time")
-    error.add_note("fault plan: " + ("; ".join(plan) if plan else "none"))
+    faults = "; ".join(plan) if plan else "none"
+    error.add_note(f"fault plan: {faults}")
     error.add_note("last events:\n" + run.trace.tail())

@@ -163,8 +163,11 @@ class Engine:
         self._batch_divisor = training.batch_divisor
         self._micro_batches = training.micro_batches
         self._parameters = dict(self.model.named_parameters())
-        self._hidden = hidden_matrices(self.model) if training.optimizer == "muon" else frozenset()
-        self._gradient = self._new(self.layout.numel if trains else 0).zero_()
+        self._hidden: frozenset[str] = frozenset()
+        if training.optimizer == "muon":
+            self._hidden = hidden_matrices(self.model)
+        gradient_numel = self.layout.numel if trains else 0
+        self._gradient = self._new(gradient_numel).zero_()
         self._cast = [s for s in self.layout.slots if s.dtype is not self.layout.dtype]
         self._views: dict[str, Tensor] = {}  # that `attach` has given the parameters
         self._check: SharedModuleCheck | None = None
@@ -181,7 +184,9 @@ class Engine:
     def examples_of(self, worker: int) -> int | None:
         """Return the size of a worker's own data, if known. Raises `ConfigError` if it must be."""
         weights = self.training.data_weights
-        return examples_of(self.task, worker, is_needed=weights == "size") if weights else None
+        if not weights:
+            return None
+        return examples_of(self.task, worker, is_needed=weights == "size")
 
     @property
     def holds_out_by_site(self) -> bool:
@@ -444,7 +449,9 @@ class Engine:
 
     def _number(self, scalar: Tensor) -> Number:
         """Return a scalar as a float, or as a tensor if reading it would wait for the device."""
-        return scalar.detach().double() if self._is_async_device else float(scalar)
+        if self._is_async_device:
+            return scalar.detach().double()
+        return float(scalar)
 
     def _load(self, replica: Replica) -> Batch:
         """Seed the generators for the replica's next step, and return its batch."""
@@ -500,7 +507,9 @@ class Engine:
 
     def _rounding(self) -> AbstractContextManager[object]:
         """Return the autocast context of forward passes."""
-        return rounding(self.device) if self.training.precision == "bf16" else nullcontext()
+        if self.training.precision == "bf16":
+            return rounding(self.device)
+        return nullcontext()
 
     def _step(self, replica: Replica) -> None:
         """Clip the gradient, and do one update of the inner optimizer."""
@@ -528,7 +537,8 @@ class Engine:
             step = int(replica.share_of_run * self.total_steps)
         rate = learning_rate_at(step, training, self.total_steps + self.step_offset)
         # Only a token budget ends sooner with more workers.
-        scaling = self._scaling(replica.scaling_rule, replica.speedup if training.tokens else None)
+        speedup = replica.speedup if training.tokens else None
+        scaling = self._scaling(replica.scaling_rule, speedup)
         if scaling.is_neutral:
             replica.outer_gain_max = float("inf")
             return rate
@@ -652,7 +662,8 @@ class Engine:
         for given, share in cut_to(batch, self._micro_batch_size):
             part = moved(given, self.device)
             losses.append((float(prediction_loss(self.task, self.model, part)), share))
-            for name, value in scores(self.model, part).items() if scores else ():
+            scored = scores(self.model, part) if scores else {}
+            for name, value in scored.items():
                 metrics.setdefault(name, []).append((float(value), share))
         return EvalReport(_mean(losses), {name: _mean(parts) for name, parts in metrics.items()})
 
@@ -718,5 +729,7 @@ def _check_loss(loss: object) -> None:
         return
     got = repr(loss)
     if isinstance(loss, Tensor):
-        got = f"shape {list(loss.shape)}" + ("" if loss.requires_grad else " without a gradient")
+        got = f"shape {list(loss.shape)}"
+        if not loss.requires_grad:
+            got += " without a gradient"
     raise ConfigError(f"the task's loss must be a scalar tensor with a gradient; got {got}")

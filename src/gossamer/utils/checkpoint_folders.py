@@ -121,7 +121,8 @@ def read_sealed(
         whole = path.read_bytes()
         text, _, checksum = whole.rpartition(_CHECKSUM)
         if checksum != b'"%08x"}' % zlib.crc32(text):
-            if (unsealed := read_unsealed(folder, whole)) is not None:
+            unsealed = read_unsealed(folder, whole)
+            if unsealed is not None:
                 return unsealed
             raise CheckpointError(f"{path} is damaged: its checksum is wrong or missing")
         document: dict[str, Any] = json.loads(text + b"}")
@@ -246,8 +247,9 @@ class FolderLock:
     def __init__(self, path: Path) -> None:
         file = path.absolute() / LOCK
         try:
-            while (descriptor := _take(file)) is None:
-                pass
+            descriptor = _take(file)
+            while descriptor is None:
+                descriptor = _take(file)
         except BlockingIOError:
             raise ConfigError(
                 f"another process is writing to the run in {str(path)!r}; wait until it has ended, "

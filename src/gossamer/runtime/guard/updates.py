@@ -256,7 +256,9 @@ class UpdateGuard:
 
     async def _verdict(self, work: Awaitable[int]) -> int:
         recorder = self._ctx.recorder
-        return await (work if recorder is None else recorder.record_wait(("guard",), work))
+        if recorder is None:
+            return await work
+        return await recorder.record_wait(("guard",), work)
 
     async def _rejects(self, measure: Callable[[], float], weights: Tensor) -> int:
         assert self._judge is not None
@@ -344,4 +346,6 @@ def _squared_distance(vector: Tensor, base: Tensor | None, out: Tensor | None) -
     else:
         blocks = (torch.sub(a, b, out=c) for a, b, c in blocks_of(base, vector, out))
     squares = [torch.dot(block, block) for block in blocks]
-    return float(squares[0] if len(squares) == 1 else torch.stack(squares).sum())
+    if len(squares) == 1:
+        return float(squares[0])
+    return float(torch.stack(squares).sum())

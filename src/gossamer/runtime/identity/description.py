@@ -46,7 +46,8 @@ def frozen_checksum(frozen: Tensor, whole: Tensor | None = None) -> int:
     """Return a parameter's checksum in bf16; `whole` has its values, if a site holds them."""
     values = frozen.data if whole is None else whole
     parts = [values] if unusual_kind(frozen) is None else dense_parts(values)
-    return sum(checksum(p.bfloat16() if p.is_floating_point() else p) for p in parts) % 2**64
+    rounded = (part.bfloat16() if part.is_floating_point() else part for part in parts)
+    return sum(map(checksum, rounded)) % 2**64
 
 
 def describe_layout(layout: ParameterLayout) -> dict[str, Any]:
