@@ -85,7 +85,8 @@ def _about_task(recipe: Recipe) -> dict[str, Any]:
     """Return the task's settings, with digests for the user's files, whose paths may differ."""
     task = recipe.task
     is_own = has_site_data(task, recipe.train)
-    about = (task.without_data() if is_own else task).model_dump(mode="json")
+    common = task.without_data() if is_own else task
+    about = common.model_dump(mode="json")
     files = task.common_files() if is_own else task.files()
     about |= {name: digest_of_files(paths) for name, paths in files.items()}
     is_users_task = reference_to(type(task)) is not None
@@ -94,7 +95,9 @@ def _about_task(recipe: Recipe) -> dict[str, Any]:
         about["data"] = "each site's own"
     if recipe.task.name == "causal_lm":
         about.pop("all_files", None)  # the digests say which files are read
-    return task_as_released(about) if about.get("revision") == 1 else about
+    if about.get("revision") == 1:
+        return task_as_released(about)
+    return about
 
 
 def coordinator_of(
@@ -118,12 +121,16 @@ def coordinator_of(
     """
     cluster = recipe.cluster
     before = {} if begin_again else stored_configuration(store)
-    if (kept := with_stored_task(recipe, before.get("task"))) is not recipe:
+    kept = with_stored_task(recipe, before.get("task"))
+    if kept is not recipe:
         configuration = {**configuration, "task": _about_task(kept)}
     stored = before.get("method")
     has_rounds = configuration.get("task") != USER_TASK or "rounds" in configuration["train"]
-    waits = not has_rounds and outer_values_in(stored or {}) is None and is_auto(recipe.method)
-    method = recipe.method if waits else with_outer_values(recipe, stored).method
+    lacks_outer_values = not has_rounds and outer_values_in(stored or {}) is None
+    waits = lacks_outer_values and is_auto(recipe.method)
+    method = recipe.method
+    if not waits:
+        method = with_outer_values(recipe, stored).method
     if method is not recipe.method:
         configuration = {**configuration, "method": method.identity()}
     is_new = stored is None and run_id is None and has_rounds
@@ -156,7 +163,9 @@ def stored_configuration(path: Path) -> dict[str, Any]:
         return {}
     with closing(Store(path)) as store:
         saved = store.load()
-    return {} if saved is None else dict(saved["identity"]["configuration"])
+    if saved is None:
+        return {}
+    return dict(saved["identity"]["configuration"])
 
 
 def credentials_of(folder: Path | str | None, name: str) -> Credentials | None:

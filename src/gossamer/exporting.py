@@ -175,7 +175,8 @@ def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exp
     try:
         engine = _engine_of(run, recipe, own)
     except ConfigError:
-        is_same = selection.is_final and run.is_finished and run.has_begun and recipe is None
+        has_ended = selection.is_final and run.is_finished and run.has_begun
+        is_same = has_ended and recipe is None
         if not is_same or run.summary()["rounds"] != selection.rounds:
             raise
         _copy_model(run, out)  # which the launcher has made of the same files
@@ -202,7 +203,8 @@ def _revision_note(selection: Selection) -> str | None:
 def _statistics_note(out: Path) -> str | None:
     """Return advice if a program's model has running statistics: only the program has its data."""
     names = (name for file in out.rglob("*.safetensors") for name in StoredTensors(file))
-    return STALE if any(name.endswith("running_mean") for name in names) else None
+    has_statistics = any(name.endswith("running_mean") for name in names)
+    return STALE if has_statistics else None
 
 
 def _refuse_recipe(recipe: Path | None) -> None:
@@ -306,7 +308,8 @@ def _export_finished(run: RunFolder, out: Path, recipe: Path | None) -> Exported
     summary = run.summary()
     state = run.averaged_model()
     try:
-        engine = None if run.exported.is_dir() and recipe is None else _engine_of(run, recipe)
+        can_copy = run.exported.is_dir() and recipe is None
+        engine = None if can_copy else _engine_of(run, recipe)
     except ConfigError:
         if recipe is not None:
             raise
@@ -358,7 +361,8 @@ def _copy_model(run: RunFolder, out: Path) -> None:
 
 def _export_checkpoint(run: RunFolder, out: Path, recipe: Path | None) -> Exported:
     """Export the newest checkpoint of a simulation: of a run, or in a folder of checkpoints."""
-    checkpoint = newest_whole(run.checkpoints if run.has_begun else run.path, VERSIONS)
+    checkpoints = run.checkpoints if run.has_begun else run.path
+    checkpoint = newest_whole(checkpoints, VERSIONS)
     if checkpoint is None:
         raise ConfigError(
             f"the run in {str(run.path)!r} has not finished, and has no checkpoint: it holds no "
@@ -394,11 +398,12 @@ def _select_simulated(checkpoint: Path, document: Mapping[str, Any]) -> Selectio
     newest = max(done.values())
     if all(RECORD in StoredTensors(files[worker]) for worker in done):  # which count at any round
         done = dict.fromkeys(done, newest)
-    left_out = {
-        worker: f"its model is of round {done[worker]}" if worker in done else "it was lost"
-        for worker in files
-        if done.get(worker) != newest
-    }
+    left_out = {}
+    for worker in files:
+        if worker not in done:
+            left_out[worker] = "it was lost"
+        elif done[worker] != newest:
+            left_out[worker] = f"its model is of round {done[worker]}"
     paths = {worker: file for worker, file in files.items() if worker not in left_out}
     weights = shares_among(document.get("data_weights"), paths)
     return Selection(newest, False, paths, left_out, weights)

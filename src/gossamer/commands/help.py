@@ -99,12 +99,15 @@ def _program_in(words: list[str], options_with_values: set[str]) -> str | None:
 
 def _number_refusal(error: Any) -> str | None:
     """Return the refusal of a number with its value and range, which newer typers leave out."""
-    fault = error.__cause__.errors()[0] if isinstance(error.__cause__, ValidationError) else None
-    if fault is None or not fault["type"].startswith(("int_", "float_", "greater_", "less_")):
+    if not isinstance(error.__cause__, ValidationError):
+        return None
+    fault = error.__cause__.errors()[0]
+    if not fault["type"].startswith(("int_", "float_", "greater_", "less_")):
         return None
     allowed = "a whole number" if fault["type"].startswith("int_") else "a number"
     for word, bound in ("from", error.param.min), ("up to", error.param.max):
-        allowed += "" if bound is None else f" {word} {bound}"
+        if bound is not None:
+            allowed += f" {word} {bound}"
     return f"{error.param.opts[0]}: give {allowed}; got {shortened(repr(fault['input']))}"
 
 
@@ -125,7 +128,8 @@ def refusal(error: Any) -> str:
     if "--set" in known and option:
         from gossamer.recipe.reference import key_of
 
-        if (key := key_of(option.lstrip("-").replace("-", "_"))) is not None:
+        key = key_of(option.lstrip("-").replace("-", "_"))
+        if key is not None:
             return f"no option {option}; change this setting with --set {key}=..."
     if extra := re.search(r"extra argument.* \((.+)\)", message):
         word = extra[1].split()[0]

@@ -300,7 +300,8 @@ def _launch_recipe(
     from gossamer.report.outcomes import check_learned, row_of
     from gossamer.report.tables import comparison_table, stdout_console
 
-    if (note := unplayed(plan.recipe)) is not None:
+    note = unplayed(plan.recipe)
+    if note is not None:
         notify("setting_unused", note, severity="info")
     if on == "ray" and plan.recipe.cluster.listen != type(plan.recipe.cluster)().listen:
         notify(
@@ -364,14 +365,15 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
         )
     run_id, rounds = start
     check_end(asked, rounds)
+    common_round = None if syncers else rounds
     if asked.train.tokens is None and asked.method.inner_steps == kept.method.inner_steps:
-        offsets = step_offsets(path, workers, old, None if syncers else rounds)
+        offsets = step_offsets(path, workers, old, common_round)
         asked = with_other_end(kept, asked, max(offsets.values(), default=0))
     asked = _as_launched(asked)
     prepare(asked)
     job = job_of(asked)
     _check_machine(asked, job, on)  # refused while the folder is still as it was
-    earlier = folder.reopen_after(asked, None if syncers else rounds)
+    earlier = folder.reopen_after(asked, common_round)
     clear(path)  # now that no other process has the folder
     return LaunchPlan(asked, job, folder, run_id, earlier)
 
@@ -459,7 +461,8 @@ def _check_room(recipe: Recipe, job: Job) -> None:
     with torch.device("meta"):
         layout = ParameterLayout.of(job.task.build())
     takes_turns = recipe.train.device in ("auto", "cuda")  # with "cuda:1" all share that one
-    check_room(recipe, layout, num_devices=max(1, torch.cuda.device_count() if takes_turns else 1))
+    num_devices = max(1, torch.cuda.device_count()) if takes_turns else 1
+    check_room(recipe, layout, num_devices=num_devices)
 
 
 def _check_local(recipe: Recipe) -> None:

@@ -259,9 +259,10 @@ def _doubts(question: Question, decision: Decision, best: RunEstimate) -> list[s
         lines.append(f"Evidence: {scores}. The plan assumes DiLoCo's loss for this method.")
     elif best.published is not None:
         is_covered = best.published.covers(question.num_sites, best.effective_steps)
+        caveat = "" if is_covered else " Yours has more sites or inner steps."
         lines.append(
             f"Evidence: against data parallel, the nearest published run's loss is "
-            f"{best.published}.{'' if is_covered else ' Yours has more sites or inner steps.'}"
+            f"{best.published}.{caveat}"
         )
     increase = best.loss_increase or 0.0
     factors = token_factors(increase, question.model().num_active, question.tokens)
@@ -270,10 +271,10 @@ def _doubts(question: Question, decision: Decision, best: RunEstimate) -> list[s
         need = f"the run takes {_durations(times)}"
         if times.high == math.inf:
             need = "more tokens may never make up for it"
-        is_beaten = any(site.fits and site.time_s < times.high for site in decision.sites)
+        if any(site.fits and site.time_s < times.high for site in decision.sites):
+            need += "; then one site alone can be faster"
         lines.append(
-            f"At worst, if the loss is still {increase:.1%} higher at your size and tokens, {need}"
-            f"{'; then one site alone can be faster' if is_beaten else ''}."
+            f"At worst, if the loss is still {increase:.1%} higher at your size and tokens, {need}."
         )
     if question.is_partly_frozen or question.tokens < question.model().num_parameters:
         lines.append(

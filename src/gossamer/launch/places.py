@@ -59,7 +59,10 @@ class Tenant:
         proxy = self._options.proxy
         self._client = Client(self.site.coordinator, credentials=credentials, proxy=proxy)
         try:
-            while isinstance(place := await self._await_place(), int):
+            while True:
+                place = await self._await_place()
+                if not isinstance(place, int):
+                    break
                 self.site = self._site_at(place)
                 notify("place_taken", f"this machine is site {place}", severity="info")
                 working = asyncio.create_task(self._work_alone(work))
@@ -116,7 +119,8 @@ class Tenant:
                     return answer.worker
                 else:
                     answered_s = clock()
-                    if answer.note != told and (answer.is_spare or clock() > began_s + LEASE_S / 2):
+                    is_worth_telling = answer.is_spare or clock() > began_s + LEASE_S / 2
+                    if answer.note != told and is_worth_telling:
                         told = answer.note
                         how = "as a spare, to take the next free" if answer.is_spare else "for a"
                         text = f"this machine waits {how} place: {told}"
@@ -152,8 +156,10 @@ class Tenant:
                     if isinstance(error, JoinRefused) and error.code in (REVOKED, "identity"):
                         raise
                     continue  # another run's coordinator: the worker trains on, and says so
+            if not answer or answer.worker == place:
+                continue
             # A further node outlasts its node 0, which may just have finished.
-            if answer and answer.worker != place and (is_first_node or answer.worker is not None):
+            if is_first_node or answer.worker is not None:
                 return
 
     async def _ask(
@@ -171,7 +177,9 @@ class Tenant:
 
     def _site_at(self, place: int) -> SitePrograms:
         file = self._file.at(place)
-        options = self._options if file.syncers else replace(self._options, syncer_port=None)
+        options = self._options
+        if not file.syncers:
+            options = replace(options, syncer_port=None)
         return SitePrograms(self._path, file, options, self.site.stamp)
 
     # ---------------------------------------------------------------------------------- the marks
@@ -198,16 +206,19 @@ class Tenant:
         for place in self._file.places:
             with suppress(OSError, ValueError):  # missing, or being written
                 machine, job = self._mark_of(place).read_text("utf-8").split(" ")
-                machines += [uuid.UUID(machine).hex] if job == self._job else []
+                if job == self._job:
+                    machines.append(uuid.UUID(machine).hex)
         return tuple(machines)
 
     def _recorded_outcome(self, former: tuple[int, ...], looks: int) -> Outcome | None:
         """Return `recorded_outcome`, with the end that a `former` place on this disk has seen."""
         workers = (next(iter(self._site_at(place).by_name().values())) for place in former)
-        ends = [end for worker in workers if (end := read_run_end(worker.outcome))]
+        recorded = (read_run_end(worker.outcome) for worker in workers)
+        ends = [end for end in recorded if end]
         failure = next((end.message for end in ends if end.ending == "spoilt"), "")
         site = self._site_at(next(iter(former), 0))
-        return recorded_outcome(site, late_outcome(failure) if ends else None, looks)
+        seen = late_outcome(failure) if ends else None
+        return recorded_outcome(site, seen, looks)
 
 
 def _is_locked(folder: Path) -> bool:

@@ -169,11 +169,13 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     if asked.rounds is not None and asked.rounds < start[1]:
         raise ConfigError(f"--rounds {asked.rounds}: {start[1]} are done; give as many or more")
     FolderLock(folder).release()  # which refuses before anything is changed
-    earlier, stored = read_summary(folder), peek_state(folder / STORE)
+    earlier = read_summary(folder)
+    stored = peek_state(folder / STORE)
     clear(folder)
     (folder / SUMMARY).unlink(missing_ok=True)
     _write_settings(folder, asked)
-    offsets = step_offsets(folder, asked.workers, new, None if method.num_syncers else start[1])
+    common_round = None if method.num_syncers else start[1]
+    offsets = step_offsets(folder, asked.workers, new, common_round)
     return ProgramPlan(asked, folder, start[0], offsets, start[1], earlier, stored)
 
 
@@ -304,7 +306,8 @@ class ProgramSession(Session):
         asked = self._plan.asked
         folder = self._plan.folder.resolve()
         arguments = ["--method", asked.method, "--workers", str(asked.workers)]
-        arguments += ["--rounds", str(asked.rounds)] if asked.rounds else []
+        if asked.rounds:
+            arguments += ["--rounds", str(asked.rounds)]
         arguments += ["--join", coordinator]
         arguments += ["--index", str(index), "--out", str(folder)]
         for change in asked.changes:
@@ -337,7 +340,8 @@ class ProgramSession(Session):
                 )
 
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
-        self._restarts_exhausted |= kind == "given_up"
+        if kind == "given_up":
+            self._restarts_exhausted = True
         if kind == "says":
             if not self._repeats_advice(fields["line"]):
                 self._view.forward(f"{worker} | {fields['line']}")
@@ -433,13 +437,15 @@ class ProgramSession(Session):
             )
         rows = _workers(status)
         of_table = ("label", "rounds_done", "last_train_loss")
+        held_out = measure_fields(status.held_out.model_dump()) if status.held_out else {}
+        weighting = {"data_weights": list(status.data_weights)} if status.data_weights else {}
         summary = {
             "schema_version": SCHEMA_VERSION,
             **{key: value for key, value in figures.items() if key not in of_table},
-            **(measure_fields(status.held_out.model_dump()) if status.held_out else {}),
+            **held_out,
             "rounds": max(row.rounds_completed for row in rows if row.worker in self._finished),
             "goodput": status.goodput,
-            **({"data_weights": list(shares)} if (shares := status.data_weights) else {}),
+            **weighting,
             "retries": max(figures["retries"], *(row.retries for row in rows)),
             "failed_exchanges": max(
                 figures["failed_exchanges"], sum(row.failed_exchanges for row in rows)

@@ -143,7 +143,8 @@ class Session(ABC):
             await self._coordinator.stop_serving(0.2)
             seats = self._coordinator.membership.seats
             members = {worker for worker in self._workers if not seats[worker].retired}
-            if self._is_stopped and (members - self._finished or not self._finished):
+            is_unfinished = members - self._finished or not self._finished
+            if self._is_stopped and is_unfinished:
                 self._record_stop()
                 raise Interrupted("the run was stopped")
             summary = await self._finish()  # its evaluations belong in the history
@@ -252,7 +253,9 @@ class Session(ABC):
         )
         if membership.setback is not None and membership.setback.holder in given_up:
             return self._name(membership.setback.holder)
-        return "" if has_enough and not lacks_state else self._name(given_up[-1])
+        if has_enough and not lacks_state:
+            return ""
+        return self._name(given_up[-1])
 
     def _show(self) -> None:
         if self._view.is_live:
@@ -291,7 +294,8 @@ class Session(ABC):
         self._clock.start(delay_s)
         time_s = self._clock.time_s(delay_s)
         self._fold.add("boundary", fields, worker=worker, time_s=time_s)
-        if (activity := fields.get("activity")) is not None:
+        activity = fields.get("activity")
+        if activity is not None:
             about = {"time_s": time_s, "worker": worker, "round": fields["round"]}
             self._record("activity", about | activity)
         self._show_rounds(time_s)
@@ -321,7 +325,8 @@ class Session(ABC):
             self._losses.append(fields)
         is_shown = kind == "waiting" and self._view.is_live  # the live table shows it
         has_joined_from_donor = kind == "joined" and fields["start"] == "donor"
-        if (kind in SHOWN_EVENTS and not is_shown) or has_joined_from_donor:
+        needs_line = kind in SHOWN_EVENTS and not is_shown
+        if needs_line or has_joined_from_donor:
             self._view.say(event_line(kind, fields, name=self._name))
         if kind == "lost":
             self._show_rounds(self._clock.time_s())
