@@ -98,10 +98,11 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             "create_scheduler": scheduler_hook(part, trainer),
             "_load_optimizer_and_scheduler": partial(self._load_optimizer, trainer),
         }
-        for name, hook in () if self._run.is_alone else hooks.items():
-            part.hooks.enter_context(wrapped(trainer, name, hook))
-        if trainer.is_deepspeed_enabled and not self._run.is_alone:
-            hook_engine(part, trainer)
+        if not self._run.is_alone:
+            for name, hook in hooks.items():
+                part.hooks.enter_context(wrapped(trainer, name, hook))
+            if trainer.is_deepspeed_enabled:
+                hook_engine(part, trainer)
         try:
             result = train(*given, **named)
         except BaseException as error:  # an interrupt too: a notebook's process lives on
@@ -131,7 +132,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         by_epochs = args.max_steps <= 0 and not part.first_step
         part.data.division.is_offloaded |= has_offloaded_optimizer(trainer)
         is_left_to_trainer = obstacle or part.data.is_ordered
-        if has_rollouts(trainer) and not (is_left_to_trainer or part.began_before("0.6.0")):
+        can_order_rollouts = has_rollouts(trainer) and not is_left_to_trainer
+        if can_order_rollouts and not part.began_before("0.6.0"):
             prepared = prepare_rollouts(part, trainer, plain, by_epochs=by_epochs)
         else:  # the run divides a stream over the ranks itself
             is_stream = isinstance(getattr(plain, "dataset", None), IterableDataset)
@@ -165,9 +167,11 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         is_sized = length_of(loader) is not None
         is_by_epochs = is_sized and (args.max_steps <= 0 or args.max_steps == self._default_steps)
         values = planned(-1 if is_by_epochs else args.max_steps)
-        self._wanted = values[-1], args.num_train_epochs if is_by_epochs else None
+        wanted_epochs = args.num_train_epochs if is_by_epochs else None
+        self._wanted = values[-1], wanted_epochs
         steps = self._part.schedule.steps(values[-1], is_by_epochs=is_by_epochs)
-        _, _, *totals, _, _ = values if steps == values[-1] else planned(steps)
+        for_steps = values if steps == values[-1] else planned(steps)
+        _, _, *totals, _, _ = for_steps
         if not is_sized:  # a stream would begin again after `max_steps`
             values = planned(steps * LENGTHS_APART * self._run.num_workers)
         self._num_epochs = math.ceil(steps / values[1])
@@ -217,8 +221,11 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         run.use(trainer.deepspeed or model, optimizer=optimizer, scheduler=lr_scheduler)
         compares = trainer.processing_class is not None
         collator = trainer.data_collator
-        tokenizer = trainer.processing_class if compares else getattr(collator, "tokenizer", None)
-        part.start(*self._wanted or (state.max_steps, None), tokenizer=tokenizer, compares=compares)
+        tokenizer = trainer.processing_class
+        if not compares:
+            tokenizer = getattr(collator, "tokenizer", None)
+        length = self._wanted or (state.max_steps, None)
+        part.start(*length, tokenizer=tokenizer, compares=compares)
         self._figures.listen(model, trainer, part.hooks)
         if run.is_alone:
             return
@@ -291,16 +298,19 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
 
     def _pause_for(self, control: Any) -> None:
         """Announce the evaluation or checkpoint that the Trainer is going to do."""
-        if control.should_evaluate or control.should_save:
-            self._part.announce("evaluation" if control.should_evaluate else "saving a checkpoint")
+        if control.should_evaluate:
+            self._part.announce("evaluation")
+        elif control.should_save:
+            self._part.announce("saving a checkpoint")
 
 
 def _calling_trainer() -> Any:
     """Return the Hugging Face Trainer that has called a callback, which is not given it."""
     kind = getattr(sys.modules.get("transformers.trainer"), "Trainer", ())
     frame = inspect.currentframe()
-    while frame is not None and (frame := frame.f_back) is not None:
-        if isinstance(frame.f_locals.get("self"), kind):
+    while frame is not None:
+        frame = frame.f_back
+        if frame is not None and isinstance(frame.f_locals.get("self"), kind):
             return frame.f_locals["self"]
     raise ConfigError("GossamerCallback: only a `transformers.Trainer` can call it")
 
@@ -317,7 +327,8 @@ def _report_evaluation(part: TrainerRun, trainer: Any, metrics: Mapping[str, Any
         return
     data = getattr(trainer.callback_handler.eval_dataloader, "dataset", None)
     is_sized = isinstance(data, Sized) and not isinstance(data, IterableDataset)
-    report_metrics(part, metrics, part.rank_share * (len(data or ()) if is_sized else 1), [key])
+    num_examples = len(data or ()) if is_sized else 1
+    report_metrics(part, metrics, part.rank_share * num_examples, [key])
 
 
 def _by_pooled(part: TrainerRun, args: Any) -> Callable[..., Any]:
@@ -355,7 +366,8 @@ def _share_decisions(part: TrainerRun, trainer: Any) -> None:
         call: Callable[..., Any], args: Any, state: Any, control: Any, *given: Any, **named: Any
     ) -> Any:
         was_stopping = control.should_training_stop
-        _report_evaluation(part, trainer, given[0] if given else named["metrics"])
+        metrics = given[0] if given else named["metrics"]
+        _report_evaluation(part, trainer, metrics)
         control = call(args, state, control, *given, **named)
         if control.should_training_stop and not was_stopping and not run.over:
             run.end_early(f"early stopping by {args.metric_for_best_model or 'an evaluation'}")

@@ -94,7 +94,8 @@ def _lengths_alone(part: TrainerRun, loop: Any) -> Iterator[None]:
             changes.enter_context(part.schedule.length_alone())
             changes.callback(setattr, loop, "max_batches", loop.max_batches)
             loop.max_batches = batches
-            if (accumulation := part.data.division.accumulation) is not None:
+            accumulation = part.data.division.accumulation
+            if accumulation is not None:
                 trainer = loop.trainer
                 before = trainer.accumulate_grad_batches
                 changes.callback(setattr, trainer, "accumulate_grad_batches", before)

@@ -64,7 +64,9 @@ def has_fragments_by_size(method: Mapping[str, Any]) -> bool:
     waits = method.get("waits")
     may_wait = method.get("quorum") != 1 if waits is None else waits
     is_unset = method.get("fragments") is None and method.get("due_steps") is None
-    return is_unset and is_decoupled(method) and method["grace"] == _GRACE and not may_wait
+    if not is_unset or not is_decoupled(method):
+        return False
+    return method["grace"] == _GRACE and not may_wait
 
 
 def former_fragments_in(stored: Mapping[str, Any]) -> int | None:
@@ -86,10 +88,11 @@ def with_fragments_marked(method: Mapping[str, Any]) -> dict[str, Any]:
 def compresses_weights(method: Mapping[str, Any]) -> bool:
     """Return whether a method's settings had a codec round the weights, up to 0.4.0."""
     name = method.get("name")
+    mixes_weights = method.get("mix1") != "none" and method.get("base") != "local"
     codec = "none"
     if name == "decoupled_diloco":
         codec = method.get("codec_down", codec)
-    elif name in _GOSSIP and method.get("mix1") != "none" and method.get("base") != "local":
+    elif name in _GOSSIP and mixes_weights:
         codec = method.get("codec", codec)
     return codec not in ("none", "fp32")
 
@@ -122,4 +125,6 @@ def with_former_defaults(method: M, stored: Mapping[str, Any] | None) -> M:
     if stored and "merge_every" in kept and not getattr(method, "outer_momentum", None):
         # A coordinator without its store has chosen these for frequent merges.
         kept |= {name: float(stored[name]) for name in _OUTER if name in stored}
-    return cast(M, cast(Any, method).model_copy(update=kept)) if kept else method
+    if not kept:
+        return method
+    return cast(M, cast(Any, method).model_copy(update=kept))

@@ -243,7 +243,10 @@ def read_toml(path: Path) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         position = re.search(r"at line (\d+)", str(error))
         lines = text.split("\n")
-        line = f": {shortened(lines[int(position[1]) - 1])!r}" if position else ""
+        line = ""
+        if position:
+            faulty = lines[int(position[1]) - 1]
+            line = f": {shortened(faulty)!r}"
         raise ConfigError(f"{str(path)!r} is not valid TOML: {error}{line}") from None
     except ValueError as error:
         raise ConfigError(f"cannot read {str(path)!r}: {error}") from None
@@ -327,7 +330,8 @@ def recipe_tables(recipe: Recipe) -> dict[str, Any]:
         "seed": recipe.seed,
         "task": recipe.task.model_dump(exclude_none=True),
     }
-    if (own := reference_to(type(recipe.task))) is not None:
+    own = reference_to(type(recipe.task))
+    if own is not None:
         tables["task"]["name"] = own
     train = training_of(recipe.method, recipe.train)
     tables["train"] = train.model_dump(exclude_none=True)
@@ -449,8 +453,12 @@ def with_stored_task(recipe: Recipe, stored: Mapping[str, Any] | None) -> Recipe
     Args:
         stored: the task's settings in that run; None if there is no such run.
     """
-    task = recipe.task if stored is None else recipe.task.continuing(stored)
-    return recipe if task is recipe.task else recipe.model_copy(update={"task": task})
+    if stored is None:
+        return recipe
+    task = recipe.task.continuing(stored)
+    if task is recipe.task:
+        return recipe
+    return recipe.model_copy(update={"task": task})
 
 
 def with_one_worker(recipe: Recipe) -> Recipe:
@@ -544,7 +552,9 @@ def _refuse_unknown_method_keys(name: str, kind: type[Method], given: Mapping[st
 
 def _name_in(values: Mapping[str, Any], section: str) -> str:
     table = values.get(section)
-    return str(table.get("name", "text")) if isinstance(table, Mapping) else "text"
+    if not isinstance(table, Mapping):
+        return "text"
+    return str(table.get("name", "text"))
 
 
 def _unknown(key: str, siblings: Iterable[str], known: Mapping[str, Sequence[str]]) -> str:
@@ -565,13 +575,16 @@ def _for_chosen_method(tables: dict[str, Any], changes: Sequence[str]) -> dict[s
         if key.strip() == "method.name"
     ]
     given = tables.get("method")
-    if not named or not isinstance(given, dict) or parse_value(named[-1]) == given.get("name"):
+    if not named or not isinstance(given, dict):
+        return tables
+    wanted = parse_value(named[-1])
+    if wanted == given.get("name"):
         return tables
     name, settings = upgrade_method(given.get("name"), given)
-    if parse_value(named[-1]) == name:  # today's name of the recipe's own method
+    if wanted == name:  # today's name of the recipe's own method
         return {**tables, "method": settings}
     try:
-        chosen, _ = upgrade_method(parse_value(named[-1]), apply_overrides({}, changes)["method"])
+        chosen, _ = upgrade_method(wanted, apply_overrides({}, changes)["method"])
         former, kind = (find_method(str(name))[0] for name in (given["name"], chosen))
     except (AttributeError, ConfigError, KeyError, TypeError):  # the recipe is refused for it
         return tables
@@ -608,7 +621,9 @@ def _holds_list(kind: type[Settings], key: str) -> bool:
 
 
 def _recipes_near(path: Path) -> str:
-    found = [file.name for file in path.parent.glob("*.toml")] if path.parent.is_dir() else []
+    found = []
+    if path.parent.is_dir():
+        found = [file.name for file in path.parent.glob("*.toml")]
     if path.parent == Path():
         found += shipped_recipes()
     hint = nearest(path.name, found) if found else "give the path of a TOML file"

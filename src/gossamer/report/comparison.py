@@ -99,8 +99,11 @@ class ComparedRun:
             directory: the folder that relative paths begin at; None: the working directory.
         """
         recipe = _with_method(base, self.written, directory)
-        changes = [*self.changes, *([] if self.seed is None else [f"seed={self.seed}"])]
-        recipe = with_changes(recipe, changes, base=directory) if changes else recipe
+        changes = list(self.changes)
+        if self.seed is not None:
+            changes.append(f"seed={self.seed}")
+        if changes:
+            recipe = with_changes(recipe, changes, base=directory)
         if self.is_alone:  # after the changes, which may make another worker the fastest
             recipe = with_one_worker(recipe)
         if "train.rounds" in map(key_of, self.changes):
@@ -194,7 +197,9 @@ def entries_of(
     for text in written:
         left_out = (lacking or {}).get(text, ())
         kept = [tuple(c for c in point if key_of(c) not in left_out) for point in points]
-        runs += [(text, point) for point in (dict.fromkeys(kept) if left_out else kept)]
+        if left_out:  # points that differed only in those are one run
+            kept = list(dict.fromkeys(kept))
+        runs += [(text, point) for point in kept]
     for text, changes in runs:
         label = _unique(label_with(text or own, changes), labels)
         own_length = text == ALONE and alone_rounds is not None
@@ -360,7 +365,8 @@ class Comparison:
         if _method_of(base, entry.written, self.directory).makes_own_steps:
             base = base.model_copy(update={"train": with_own_steps(base.train)})
         # A run that has not begun reads the same files as the first.
-        begun = entry if self.folder_of(entry).has_begun else next(iter(self.entries), entry)
+        first = next(iter(self.entries), entry)
+        begun = entry if self.folder_of(entry).has_begun else first
         return self.folder_of(begun).with_own_files(entry.recipe(base, self.directory))
 
     def folder_of(self, entry: ComparedRun) -> RunFolder:
@@ -399,13 +405,10 @@ class Comparison:
                 f"missing); continue it with: {resume_command(self.path)}"
             )
         runs = self.runs()
-        rows = [
-            {
-                "label": entry.label,
-                **(row_of(run) if run.is_finished else row_so_far(run.settings(), run.events())),
-            }
-            for entry, run in zip(self.entries, runs, strict=True)
-        ]
+        rows = []
+        for entry, run in zip(self.entries, runs, strict=True):
+            row = row_of(run) if run.is_finished else row_so_far(run.settings(), run.events())
+            rows.append({"label": entry.label, **row})
         measured = [run.events("measure") for run in runs]
         return with_equal_time(with_targets(self.entries, rows, measured), measured)
 

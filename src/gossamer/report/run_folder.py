@@ -204,7 +204,8 @@ class RunFolder:
 
     def has_other_code(self, recipe: Recipe) -> bool:
         """Return whether the files of the user's own classes have changed since the run began."""
-        kept = read_json_object(self.path / DATA) if (self.path / DATA).is_file() else {}
+        file = self.path / DATA
+        kept = read_json_object(file) if file.is_file() else {}
         return any(kept.get(name, now) != now for name, now in _digest_of_code(recipe).items())
 
     def settings(self) -> dict[str, Any]:
@@ -302,7 +303,8 @@ class RunFolder:
 
     def averaged_model(self) -> dict[str, Tensor]:
         """Return the tensors of the run's model by name; of a program's, as `export` has them."""
-        if (saved := self._program_model()) is not None:
+        saved = self._program_model()
+        if saved is not None:
             return {
                 ".".join([*path.parent.relative_to(saved).parts, name]): tensor
                 for path in sorted(saved.rglob("*.safetensors"))
@@ -349,14 +351,17 @@ class RunFolder:
         if result_in(run) != PROGRAM_MODEL:
             return None
         selection = select_models(run, result=PROGRAM_MODEL)
-        return next(iter(selection.paths.values())) if selection.is_final else None
+        if not selection.is_final:
+            return None
+        return next(iter(selection.paths.values()))
 
     def _tensors(self, name: str) -> dict[str, Tensor]:
         path = self.path / name
         if not (self.has_result and path.is_file()):
             is_worker = self.path.match(WORKER_GLOB)
             if not self.has_begun and (is_worker or any(self.path.glob(WORKER_GLOB))):
-                export = gossamer_command("export", self.path.parent if is_worker else self.path)
+                run = self.path.parent if is_worker else self.path
+                export = gossamer_command("export", run)
                 raise ConfigError(
                     f"this run's workers keep their own models; write their mean with: {export}"
                 )
@@ -476,7 +481,8 @@ def claim_next(stem: str, parent: Path = Path("runs")) -> Path:
     pattern = re.compile(re.escape(stem) + r"-(\d+)")
     while True:
         names = [p.name for p in parent.iterdir()] if parent.is_dir() else []
-        taken = [int(match.group(1)) for name in names if (match := pattern.fullmatch(name))]
+        matches = map(pattern.fullmatch, names)
+        taken = [int(match.group(1)) for match in matches if match]
         path = parent / f"{stem}-{max(taken, default=0) + 1}"
         try:
             make_folder(path, exist_ok=False)
