@@ -125,8 +125,10 @@ class Declarations:
     def data_warning(self, site: Declaration) -> str | None:
         """Return a warning if a site that starts reads other data than the run began with."""
         first = self._first if site.stage == Stage.START else None
-        found = None if first is None else difference(site.sample, first.sample)
-        if first is None or not found:
+        if first is None:
+            return None
+        found = difference(site.sample, first.sample)
+        if not found:
             return None
         return (
             f"the data of worker {site.worker} differs from what worker {first.worker} began with, "
@@ -191,7 +193,9 @@ class Declarations:
     def _check_fits(
         own: Declaration, agreed: Agreement, member: int, settings: CoordinatorSettings
     ) -> None:
-        data = agreed.sites[member % len(agreed.sites)] if agreed.sites else None
+        data = None
+        if agreed.sites:
+            data = agreed.sites[member % len(agreed.sites)]
         running = Declaration(worker=member, stage=Stage.START, data=data, length=agreed.length)
         _check_same(own, running, has_rounds=settings.has_given_rounds)
 
@@ -265,11 +269,15 @@ def _sites(
     if earlier is not None and len(earlier.sites) == settings.workers:
         own = known[first]
         old = earlier.sites[first % settings.workers]
-        unknown = {"accumulate", "program_step"} if ready[first].stage == Stage.BATCH else set()
-        ignored = {"ranks", "processes", *unknown, *(() if own.is_shared else ["examples"])}
+        ignored = {"ranks", "processes"}
+        if ready[first].stage == Stage.BATCH:  # these are not known yet
+            ignored |= {"accumulate", "program_step"}
+        if not own.is_shared:
+            ignored.add("examples")
         if own.model_dump(exclude=ignored) == old.model_dump(exclude=ignored):
             return tuple(known.get(site, data) for site, data in enumerate(earlier.sites))
-    sizes = settings.configuration.get("train", {}).get("batch_sizes") or [1] * settings.workers
+    given_sizes = settings.configuration.get("train", {}).get("batch_sizes")
+    sizes = given_sizes or [1] * settings.workers
     first_size = sizes[first % len(sizes)]
     return tuple(
         known.get(site) or _scaled(known[first], size / first_size)

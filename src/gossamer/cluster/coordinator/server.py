@@ -266,7 +266,9 @@ class Coordinator:
         folder = self.settings.store.resolve().parent
         if self.settings.prepared:
             return str(self.settings.prepared.name)
-        return folder.name if is_launched_folder(folder) else self.membership.run_id[:8]
+        if is_launched_folder(folder):
+            return folder.name
+        return self.membership.run_id[:8]
 
     def _load_store(self) -> dict[str, Any] | None:
         """Return the stored state, and prepare its copies."""
@@ -281,7 +283,9 @@ class Coordinator:
         """Take the stored run's length; return that run, or None if it never had a length."""
         if saved is not None and saved["identity"]["rounds"] is None:
             saved = None
-        kept = {} if saved is None or self.settings.begin_again else saved
+        kept: dict[str, Any] = {}
+        if saved is not None and not self.settings.begin_again:
+            kept = saved
         self._declarations = Declarations(kept.get("declarations", {}), self._clock.now)
         self._programs = Programs(kept)
         self._sizes = SiteSizes(self.settings, kept.get("site_sizes", {}))
@@ -382,8 +386,9 @@ class Coordinator:
     def _is_free_for(self, run_id: str | None) -> bool:
         """Return whether this coordinator can adopt another run, as its own has not begun."""
         is_other = run_id not in (None, self.membership.run_id)
-        is_other &= str(run_id).endswith(self._stamp.replace("-", ""))  # not an earlier run
-        return is_other and self._takes_over and not self.membership.has_begun
+        is_earlier = not str(run_id).endswith(self._stamp.replace("-", ""))
+        can_adopt = self._takes_over and not self.membership.has_begun
+        return is_other and not is_earlier and can_adopt
 
     def _is_behind(self, run_id: str, revision: int, *, trains: bool) -> bool:
         """Return whether a worker with a view of this revision knows more than this coordinator.
@@ -396,10 +401,10 @@ class Coordinator:
             return self._is_free_for(run_id)
         if trains and membership.is_untouched:  # others have come with its checkpoints first
             return True
-        is_own = (
-            revision // REVISIONS_PER_START in self._own_ranges and revision <= membership.revision
-        )
-        return revision > self._known and not is_own and any(s.settling for s in membership.seats)
+        is_of_own_start = revision // REVISIONS_PER_START in self._own_ranges
+        is_own = is_of_own_start and revision <= membership.revision
+        is_news = revision > self._known and not is_own
+        return is_news and any(seat.settling for seat in membership.seats)
 
     def _request_restore(self, run_id: str, revision: int = 0, *, trains: bool = True) -> None:
         """Refuse a worker that can restore the run, and ask for its view."""
@@ -459,7 +464,8 @@ class Coordinator:
         self.notices.flush()
         self._connection.close()
         await asyncio.sleep(0)  # the last notices are stored
-        if self._bucket is not None and self._server is not None and not self._is_closed:
+        is_open = self._server is not None and not self._is_closed
+        if self._bucket is not None and is_open:
             with contextlib.suppress(NotOwner):  # the copy is its successor's
                 await self._bucket.flush(with_history=True)
         self._is_closed = True
@@ -498,7 +504,9 @@ class Coordinator:
         if any(self._sizes.examples):
             return tuple(self._sizes.examples)
         agreed = self._declarations.agreed
-        return () if agreed is None else tuple(site.examples for site in agreed.sites)
+        if agreed is None:
+            return ()
+        return tuple(site.examples for site in agreed.sites)
 
     def troubles(self) -> tuple[Trouble, ...]:
         """Return what is wrong now."""
@@ -509,7 +517,9 @@ class Coordinator:
     def _note_with_expiry(self) -> str:
         """Return the status's note; a warning of expiry soon leaves the newest events."""
         note = self._waits_for()
-        return note if self._expiry in note else "; ".join(filter(None, (note, self._expiry)))
+        if self._expiry in note:
+            return note
+        return "; ".join(filter(None, (note, self._expiry)))
 
     def status(self) -> Status:
         """Return the status of the run."""
@@ -656,7 +666,8 @@ class Coordinator:
                     self._emit(kind, fields)
         if not self._has_length:
             is_over = self._clock.now() > self._started_s + AWAY_PATIENCE_S
-            self._has_length = (is_over and membership.phase == "ended") or any(
+            has_ended_unasked = is_over and membership.phase == "ended"
+            self._has_length = has_ended_unasked or any(
                 record.alive and not record.settling for record in membership.seats
             )
         note = self._waits_for()
@@ -840,7 +851,8 @@ class Coordinator:
     async def _lease(self, request: PlaceRequest, context: Any) -> Place:
         if self._places is None or common_name_of(context) != SITES_NAME:
             raise EventRefused("identity", "only a site.json can ask for a place", permanent=True)
-        if request.held is None and not request.leaves and not self._restart.peers:
+        wants_new_place = request.held is None and not request.leaves
+        if wants_new_place and not self._restart.peers:
             if self.ended.is_set() and self.membership.phase == "ended":
                 return Place(ending="finished", note=self.membership.failure, stamp=self._stamp)
             if self.membership.is_stopping:
@@ -895,15 +907,18 @@ class Coordinator:
         run = self.membership
         settings = self.settings
         programs = self._programs
-        rounds = (settings.rounds or 0) if settings.has_given_rounds else rounds
+        if settings.has_given_rounds:
+            rounds = settings.rounds or 0
         is_finished = run.phase == "ended" and rounds <= (settings.rounds or 0)
         self._has_length |= is_finished  # nobody asks for more, so this coordinator may end
-        reached = None if programs.by_site else self._declarations.resumed_from(run)
-        if reached:
-            is_finished |= 0 < rounds <= reached.round  # the store was lost
+        if not programs.by_site:
+            reached = self._declarations.resumed_from(run)
+            if reached and 0 < rounds <= reached.round:  # the store was lost
+                is_finished = True
         members = dict.fromkeys(r.worker for r in run.seats if r.alive and not r.settling)
-        is_repeated = bool(settings.prepared and settings.prepared.repeats_new_run)
-        is_repeated &= not any(run.seats[worker].role == "worker" for worker in members)
+        repeats_new_run = bool(settings.prepared and settings.prepared.repeats_new_run)
+        has_workers = any(run.seats[worker].role == "worker" for worker in members)
+        is_repeated = repeats_new_run and not has_workers
         line = programs.admit(site, is_finished=is_finished, wants_new_run=is_repeated)
         if line and run.phase == "ended":  # a longer loop, which may be meant as a new experiment
             self._adviser.warn(line)
@@ -1024,7 +1039,8 @@ class Coordinator:
         if self._credentials is None:
             return worker
         peer_id = certified_peer(context, worker, self._plan)
-        if (caller := caller_of(context)) is not None:
+        caller = caller_of(context)
+        if caller is not None:
             self._gate.note(caller)
         return peer_id
 
@@ -1254,7 +1270,8 @@ class Coordinator:
             text = "a relay needs the certificate that `gossamer certs --relay` makes"
             raise EventRefused("identity", text, permanent=True)
         check_form(request.address)
-        if (caller := caller_of(context)) is not None:
+        caller = caller_of(context)
+        if caller is not None:
             self._gate.note(caller)
         relay = Server.of_caller(request.address, context)
         return self._relaying.announce(relay, has_ended=self.ended.is_set())
@@ -1274,7 +1291,8 @@ class Coordinator:
             return
         except CheckpointError as error:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
-        if (former := self._watchers.get(request.worker)) is not None:
+        former = self._watchers.get(request.worker)
+        if former is not None:
             former.set()
         news = asyncio.Event()
         self._watchers[request.worker] = news
@@ -1300,9 +1318,13 @@ async def _await_leaving(coordinator: Coordinator, linger_s: float) -> None:
     """Wait a moment for the workers to leave, and longer for those that save a round first."""
     loop = asyncio.get_running_loop()
     began_s = loop.time()
-    while alive := [r for r in coordinator.membership.seats if r.alive and r.role == "worker"]:
+    while True:
+        alive = [r for r in coordinator.membership.seats if r.alive and r.role == "worker"]
+        if not alive:
+            return
         saves = all(record.figures.get("ends_at_signal") for record in alive)
-        if loop.time() - began_s > (_SAVING_S if saves else linger_s):
+        patience_s = _SAVING_S if saves else linger_s
+        if loop.time() - began_s > patience_s:
             return
         await asyncio.sleep(0.05)
 
