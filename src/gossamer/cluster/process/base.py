@@ -82,7 +82,8 @@ R = TypeVar("R")
 RESTART_S = 60.0  # long enough for a supervisor to restart the coordinator
 EVENTS_EVERY_S = 0.25  # short, as a killed process loses the events that it has not sent
 SMALL_PAYLOAD_BYTES = 64 * 2**20  # predictions and reports are below this
-CHUNKS_UNTAKEN, UNTAKEN_LEAST = 3, 16 * 2**20
+CHUNKS_UNTAKEN = 3
+UNTAKEN_LEAST = 16 * 2**20
 LONG_VECTOR = 1 << 20  # parameters; with fewer, a thread costs more than the arithmetic
 
 
@@ -121,7 +122,8 @@ class Process(Participant):
 
     def __init__(self, job: Work, link: ProcessLink, events: Events) -> None:
         super().__init__()
-        self.job = self._given_job = job
+        self.job = job
+        self._given_job = job
         self._machine = site_name()
         self._link = link
         self._events: Events = partial(self._record, events)
@@ -266,10 +268,9 @@ class Process(Participant):
         """
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._leave_folder)  # last, once the peers know of the end
-            where, credentials = self._link.coordinator, self._link.credentials
             self._client = Client(
-                where,
-                credentials=credentials,
+                self._link.coordinator,
+                credentials=self._link.credentials,
                 keepalive_s=self.job.settings.keepalive_s,
                 proxy=self._link.proxy,
             )
@@ -282,7 +283,8 @@ class Process(Participant):
             self._transport.open_tunnels()
             try:
                 with showing_progress(self._position, self.show_progress, self._client.troubles):
-                    self.summary = summary = await self._run_tasks()
+                    summary = await self._run_tasks()
+                    self.summary = summary
             except BaseException as error:  # the journal records a cancellation too
                 if isinstance(error, Interrupted):
                     self._note_rollback(error)
@@ -329,9 +331,8 @@ class Process(Participant):
         The wait lasts at most one failure timeout. An evicted process whose method has ended does
         not wait, and returns whether the thread is busy right now.
         """
-        timeout_s = (
-            0.0 if self._was_evicted and not self._in_method else self.job.settings.deadline_s
-        )
+        is_out = self._was_evicted and not self._in_method
+        timeout_s = 0.0 if is_out else self.job.settings.deadline_s
         return self._trainer is not None and not self._trainer.idle.wait(timeout_s)
 
     def _end_training(self) -> None:
@@ -503,10 +504,10 @@ class Process(Participant):
         self._runs_home = home.folder
         self._tape = None
         claim = Claim(self._link.credentials)
-        self._copies = (
-            None if process_home.url is None else UrlCopy(process_home, stem=stem, claim=claim)
-        )
-        if self._copies is not None:
+        if process_home.url is None:
+            self._copies = None
+        else:
+            self._copies = UrlCopy(process_home, stem=stem, claim=claim)
             self._copies.on_copied = partial(self.progress.mark, "upload")
             self._copies.rate = self._link.rate
         return process_home.folder
@@ -570,12 +571,15 @@ class Process(Participant):
         chunk = size / num_segments(self._replica.layout.numel, workers) / workers
         has_letters = self.job.method.num_syncers > 0
         method = self.job.method
-        planned = workers + method.num_syncers
+        peers_max = workers + method.num_syncers
+        if method.takes_newcomers:
+            peers_max += NEWCOMERS_MAX
+        untaken_max = max(CHUNKS_UNTAKEN * chunk, UNTAKEN_LEAST)
         return Limits(
             payload_max=max(method.payload_vectors_max * size, buffers, SMALL_PAYLOAD_BYTES) + ema,
             keepalive=self.job.settings.keepalive_s,
-            untaken_max=None if has_letters else max(CHUNKS_UNTAKEN * chunk, UNTAKEN_LEAST),
-            connections_max=connections_of(planned + method.takes_newcomers * NEWCOMERS_MAX),
+            untaken_max=None if has_letters else untaken_max,
+            connections_max=connections_of(peers_max),
         )
 
     # ---------------------------------------------------------------------------------- coordinator
@@ -612,6 +616,8 @@ class Process(Participant):
         keeper = self._keeper
         await asyncio.get_running_loop().run_in_executor(self._thread, self._settle_job, offer)
         await self._prepare_kernels(self._replica.layout.numel)
+        run_id = offer.run_id or self.run_id
+        rollbacks = () if keeper is None else keeper.known_rollbacks(run_id)
         reply = await self._client.join(
             address=self._address,
             configuration=self.job.configuration,
@@ -623,7 +629,7 @@ class Process(Participant):
             left_out=offer.left_out,
             start_digest=self._start_digest,
             machine=self._machine,
-            rollbacks=() if keeper is None else keeper.known_rollbacks(offer.run_id or self.run_id),
+            rollbacks=rollbacks,
         )
         for warning in reply.warnings:
             notify("admission", warning)
@@ -638,7 +644,8 @@ class Process(Participant):
         self.apply(reply.view)
 
     async def _entry(self) -> Entry:
-        self._entered = entry = await super()._entry()
+        entry = await super()._entry()
+        self._entered = entry
         _log.debug("%s %d is admitted: %s", self.role, self.index, entry)
         if self._journal is not None:
             self._journal.generation = entry.generation
@@ -733,7 +740,8 @@ class Process(Participant):
 
         May be called from any thread.
         """
-        if (journal := self._journal) is not None:
+        journal = self._journal
+        if journal is not None:
             journal.on_event(*notice.event())
         if notice.code != "advice":  # advice came from the coordinator
             generation = self._entered.generation if hasattr(self, "_entered") else 0
@@ -770,7 +778,8 @@ class Process(Participant):
             if not self._works_without_coordinator():
                 self._client.check_reach()
             view = self._newest_view()
-            if self._in_method or not self._was_evicted or view.phase != "gathering":
+            waits_to_return = self._was_evicted and not self._in_method
+            if not waits_to_return or view.phase != "gathering":
                 had_company_s = loop.time()
             elif loop.time() - had_company_s >= client.AWAY_PATIENCE_S:
                 raise left_alone(self.job, self.role)
@@ -782,7 +791,9 @@ class Process(Participant):
                 notify("waits_for_run", f"this {self.role} waits: {note}", severity="info")
             awaited = self._transport.inbox.awaited
             progress = self.progress
-            position = (progress.round_started, progress.samples) if progress.is_waiting else None
+            position = None
+            if progress.is_waiting:
+                position = progress.round_started, progress.samples
             peers = [peer for peer in view.peers if peer.worker in awaited]
             for line in waits.due(peers, position, loop.time()):
                 notify("waits_for_peer", line, severity="info")

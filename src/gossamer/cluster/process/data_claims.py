@@ -74,7 +74,8 @@ class DataClaims:
 
         If the coordinator does not answer, the result is a local lower bound.
         """
-        if (answer := await self.send(until=lambda answer: answer.has_all)) is not None:
+        answer = await self.send(until=lambda answer: answer.has_all)
+        if answer is not None:
             return answer.overdue
         if sharers:  # they have trained the absent sites' shards too
             return self.account.answer.overdue
@@ -166,7 +167,8 @@ class DataClaims:
                     if not self._is_alone:
                         return await self._await_grant(request)
             self._is_alone = True
-            if (grant := account.grant_alone(request)).places:
+            grant = account.grant_alone(request)
+            if grant.places:
                 return grant
         return await self._await_grant(request)
 
@@ -176,7 +178,8 @@ class DataClaims:
 
     def _enlarged(self, request: DataRequest) -> DataRequest:
         """Return `request`, enlarged so that its data lasts until the next grant arrives."""
-        lasted_s, self._asked_s = self._loop.time() - self._asked_s, self._loop.time()
+        lasted_s = self._loop.time() - self._asked_s
+        self._asked_s = self._loop.time()
         wanted_s = 2 * _PAUSE_S + _ROUND_TRIPS * self._round_trip_s
         steps = round(self._steps * wanted_s / max(lasted_s, wanted_s / 2))
         self._steps = max(request.steps or 1, min(steps, request.steps_max))
@@ -196,7 +199,8 @@ class DataClaims:
         # An answer that was held up by an outage says nothing of the link.
         self._round_trip_s = max(0.8 * self._round_trip_s, min(now_s - sent_s, _SILENCE_S))
         self._answered_s = now_s
-        self._is_alone &= not answer.has_all
+        if answer.has_all:
+            self._is_alone = False
 
     async def send(
         self,

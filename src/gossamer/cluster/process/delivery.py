@@ -63,10 +63,12 @@ class ModelDelivery:
         self._hello = self._hello.model_copy(update=news)
         if self._call is not None:
             await self._write(HELLO + self._hello.model_dump_json().encode())
-        if not (await asyncio.wait([self._serving], timeout=_QUIET_S))[0]:
+        done, _ = await asyncio.wait([self._serving], timeout=_QUIET_S)
+        if not done:
             text = "waiting until all workers have finished and the coordinator has the model"
             notify("delivering_model", text, severity="info")
-        if (failure := await self._serving) and not url:
+        failure = await self._serving
+        if failure and not url:
             notify("model_not_delivered", collector.not_delivered(failure), severity="error")
         return "" if url else failure
 
@@ -127,7 +129,8 @@ class ModelDelivery:
             if request.action == "list" and request.listing not in listings:
                 if len(listings) == _LISTINGS_MAX:
                     listings.pop(next(iter(listings))).close()
-                files = listings[request.listing] = ModelFiles(self._root)
+                files = ModelFiles(self._root)
+                listings[request.listing] = files
                 loop.call_soon_threadsafe(loop.call_later, _LISTING_S, files.close)
             return ANSWER + listings[request.listing].answer(request)
         except OSError as error:

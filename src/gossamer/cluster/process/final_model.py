@@ -51,8 +51,10 @@ class FinalModel:
         The user's program continues with that model. Raises `TooLate` if the other workers have
         finished without this one.
         """
-        member, ctx = self._member, self._ctx
-        if (eviction := member.eviction()) is not None:
+        member = self._member
+        ctx = self._ctx
+        eviction = member.eviction()
+        if eviction is not None:
             raise eviction
         self._check_none_finished()
         if ctx.num_rounds != member.last_round:  # a slower learner of a run that has ended early
@@ -78,7 +80,8 @@ class FinalModel:
             *range(ctx.num_workers),
             *ctx.planned_round(ctx.num_rounds).members.workers,
         } - retired
-        if missing := [str(w) for w in sorted(expected) if w not in workers]:
+        missing = [str(worker) for worker in sorted(expected) if worker not in workers]
+        if missing:
             notify(
                 "final_average_incomplete",
                 f"the final average of the models is without worker {', '.join(missing)}",
@@ -180,7 +183,7 @@ class FinalModel:
         await settle()
         if best is None or averages:
             return best
-        mean = "the weighted mean of " * (len(best.workers) > 1)
+        mean = "the weighted mean of " if len(best.workers) > 1 else ""
         text = f"the run's model is {mean}the best checkpoint of {workers_named(best.workers)}"
         notify("best_model", text, severity="info")
         return best

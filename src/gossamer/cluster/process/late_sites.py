@@ -73,13 +73,15 @@ class LateArrival:
     ) -> bool:
         """Load the other workers' final model into `replica`; return whether one was available."""
         if self._handed is not None:
-            (remainder, fetched), schedule = self._handed, replica.schedule
+            remainder, fetched = self._handed
+            schedule = replica.schedule
             with_remainder(remainder.payload, replica, MethodState())
             for piece, weights in zip(
                 pieces_of(member.job.method, replica.layout), fetched, strict=True
             ):
                 put_weights(replica.parameters, piece, weights)
-            replica.schedule, self._handed = schedule, None
+            replica.schedule = schedule
+            self._handed = None
             return True
         workers = [peer.worker for peer in finished_workers(member.view())]
         rounds = 0 if member.view().early_end else member.last_round
@@ -105,7 +107,10 @@ async def hand_out(member: Member, ctx: WorkerContext) -> None:
     transport = member.transport
     replica = ctx.replica
     ending = [*view.running_workers(), *(peer.worker for peer in finished_workers(view))]
-    if min(ending, default=None) != member.worker or not (lacking := waiting_in(view)):
+    if min(ending, default=None) != member.worker:
+        return
+    lacking = waiting_in(view)
+    if not lacking:
         return
     content = await member.in_thread("copying buffers", remainder_of, replica, MethodState())
     for worker in sorted(lacking):
@@ -197,7 +202,8 @@ def _load_from(
     fetch(SUMMARY)
     summary = read_summary(folder)
     is_current = summary.get("run_id") == run_id and summary.get("rounds_completed", 0) >= rounds
-    if not is_current or summary.get("failure") or "generation" not in summary:
+    has_succeeded = not summary.get("failure") and "generation" in summary
+    if not (is_current and has_succeeded):
         return False
     last = round_name(summary["rounds_completed"])
     saved = f"{last}/{WorkerCheckpoints.file}"
@@ -209,7 +215,9 @@ def _load_from(
         check_model(label.get("model") or replica.model, replica.model, str(folder), stored)
         set_progress(replica, label)
         replica.kept = kept_from(stored, replica)
-    if is_averaged := is_averaged or "best" in summary:
+    source = saved
+    if is_averaged or "best" in summary:
         fetch(FINAL)
-    read_final(folder / (FINAL if is_averaged else saved), replica)
+        source = FINAL
+    read_final(folder / source, replica)
     return True

@@ -143,7 +143,8 @@ class Position:
     ) -> None:
         self.data_plan = plan
         self.queue: StepQueue | None = None
-        self._broadcast, self._gather = broadcast, gather
+        self._broadcast = broadcast
+        self._gather = gather
         self._entered: DataClaims | None = None  # the claims that feed `queue`, on rank 0
         self._entry: dict[str, Any] | None = None  # settings of a new queue, not yet sent to ranks
         self._next_grant: Future[Grant] | None = None
@@ -165,26 +166,18 @@ class Position:
         has another size than the run's.
         """
         saved = replica.schedule.get(ORDER)
-        plan = self.data_plan = _as_saved(self.data_plan, saved) if saved else self.data_plan
-        old = division_from_json(saved["division"]).batching if saved else plan.batching
+        old = self.data_plan.batching
+        if saved:
+            self.data_plan = _as_saved(self.data_plan, saved)
+            old = division_from_json(saved["division"]).batching
+        plan = self.data_plan
         is_same = saved and old.examples == plan.batching.examples
         if plan.is_by_epochs and not is_same and old.examples < ENDLESS:
             # Keep the number of completed epochs, though the dataset's size has changed.
             replica.steps_completed *= plan.batching.epoch_steps
             replica.steps_completed //= old.epoch_steps
         division, done = stored_order(saved, plan.batching, replica.steps_completed)
-        if old.is_interleaved and plan.cursor is not None:
-            notify(
-                "stream_repeated",
-                "the sites have shared this stream so far, and this one now reads it by itself, "
-                "from its start; to continue it, resume with `--workers` and `shard` as before",
-            )
-        if replica.steps_completed and plan.shares_data and not is_same:
-            notify(
-                "data_changed",
-                f"the prepared dataset ({plan.batching.examples} examples) is new or has changed "
-                f"its size since the checkpoint, so this epoch may skip and repeat some examples",
-            )
+        self._check_dataset(old, has_changed=bool(replica.steps_completed) and not is_same)
         self._check_stream(old, done)
         claim = Claim(
             division=division,
@@ -197,7 +190,8 @@ class Position:
             done=done.spans,
         )
         self._account = None
-        claims = self.claims = connect(Account(replica.worker, claim))
+        claims = connect(Account(replica.worker, claim))
+        self.claims = claims
         await claims.enter()
         claim = claims.account.claim
         if claim.batching.examples != plan.batching.examples:
@@ -232,14 +226,31 @@ class Position:
         self._entry["origin"] = self._origin
         replica.rounds_passed = self._rounds_passed(replica.steps_completed, last_step)
 
+    def _check_dataset(self, old: Batching, *, has_changed: bool) -> None:
+        """Warn if a resumed run reads a shared stream alone now, or has another dataset."""
+        plan = self.data_plan
+        if old.is_interleaved and plan.cursor is not None:
+            notify(
+                "stream_repeated",
+                "the sites have shared this stream so far, and this one now reads it by itself, "
+                "from its start; to continue it, resume with `--workers` and `shard` as before",
+            )
+        if has_changed and plan.shares_data:
+            notify(
+                "data_changed",
+                f"the prepared dataset ({plan.batching.examples} examples) is new or has changed "
+                f"its size since the checkpoint, so this epoch may skip and repeat some examples",
+            )
+
     def _check_stream(self, old: Batching, done: Ranges) -> None:
         """Warn if a resumed stream is split differently, which repeats or skips examples."""
         plan = self.data_plan
         first = first_place(self.data_plan.shards)
         is_regrouped = cursors_in(done) and not done & Ranges.between(first, first + STREAM)
         is_reordered = old.is_interleaved != plan.batching.is_interleaved
-        is_reordered |= old.readers not in ((), plan.batching.readers)
-        if plan.shares_data and (is_reordered or (plan.shards and is_regrouped)):
+        has_other_readers = old.readers not in ((), plan.batching.readers)
+        is_divided_anew = is_reordered or has_other_readers or (plan.shards and is_regrouped)
+        if plan.shares_data and is_divided_anew:
             notify(
                 "data_changed",
                 "the stream was divided in another way so far, so this pass repeats some examples "
@@ -253,10 +264,11 @@ class Position:
         is_newcomer = worker >= len(batching.sizes)
         if plan.is_asynchronous:
             return
-        if (planned := batching.size_of(worker)) != plan.size:
+        planned = batching.size_of(worker)
+        if planned != plan.size:
             less = "fewer or smaller batches" if is_newcomer else "smaller batches"
             effect = less if planned < plan.size else "more steps in each round"
-            how = f" with --workers {worker + 1}" * is_newcomer
+            how = f" with --workers {worker + 1}" if is_newcomer else ""
             notify(
                 "batch_differs",
                 f"this site's steps have {plan.size} examples, and its share of the data was "
@@ -264,7 +276,8 @@ class Position:
                 f"divide the data again",
             )
         is_fixed = batching.drops_last or sum(batching.sizes) < (worker + 1) * batching.least
-        if is_newcomer and plan.shares_data and plan.keeps_steps and is_fixed:
+        shrinks_batches = is_newcomer and plan.shares_data and plan.keeps_steps
+        if shrinks_batches and is_fixed:
             notify(
                 "batches_filled",
                 f"with this method an added site makes all batches smaller, and `drop_last` or "
@@ -285,7 +298,8 @@ class Position:
         """
         if self.data_plan.shards:
             return (skipped_steps - skipped_before) * self.data_plan.size
-        if (cursor := self.data_plan.cursor) is None:
+        cursor = self.data_plan.cursor
+        if cursor is None:
             return 0
         if cursor.is_estimated(self._done_at_entry):
             notify(
@@ -303,20 +317,23 @@ class Position:
         This is the callback `Replica.on_settled`. If examples may be left to train, a site that had
         finished goes back one step, so that it requests data again.
         """
-        account, shares_data = self.claims.account, self.data_plan.shares_data
+        account = self.claims.account
+        shares_data = self.data_plan.shares_data
         are_lost &= shares_data  # a cursor cannot go back
         account.claim = replace(account.claim, versions=tuple(versions) if shares_data else ())
         if not account.settle(num_steps, are_lost=are_lost):
             return
         self.claims.has_news.set()
-        if (are_lost or account.has_run_out) and self.queue is not None and self.queue.is_over:
+        may_have_more = are_lost or account.has_run_out
+        if may_have_more and self.queue is not None and self.queue.is_over:
             last_step = self.queue.settings.last_step
             replica.steps_completed = last_step - 1
             replica.rounds_passed = self._rounds_passed(last_step - 1, last_step)
 
     def _take_places(self, queue: StepQueue) -> tuple[Ranges, Ranges]:
         """Return the data positions that the site has trained and skipped since the last call."""
-        plan, (trained, skipped) = self.data_plan, queue.end_round()
+        plan = self.data_plan
+        trained, skipped = queue.end_round()
         if not (plan.shares_data or plan.is_asynchronous):  # nobody makes up for others' steps
             trained |= queue.settings.division.due_by(queue.step)
         if plan.cursor is not None:
@@ -344,16 +361,21 @@ class Position:
                 update within a round; see `Method.reaches_all`.
             all_leave: the whole run stops.
         """
-        claims, queue = self.claims, self.queue
+        claims = self.claims
+        queue = self.queue
         if queue is not None and self._entry is None:
             queue.skip_to(replica.steps_completed)
             replica.steps_completed = queue.step
             claims.account.settle(claims.account.num_steps - unmerged)
-            places = (NONE, NONE) if self.data_plan.is_asynchronous else self._take_places(queue)
+            places = NONE, NONE
+            if not self.data_plan.is_asynchronous:
+                places = self._take_places(queue)
             is_kept = is_last and (all_leave or queue.is_over)  # by a resume or the final average
             is_spread = is_kept or not self._num_members or reaches_all(self._num_members)
+            step = queue.step
             # Before its last boundary a learner has not ended, as it may yet merge and train.
-            step = queue.step - (self.data_plan.is_asynchronous and queue.is_over and not is_last)
+            if self.data_plan.is_asynchronous and queue.is_over and not is_last:
+                step -= 1
             claims.account.complete_round(round_index, step, *places, is_spread=is_spread)
             claims.account.claim = replace(claims.account.claim, stops=is_last and all_leave)
             claims.has_news.set()
@@ -371,19 +393,24 @@ class Position:
 
         Returns a failure message if they amount to more than one round's data, and otherwise None.
         """
-        queue, plan = self.queue, self.data_plan
+        queue = self.queue
+        plan = self.data_plan
         if queue is None or not queue.is_over:
             return None
         if plan.cursor is not None and plan.is_by_epochs and not plan.is_asynchronous:
             run = queue.settings
             first = run.step if run.read == 0 else 0  # a site that was added later missed nothing
-            if queue.read < (planned := len(share(run.division, run.site, (), first, queue.step))):
+            planned = len(share(run.division, run.site, (), first, queue.step))
+            if queue.read < planned:
                 notify(
                     "own_data_behind",
                     f"this site has trained on {queue.read} of its {planned} planned examples: it "
                     f"was late, away or slow, and no other site reads its data",
                 )
-        if not plan.shares_data or not (count := await self.claims.count_skipped(queue.sharers)):
+        if not plan.shares_data:
+            return None
+        count = await self.claims.count_skipped(queue.sharers)
+        if not count:
             return None
         # Only a site confirms its merges, so the model may have a lost site's last update.
         fate = "may be missing from the model" if plan.is_asynchronous else "were not trained on"
@@ -392,7 +419,8 @@ class Position:
             f"the coordinator was away. A run that resumes with more epochs trains them"
         )
         notify("examples_skipped", text)
-        return text if count > plan.inner_steps * sum(plan.batching.sizes) else None
+        round_examples = plan.inner_steps * sum(plan.batching.sizes)
+        return text if count > round_examples else None
 
     # ---------------------------------------------------------------------------- the user's thread
 
@@ -424,7 +452,8 @@ class Position:
         if entry:
             self._origin = tuple(entry.pop("origin"))
             if entry["shards"]:
-                plan = self.data_plan = plan.by_shards(entry["shards"])
+                plan = plan.by_shards(entry["shards"])
+                self.data_plan = plan
             settings = QueueSettings(
                 **entry | {"division": division_from_json(entry["division"])},
                 size=plan.size,
@@ -433,7 +462,8 @@ class Position:
                 keeps_steps=plan.keeps_steps,
             )
             kind = AsynchronousQueue if plan.is_asynchronous else StepQueue
-            self.queue, self._round = kind(settings, self._ask), None
+            self.queue = kind(settings, self._ask)
+            self._round = None
             if settings.has_cursor:
                 self.data_plan = plan.by_cursor()
             elif shards := settings.shards:
@@ -458,9 +488,11 @@ class Position:
 
         In the last round the series is extended to all remaining steps.
         """
-        queue, plan = self.queue, self.data_plan
+        queue = self.queue
+        plan = self.data_plan
         assert queue is not None
-        if plan.shares_data and not plan.is_asynchronous and round_index != self._round:
+        shares_by_rounds = plan.shares_data and not plan.is_asynchronous
+        if shares_by_rounds and round_index != self._round:
             self._round = round_index
             received = self._broadcast(
                 lambda: {"members": self.claims.members(round_index), "done": self._done()}
@@ -535,18 +567,22 @@ class Position:
             )
         )
         if isinstance(self.queue, AsynchronousQueue):
-            self.queue.run_step, self.queue.done = received["run_step"], Ranges.of(received["done"])
+            self.queue.run_step = received["run_step"]
+            self.queue.done = Ranges.of(received["done"])
         return Grant(received["places"], received["due"])
 
     def _done(self) -> Spans:
-        return self.claims.account.claim.done if self.data_plan.batching.is_interleaved else ()
+        if not self.data_plan.batching.is_interleaved:
+            return ()
+        return self.claims.account.claim.done
 
     def _granted(self, request: DataRequest) -> Grant:
         """Return the coordinator's grant for a data request, on rank 0; skip needless requests."""
         assert self.queue is not None
         is_asynchronous = self.data_plan.is_asynchronous
         is_at_end = request.until == self.queue.settings.last_step
-        if not is_asynchronous and not is_at_end and self.claims.is_calm(self.queue.sharers):
+        may_go_unasked = not is_asynchronous and not is_at_end
+        if may_go_unasked and self.claims.is_calm(self.queue.sharers):
             return Grant()
         asked, self._next_grant = self._next_grant, None
         grant = self.claims.result_of(asked or self.claims.ask_soon(request))

@@ -36,7 +36,9 @@ from gossamer.utils.units import format_bytes
 
 # Limits on the evaluated checkpoints that wait for the coordinator's verdict on the best round.
 # They pile up while this learner is ahead of the others, or the coordinator is unreachable.
-WAITING_MIN, WAITING_MAX, WAITING_BYTES = 2, 32, 2**30  # the bytes are those of their parameters
+WAITING_MIN = 2
+WAITING_MAX = 32
+WAITING_BYTES = 2**30  # of their parameters
 
 
 class Keeper:
@@ -158,8 +160,9 @@ class Keeper:
                 severity="info",
             )
         elif newest is not None or checkpoints.numbers():  # a new worker has nothing to skip
-            lacks = f"it has no checkpoint after round {rollbacks[-1].to_round}"
-            why = lacks if newest is None else "its loader is not in `run.prepare` or `state=`"
+            why = "its loader is not in `run.prepare` or `state=`"
+            if newest is None:
+                why = f"it has no checkpoint after round {rollbacks[-1].to_round}"
             message = f"--skip-data cannot move this program's data: {why}"
             notify("data_not_skipped", f"{message}, so the same batches may come again")
         return newest
@@ -177,7 +180,10 @@ class Keeper:
         checkpoints = self._checkpoints
         newest, milestone_every, older, best = checkpoints.retention
         is_reported = self._told_older >= min(len(older), OLDER_KEPT)
-        if is_reported or newest is None or not (labels := checkpoints.labels()):
+        if is_reported or newest is None:
+            return
+        labels = checkpoints.labels()
+        if not labels:
             return
         last = max(labels)
         milestones = sum(bool(label.get("milestone")) for label in labels.values())
@@ -186,7 +192,9 @@ class Keeper:
         to_come = -((last - num_rounds) // every) if every else 0  # with the last round
         newest_given = newest
         newest = min(newest, len(labels) + to_come)
-        count = newest + len(older) + bool(best) + milestones + 1  # one is being written
+        count = newest + len(older) + milestones + 1  # one is being written
+        if best:
+            count += 1
         with suppress(OSError):  # the next checkpoint says what is wrong with the disk
             size = checkpoints.size_of(last)
             free = shutil.disk_usage(checkpoints.root).free

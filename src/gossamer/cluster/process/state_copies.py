@@ -84,7 +84,9 @@ class StateCopySender:
 
         A copy of the small ones is kept for `start_sending`.
         """
-        states = self._engine.take_user_state() if isinstance(self._engine, StatefulEngine) else {}
+        states: RankStates = {}
+        if isinstance(self._engine, StatefulEngine):
+            states = self._engine.take_user_state()
         if copy := small_copy(states):
             self._unsent = completed, copy
         self.is_small = bool(copy) and is_small(states)

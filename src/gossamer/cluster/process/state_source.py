@@ -39,7 +39,8 @@ from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.run_files import round_name, worker_name
 
-_LOADING, _READING = "loading a checkpoint", "reading its own checkpoints"
+_LOADING = "loading a checkpoint"
+_READING = "reading its own checkpoints"
 
 
 class SavedStates(NamedTuple):
@@ -96,8 +97,10 @@ class StateFetcher:
         """
         if self._saved is None:
             raise ConfigError("the run resumes from checkpoints, and this worker has none")
-        checkpoints, copies = self._saved.checkpoints, self._saved.copies
-        job, round_index = self._member.job, self._entry.round
+        checkpoints = self._saved.checkpoints
+        copies = self._saved.copies
+        job = self._member.job
+        round_index = self._entry.round
 
         def load() -> tuple[MethodState, Changes]:
             if copies is not None and not checkpoints.verify(round_index):
@@ -161,7 +164,8 @@ class StateFetcher:
         await self._restore_user_state(round_index)
         if self._saved is None:
             return
-        checkpoints, moments = self._saved.checkpoints, self._member.job.moments
+        checkpoints = self._saved.checkpoints
+        moments = self._member.job.moments
 
         def take_over() -> Path | None:
             if moments == "keep" or (self.loan and moments != "reset"):
@@ -183,7 +187,9 @@ class StateFetcher:
             folder = None
             if self._saved is not None:
                 folder = await member.in_thread(_READING, self._user_state_folder, None)
-            saved_round = -1 if folder is None else int(folder.name.rpartition("-")[2])
+            saved_round = -1
+            if folder is not None:
+                saved_round = int(folder.name.rpartition("-")[2])
             copy = await self._copy_store().find(round_index, after=saved_round)
             load = partial(self._program.load_user_state, folder, copy, has_donor=True)
             await member.in_thread(_READING, load)
@@ -208,10 +214,8 @@ def load_from_bucket(
     The download's folder is removed afterwards. Raises `OutOfSync` if the bucket has no complete
     checkpoint of that round.
     """
-    copy, checkpoints = (
-        UrlCopy(theirs, stem=WorkerCheckpoints.stem),
-        WorkerCheckpoints(theirs.folder),
-    )
+    copy = UrlCopy(theirs, stem=WorkerCheckpoints.stem)
+    checkpoints = WorkerCheckpoints(theirs.folder)
     try:
         copy.fetch(round_name(round_index), without=USER_FILE)
         if not checkpoints.verify(round_index):

@@ -127,8 +127,10 @@ class SyncerProcess(Process):
 
     def _build(self) -> tuple[StepEngine, Replica]:
         free = free_host_bytes()
-        if (evaluator := self._build_evaluator()) is not None:
-            if (replica := self._take_share(evaluator.layout, free)) is not None:
+        evaluator = self._build_evaluator()
+        if evaluator is not None:
+            replica = self._take_share(evaluator.layout, free)
+            if replica is not None:
                 self._model = evaluator.model
                 self._start_digest = start_digest(evaluator, describe_task(evaluator))
                 return NoModel(), replica
@@ -143,7 +145,9 @@ class SyncerProcess(Process):
         """
         check_room(self.job.method, layout, self.index, self.job.training.workers, free)
         self._share = self.job.method.syncer_share(layout, self.index)
-        return None if self._share is None else blank_replica(layout, self._share.numel)
+        if self._share is None:
+            return None
+        return blank_replica(layout, self._share.numel)
 
     def _settle_job(self, offer: Offer) -> None:
         super()._settle_job(offer)
@@ -219,7 +223,8 @@ class SyncerProcess(Process):
         That *remainder* has the buffers, counters, schedule and data position. The coordinator is
         told its round.
         """
-        if (newest := self._remainder()) is not None and newest.origin:
+        newest = self._remainder()
+        if newest is not None and newest.origin:
             file = f"{REMAINDER_STEM}{newest.step}.safetensors"
             if self._checkpoints.remainder is None or self._checkpoints.remainder.file != file:
                 self._checkpoints.remainder = Remainder(newest.version, file, newest.payload)
@@ -253,7 +258,8 @@ class SyncerProcess(Process):
         cores = usable_cores()
         while True:
             await asyncio.sleep(self._report_every_s)
-            progress.counter += progress.is_waiting
+            if progress.is_waiting:
+                progress.counter += 1
             report = ProgressReport(
                 round_started=-1,
                 rounds_completed=progress.rounds_completed,
@@ -385,10 +391,13 @@ class SyncerProcess(Process):
             await self._saver.save(state, 0)  # so that a restart finds a checkpoint
         await self._in_thread("loading a merge", self._load_remainder)  # after a rollback
         kept = self._checkpoints.remainder
-        saved = Metadata(step=0, payload=kept.content, version=kept.round) if kept else None
+        saved = None
+        if kept:
+            saved = Metadata(step=0, payload=kept.content, version=kept.round)
         self._remainder = NewestRemainder(self._transport, saved, is_lost=entry.start == "learners")
         self._merges = max(self._checkpoints.labels())
-        self._is_unsaved = self._is_ending = False
+        self._is_unsaved = False
+        self._is_ending = False
         self._last_event_round = -1
         self._has_entered = True
         self.progress.expect("exchange")
@@ -444,7 +453,9 @@ class SyncerProcess(Process):
 
     def _write(self, state: MethodState, number: int) -> None:
         # For a small model one file is faster than a link for each part.
-        parts = self.job.method.syncer_parts(state, self._replica.layout) if self._is_large else {}
+        parts = {}
+        if self._is_large:
+            parts = self.job.method.syncer_parts(state, self._replica.layout)
         self._checkpoints.save(state, parts, self._share, number)
         self.progress.mark("checkpoint")
 
@@ -466,7 +477,8 @@ class SyncerProcess(Process):
         if self._is_ending:
             raise asyncio.CancelledError
         self._note_rounds()
-        self._merges = number = self._merges + 1
+        number = self._merges + 1
+        self._merges = number
         if self._saves_each_merge(state):
             if not self._is_unsaved:  # keep the previous merge: it has less of the next round
                 await self._saver.keep(self._rounds.take_due())
@@ -481,7 +493,8 @@ class SyncerProcess(Process):
         round_index = getattr(state, "step", 0) // self.job.method.inner_steps
         is_due = round_index > self._last_event_round or not self._merges_often
         if is_due and time.monotonic() - self._last_event_s >= EVENT_EVERY_S:
-            self._last_event_s, self._last_event_round = time.monotonic(), round_index
+            self._last_event_s = time.monotonic()
+            self._last_event_round = round_index
             self._events("merged", dict(Merged(merge=number, **self.totals())))
 
     def _note_rounds(self) -> None:

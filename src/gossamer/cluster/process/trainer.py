@@ -155,13 +155,18 @@ class ProcessProgress(Progress):
         Args:
             cores: those of a process that does nothing but merge.
         """
-        cpu_s = 0.0 if cores is None else max(time.process_time() / cores, time.thread_time())
+        cpu_s = 0.0
+        if cores is not None:
+            cpu_s = max(time.process_time() / cores, time.thread_time())
         return ArithmeticTime(total_s=self.arithmetic_s, cpu_s=cpu_s, at_s=time.monotonic())
 
     def useful_s(self) -> float:
         """Return the training seconds that count for goodput, less ongoing non-training work."""
         since_s = self._aside_since_s
-        return super().useful_s() - (0.0 if since_s is None else time.monotonic() - since_s)
+        useful_s = super().useful_s()
+        if since_s is not None:
+            useful_s -= time.monotonic() - since_s
+        return useful_s
 
     @contextmanager
     def working(self, reason: str, *, is_awaited: bool = False) -> Iterator[None]:
@@ -182,7 +187,8 @@ class ProcessProgress(Progress):
             work.advanced_s = time.monotonic()
             if is_awaited or oldest is work:
                 oldest.advanced_s = work.advanced_s
-                self.counter += is_awaited or not self.trainings
+                if is_awaited or not self.trainings:
+                    self.counter += 1
 
         advance()  # before a report can name it: its lease begins now
         self._workings.append(work)
@@ -208,13 +214,15 @@ class ProcessProgress(Progress):
         work = self._oldest()
         if work is None or time.monotonic() - work.began_s < MOMENT_S:
             return None
-        return work.busy if work.is_awaited or not self.trainings else None
+        holds_up_peers = work.is_awaited or not self.trainings
+        return work.busy if holds_up_peers else None
 
     def stalled(self, patience_s: float) -> Busy | None:
         """Return Gossamer's oldest running work if it has had no heartbeat for `patience_s`."""
         work = self._oldest()
-        is_stalled = work is not None and time.monotonic() - work.advanced_s > patience_s
-        return work.busy if work is not None and is_stalled else None
+        if work is not None and time.monotonic() - work.advanced_s > patience_s:
+            return work.busy
+        return None
 
     @property
     def is_waiting(self) -> bool:
@@ -232,7 +240,10 @@ class ProcessProgress(Progress):
     def train_s(self) -> float:
         """Return the seconds that this process has spent training, including the current steps."""
         since_ns = self.trains_since_ns
-        return (self.train_ns + (0 if since_ns is None else time.monotonic_ns() - since_ns)) / 1e9
+        train_ns = self.train_ns
+        if since_ns is not None:
+            train_ns += time.monotonic_ns() - since_ns
+        return train_ns / 1e9
 
     def blocked_s(self) -> float:
         """Return the elapsed seconds in which this process was not training."""
@@ -337,7 +348,9 @@ class ThreadTrainer:
 
         Raises `ConfigError` if this process's engine cannot.
         """
-        return self._engine if isinstance(self._engine, GradientEngine) else self._own_steps
+        if isinstance(self._engine, GradientEngine):
+            return self._engine
+        return self._own_steps
 
     def apply_gradient(self, gradient: Tensor) -> None:
         self._own_steps.apply_gradient(self._replica, gradient)
@@ -366,7 +379,8 @@ class ThreadTrainer:
 
     @contextmanager
     def _training(self) -> Iterator[None]:
-        started = self._progress.trains_since_ns = time.monotonic_ns()
+        started = time.monotonic_ns()
+        self._progress.trains_since_ns = started
         try:
             yield
         finally:
@@ -468,7 +482,8 @@ class ThreadTrainer:
                 if not done.done():  # later work on the replica has to wait for the step's end
                     turn.limit = 0
                     self._thread.submit(wait, [done])
-            if (report := done.result()) is not None:
+            report = done.result()
+            if report is not None:
                 count(report)
 
     async def _take_copies(

@@ -98,7 +98,8 @@ class UserWorkerProcess(WorkerProcess):
         text = "the run has ended before this site could take part; its program has the final model"
         notify("too_late", text, severity="info")
         report_outcome("late", text)
-        self.progress.rounds_completed = rounds = self._last_round
+        rounds = self._last_round
+        self.progress.rounds_completed = rounds
         return {
             "worker": self.worker,
             "run_id": self.run_id,
@@ -172,11 +173,9 @@ class UserWorkerProcess(WorkerProcess):
         Under a Trainer, then wait for its last evaluation, and agree with the other sites on the
         best model.
         """
-        earlier = (
-            read_summary(self.root)
-            if self.root and self._results.saved_average(self._member, state)
-            else {}
-        )
+        earlier: dict[str, Any] = {}
+        if self.root and self._results.saved_average(self._member, state):
+            earlier = read_summary(self.root)
         summary = await super()._write_results(state)
         if self._program.await_conclusion is None or summary["failure"]:
             return summary
@@ -262,8 +261,10 @@ class UserWorkerProcess(WorkerProcess):
             await self._pass_boundary(self.position, ctx, state)
         await super()._boundary(ctx, state)
         if self.ending.loop != "trains" and state.rounds_completed < ctx.num_rounds:
-            # Learners do not reach their boundaries together, so those ahead get a round more.
-            limit = min(state.rounds_completed + bool(ctx.syncers), ctx.num_rounds)
+            limit = state.rounds_completed
+            if ctx.syncers:
+                # Learners do not reach their boundaries together, so those ahead get a round more.
+                limit = min(limit + 1, ctx.num_rounds)
             timeout_s = self.job.settings.keepalive_s
             await self.ending.await_loops(self._client, self.peer_id, limit, timeout_s)
         if state.rounds_completed < ctx.num_rounds and await self._ends_early(state):
@@ -278,12 +279,13 @@ class UserWorkerProcess(WorkerProcess):
         # Unmerged steps count as trained if the replicas are about to be averaged, or if the site
         # has its own data, which resumes only from this checkpoint.
         is_averaged = is_end and not self._method.starts_from_syncers(ctx.num_workers)
-        keeps = is_averaged or ((leaves or is_end) and not position.data_plan.shares_data)
+        is_last = leaves or is_end
+        keeps = is_averaged or (is_last and not position.data_plan.shares_data)
         view = self._newest_view()
         await position.pass_boundary(
             self._replica,
             state.rounds_completed,
-            is_last=leaves or is_end,
+            is_last=is_last,
             unmerged=0 if keeps else self._method.unmerged_steps(state),
             reaches_all=self._method.reaches_all,
             all_leave={*view.running_workers()} <= {*view.leaving},
@@ -337,7 +339,8 @@ class UserWorkerProcess(WorkerProcess):
         index = state.rounds_completed
         await self.ending.hold(self._client, index)
         end = self._newest_view().early_end
-        if end is None or index < (1 if self._method.num_syncers else self._last_round):
+        earliest_end = 1 if self._method.num_syncers else self._last_round
+        if end is None or index < earliest_end:
             self.ending.next_boundary += 1
             return False
         assert self._ctx is not None

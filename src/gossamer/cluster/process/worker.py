@@ -136,9 +136,11 @@ class WorkerProcess(Process, Worker):
         self._home = None if folder is None else Home.of(folder)
         if folder is not None and isinstance(self._engine, Engine):
             check_export(self._engine)
-        self.show_progress = print_progress if is_supervised() and not is_launched() else None
+        prints_progress = is_supervised() and not is_launched()
+        self.show_progress = print_progress if prints_progress else None
         self.ending = EarlyEnding(self.progress, self._newest_view)
-        self._program = program = program or ProgramHooks()
+        program = program or ProgramHooks()
+        self._program = program
         self.notices = program.notices or self.notices
         self.shutdown = Shutdown(
             self.progress,
@@ -286,7 +288,8 @@ class WorkerProcess(Process, Worker):
         """Set this worker's index (as requested, or else as reserved), and set up its folder."""
         if self._requested_index is not None:  # otherwise `_open` has reserved one
             self.peer_id = self._requested_index
-        self.index = self._replica.worker = self.peer_id
+        self.index = self.peer_id
+        self._replica.worker = self.peer_id
         self._method = self.job.method  # now with the run's outer learning rate and momentum
         self._measure_every = status.measure_every
         self._others_train = status.phase == "running"
@@ -297,12 +300,13 @@ class WorkerProcess(Process, Worker):
             self._checkpoints = WorkerCheckpoints(root, self.run_id)
             self._keep(self._checkpoints)
             self._results = Results(root, self._copies)
-            self._saver = self.shutdown.saver = Saver(
+            self._saver = Saver(
                 self._checkpoints,
                 self.progress,
                 in_thread=self._in_thread,
                 on_saved=self._upload,
             )
+            self.shutdown.saver = self._saver
             if self._keeps_journal:
                 self._journal = self._new_journal(root, parameters=self._replica.layout.numel)
         self._donor = Donor(self.peer_id, self._pack_in_thread, self._reassign)
@@ -392,7 +396,9 @@ class WorkerProcess(Process, Worker):
         )
         assert self._ctx is not None
         # The data weights are unknown until all sites have joined.
-        self._ctx.data_weights = self._evaluator.data_weights = self.data_weights
+        data_weights = self.data_weights
+        self._ctx.data_weights = data_weights
+        self._evaluator.data_weights = data_weights
         rollbacks = self._source.rollbacks
         self._replica.skipped_steps = rollbacks[-1].skipped_steps if rollbacks else 0
         is_first = entry.start == "seed" and self.index == 0
@@ -444,9 +450,14 @@ class WorkerProcess(Process, Worker):
                 self._advised.add(line)
                 notify("advice", line)
 
+    def _steps_here(self) -> int | None:
+        """Return the steps that this process has done itself, if its engine counts them."""
+        return self._engine.steps_here if isinstance(self._engine, StatefulEngine) else None
+
     def _new_report(self, busy: Busy | None = None) -> ProgressReport:
         progress = self.progress
         size = ModelSize(numel=self._replica.layout.numel, num_bytes=self._model_bytes)
+        saves_if_signalled = self.handles_signals and self.shutdown.is_unsaved
         return ProgressReport(
             round_started=progress.round_started,
             rounds_completed=progress.rounds_completed,
@@ -457,14 +468,11 @@ class WorkerProcess(Process, Worker):
             **progress.of_waiting(),
             **progress.of_failures(),
             unreached=self._transport.unreached,
-            saves_at_signal=self._saves_and_ends
-            or (self.handles_signals and self.shutdown.is_unsaved),
+            saves_at_signal=self._saves_and_ends or saves_if_signalled,
             ends_at_signal=self._saves_and_ends,
             loss=progress.loss,
             step=0 if progress.starting else self._replica.steps_completed,
-            steps_here=self._engine.steps_here
-            if isinstance(self._engine, StatefulEngine)
-            else None,
+            steps_here=self._steps_here(),
             effective_inner_steps=progress.mean_of(EFFECTIVE_STEPS),
             share_done=self._share_done(),
             ages=progress.ages(),
@@ -496,7 +504,8 @@ class WorkerProcess(Process, Worker):
 
     def _share_done(self) -> float:
         """Return the completed fraction of the run: of its token budget, or else of its rounds."""
-        if (of_tokens := self._replica.share_of_run) is not None:
+        of_tokens = self._replica.share_of_run
+        if of_tokens is not None:
             return of_tokens
         steps = max(0, self._replica.steps_completed - self._boundary_step)
         rounds = self.progress.rounds_completed + min(1.0, steps / self._method.inner_steps)
@@ -504,7 +513,8 @@ class WorkerProcess(Process, Worker):
 
     def _position(self) -> ProgressPoint | None:
         progress = self.progress
-        if progress.starting or not (self._in_method or self.summary):
+        trains_or_has_ended = self._in_method or self.summary
+        if progress.starting or not trains_or_has_ended:
             return None
         return ProgressPoint(
             rounds_completed=progress.rounds_completed,
@@ -533,11 +543,12 @@ class WorkerProcess(Process, Worker):
             "run has ended, stop it"
         )
         for warning in self._newly_cut_off(self._transport.unreached):
-            cause = self._client.answer.expiry
-            notify(
-                "cut_off",
-                warning + (cause and f"; {cause}") + ("" if self._client.connected else alone),
-            )
+            text = warning
+            if cause := self._client.answer.expiry:
+                text += f"; {cause}"
+            if not self._client.connected:
+                text += alone
+            notify("cut_off", text)
 
     def _end_method(self) -> None:
         self._end_training()
@@ -616,7 +627,7 @@ class WorkerProcess(Process, Worker):
             emit=self._emit,
             data_weights=self.data_weights,
         )
-        self._transport.inbox.extender = ctx.patience = Patience(
+        patience = Patience(
             self.peer_id,
             ctx.deadline,
             self.progress,
@@ -624,6 +635,8 @@ class WorkerProcess(Process, Worker):
             is_working=self._is_working,
             warn=ctx.warn_once,
         )
+        self._transport.inbox.extender = patience
+        ctx.patience = patience
         ctx.advice = MethodAdvice(self._method, notify, self._seems_sound, knows_faults=False)
         ctx.hands_on = self._hands_on
         return ctx
@@ -653,7 +666,9 @@ class WorkerProcess(Process, Worker):
         """
         progress = self.progress
         is_first_step = progress.starting and progress.trainings > 0
-        return self._client.connected and (is_first_step or progress.busy_with() is not None)
+        if not self._client.connected:
+            return False
+        return is_first_step or progress.busy_with() is not None
 
     async def _begin(self) -> MethodState:
         has_one_start = self._newest_view().has_one_start  # in the view that all begin with
@@ -662,9 +677,9 @@ class WorkerProcess(Process, Worker):
         assert self._ctx is not None
         if not has_one_start:
             keep = self._program.keep_frozen
-            keep_frozen = (
-                None if keep is None else partial(self._in_thread, "reading weights", keep)
-            )
+            keep_frozen = None
+            if keep is not None:
+                keep_frozen = partial(self._in_thread, "reading weights", keep)
             await share_start(self._ctx, self._log.of_round(0).workers, keep_frozen)
         return await self._ctx.compute(self.job.method.init, self._replica)
 
@@ -685,7 +700,8 @@ class WorkerProcess(Process, Worker):
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
         # The syncers' state may be of a later round.
-        entry = self._entered = entry.model_copy(update={"round": state.rounds_completed})
+        entry = entry.model_copy(update={"round": state.rounds_completed})
+        self._entered = entry
         self._source.loan = self._loan
         await self._source.complete_donation(self._replica, entry.round)
         about = Joined(donor=entry.donor, round=entry.round, seconds=seconds)
@@ -739,7 +755,8 @@ class WorkerProcess(Process, Worker):
             every = self._schedule.own_rounds or 0
             self._syncers.tell(ctx, RoundPassed(step=index, checkpoint_every=every))
         if index and (is_last or self._is_due(index)):
-            may_overlap = self._is_large and not is_last and index < ctx.num_rounds
+            trains_on = not is_last and index < ctx.num_rounds
+            may_overlap = self._is_large and trains_on
             await self._save(state, may_overlap=may_overlap, is_last=is_last)
             if not is_last and self._saver is not None and self._is_last(state):  # a signal came
                 await self._saver.finish()
@@ -802,8 +819,11 @@ class WorkerProcess(Process, Worker):
         That applies if sites have their own datasets (data weights), as a replica then fits its
         site's data far better than the run's model does. Otherwise the result is None.
         """
-        state, ctx = self._running_state, self._ctx
-        if state is None or ctx is None or self.data_weights is None or not self.has_peers:
+        state = self._running_state
+        ctx = self._ctx
+        if state is None or ctx is None:
+            return None
+        if self.data_weights is None or not self.has_peers:
             return None
         if is_at_boundary and not state.update_base:
             return None
@@ -867,7 +887,8 @@ class WorkerProcess(Process, Worker):
             return DatasetSize.of_task(self._engine, self._replica)
         agreement = self._newest_view().agreement
         site_data = dict(enumerate(agreement.sites if agreement else ())).get(self.peer_id)
-        if not (examples := self._client.own_data.examples) or site_data is None:
+        examples = self._client.own_data.examples
+        if not examples or site_data is None:
             return DatasetSize(examples, self._program.loader_length)
         return DatasetSize(examples, examples / (site_data.batch * site_data.accumulate))
 
@@ -958,14 +979,17 @@ class WorkerProcess(Process, Worker):
         """
         view = self._newest_view()
         ends_apart = self._method.num_syncers and not self._ends_with_average
-        return "" if ends_apart and len(view.running_workers()) > 1 else view.lost_data
+        if ends_apart and len(view.running_workers()) > 1:
+            return ""
+        return view.lost_data
 
     def _finish(self, state: MethodState) -> dict[str, Any]:
         """Write the results to the worker's folder, and return the summary."""
-        progress, loss = self.progress, self.progress.loss
+        progress = self.progress
+        loss = progress.loss
         if loss is None and self._journal is not None:  # it did no round itself
             loss = self._journal.earlier_loss
-        summary = {
+        summary: dict[str, Any] = {
             "schema_version": 1,
             "worker": self.worker,
             "run_id": self.run_id,
@@ -976,14 +1000,17 @@ class WorkerProcess(Process, Worker):
             "train_loss": loss,
             "utilization": progress.utilization(),
             "goodput": self._goodput(),
-            **({"data_weights": list(shares)} if (shares := self.data_weights) else {}),
-            **progress.totals(),
-            **progress.of_failures(),
-            "failure": self.drift
-            or self._lost_data()
-            or self._results.earlier_failure(self._member, self._entered),
-            "digest": self.state_digest(state),
         }
+        if shares := self.data_weights:
+            summary["data_weights"] = list(shares)
+        summary.update(progress.totals())
+        summary.update(progress.of_failures())
+        summary["failure"] = (
+            self.drift
+            or self._lost_data()
+            or self._results.earlier_failure(self._member, self._entered)
+        )
+        summary["digest"] = self.state_digest(state)
         if pooled := self._client.held_out:
             summary["held_out"] = pooled[-1].model_dump(exclude={"sites"})
         if self.root is not None:
