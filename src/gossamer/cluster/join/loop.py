@@ -315,9 +315,11 @@ class Loops(ABC):
         epoch_steps = len(self._loader) // accumulate
         for number, batch in enumerate(loader):
             steps_left = 1
-            if (queue := self._queue()) is not None:
+            queue = self._queue()
+            if queue is not None:
                 steps_left = queue.settings.division.end_of(self._given_epoch) - queue.step
-            yield max(0, epoch_steps - max(1, steps_left)) * accumulate + number % accumulate, batch
+            step = max(0, epoch_steps - max(1, steps_left))
+            yield step * accumulate + number % accumulate, batch
 
     def _steps(self, count: int, *, inclusive: bool) -> Generator[int]:
         with self._training(count, None):

@@ -71,7 +71,9 @@ class Options(LinkOptions):
 
     def within(self, run: RunSettings) -> Options:
         """Return these options, with a `state_on` of "auto" replaced by the run's setting."""
-        return replace(self, state_on=run.state_on) if self.state_on == "auto" else self
+        if self.state_on != "auto":
+            return self
+        return replace(self, state_on=run.state_on)
 
     def training(self, run: RunSettings) -> Training:
         """Return the run's `Training` settings, with the program's batch sizes if it gave any."""
@@ -226,13 +228,18 @@ def ask_coordinator(
 
     def answer() -> dict[str, Any]:
         done, _ = wait(requests, site.sign_every_s)
-        return done.pop().result().model_dump(mode="json") if done else {}
+        if not done:
+            return {}
+        return done.pop().result().model_dump(mode="json")
 
     with ThreadPoolExecutor(1, "gossamer", options.events.notices.enter) as thread:
         try:
-            requests = [thread.submit(asyncio.run, fetch())] if site.is_leader else []
-            while not (fields := site.broadcast(answer)):
-                pass
+            requests = []
+            if site.is_leader:
+                requests.append(thread.submit(asyncio.run, fetch()))
+            fields = site.broadcast(answer)
+            while not fields:
+                fields = site.broadcast(answer)
             return kind.model_validate(fields, strict=False)
         finally:
             abandoned.set()
@@ -266,8 +273,12 @@ def check_method(method: Method, master_weights: object, rejoin_moments: Moments
 def _check_own_steps(method: Method, master_weights: object, rejoin_moments: Moments) -> None:
     """Raise `ConfigError` for optimizer-state options if the method replaces `optimizer.step()`."""
     if master_weights is not None or rejoin_moments != "donor":
-        name = "rejoin_moments" if master_weights is None else "master_weights"
-        where = ", also at the coordinator" if master_weights is None else ""
+        if master_weights is None:
+            name = "rejoin_moments"
+            where = ", also at the coordinator"
+        else:
+            name = "master_weights"
+            where = ""
         raise ConfigError(
             f"{name}: {method.name} makes the steps itself, so the optimizer has no state; leave "
             f"`{name}=` out{where}"

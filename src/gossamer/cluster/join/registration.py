@@ -218,7 +218,9 @@ class Registration(Run):
     @property
     def _known_rounds(self) -> int:
         """The run's number of rounds; 0 until --rounds or the program's length determines it."""
-        return self._settings.rounds if self._has_given_rounds or self._agreed else 0
+        if self._has_given_rounds or self._agreed:
+            return self._settings.rounds
+        return 0
 
     @property
     def _planned_steps(self) -> int:

@@ -235,7 +235,9 @@ class SiteRun(Registration):
             )
         self._outside = self._find_outside()
         model = with_outside(model, self._outside, self._site)
-        build = partial(ClosureEngine, self._method) if self._method.makes_own_steps else TurnEngine
+        build: Callable[..., UserEngine] = TurnEngine
+        if self._method.makes_own_steps:
+            build = partial(ClosureEngine, self._method)
         with thawed(optimizer):
             engine = build(
                 model,
@@ -477,7 +479,8 @@ class SiteRun(Registration):
             text = f"this loop has ended after {self._position()}; waiting for the round's end"
             notify("loop_ended", text, severity="info")
         while self._engine.skip_turn():
-            if self._site.sum([process is not None and process.ending.loop == "ended alone"])[0]:
+            has_ended_alone = process is not None and process.ending.loop == "ended alone"
+            if self._site.sum([has_ended_alone])[0]:
                 return
         self._raise_failure()
 
@@ -630,7 +633,8 @@ class SiteRun(Registration):
         if self.over and not self._engine.is_concluding:
             return
         sums = self._engine.over_site(rank_sums)
-        if self._process is not None and sums and self._noted_round != self.rounds_completed:
+        is_new_result = sums and self._noted_round != self.rounds_completed
+        if self._process is not None and is_new_result:
             assert self._loop is not None
             self._noted_round = self.rounds_completed
             is_own = not self.over and self._process.evaluates_own_model(self._is_at_boundary)
@@ -711,7 +715,9 @@ class SiteRun(Registration):
         self._engine.rates.drift.is_over = True
         self._engine.rates.reads_progress = True
         share = self._engine.share_of_run
-        return self.steps_completed / self.num_steps if share is None else share
+        if share is not None:
+            return share
+        return self.steps_completed / self.num_steps
 
     @property
     def rounds_completed(self) -> int:
@@ -760,7 +766,8 @@ class SiteRun(Registration):
         That is allowed for the run's first loop, if --rounds has given the length. Raises
         `ConfigError` otherwise, and warns if `steps` differs from that length.
         """
-        if self._wanted or self._num_step_calls or self._phase is _Phase.LEFT:
+        has_trained = self._num_step_calls or self._phase is _Phase.LEFT
+        if self._wanted or has_trained:
             raise ConfigError(
                 "a run has one loop of `run.steps` or `run.epochs`, and this one has trained "
                 "already; call `gm.join` again for another"
@@ -785,7 +792,8 @@ class SiteRun(Registration):
     def _queue(self) -> StepQueue | None:
         if self._phase is not _Phase.INSIDE or self._engine.outcome is not None:
             return None
-        return None if self._engine.position is None else self._engine.position.queue
+        position = self._engine.position
+        return None if position is None else position.queue
 
     def _begin_pass(self, epoch: int | None) -> None:
         self._engine.begin_pass(epoch)
@@ -837,9 +845,8 @@ class SiteRun(Registration):
             error: the exception of the user's program, which is reported to the other workers.
         """
         self._watchdog.is_leaving = True
-        is_aborted = (
-            isinstance(error or sys.exception(), KeyboardInterrupt) and not self._engine.outcome
-        )
+        is_interrupt = isinstance(error or sys.exception(), KeyboardInterrupt)
+        is_aborted = is_interrupt and not self._engine.outcome
         forget_loop(self)
         self._at_exit.cancel()
         if self._result is not None and not self._result.done():

@@ -210,9 +210,11 @@ class TrainerData:
 
     def is_last_step(self) -> bool:
         """Return True if the training step under way is the last of the current epoch."""
-        if (queue := self._run._queue()) is not None:
+        queue = self._run._queue()
+        if queue is not None:
             queue.top_up(0)
-            if (after := queue.peek(1)) is not None:
+            after = queue.peek(1)
+            if after is not None:
                 return after.epoch != self.epoch
         return self.steps_in_epoch + 1 == self.epoch_steps
 
@@ -232,10 +234,15 @@ def is_shared(run: SiteRun, user: UserLoader) -> bool:
     """
     if run.num_workers == 1:
         return True
-    sample = sample_of(lambda: user.given) if user.is_plain else sample_of_loader(user)
+    if user.is_plain:
+        sample = sample_of(lambda: user.given)
+    else:
+        sample = sample_of_loader(user)
     declaration = Declaration(worker=run.worker, stage=Stage.DATASET, sample=sample)
     agreement = declare(declaration, run._options, run._site).agreement
-    is_same = agreement.sites[0].is_shared if agreement.sites else agreement.has_one_dataset
+    is_same = agreement.has_one_dataset
+    if agreement.sites:
+        is_same = agreement.sites[0].is_shared
     cause = "the sites' training data differs"
     if is_same is None:  # programs up to 0.4.0 have shards and --rounds
         is_same = not run._has_given_rounds
@@ -255,7 +262,8 @@ def is_shared(run: SiteRun, user: UserLoader) -> bool:
 def samplers_of(loader: Any) -> list[Any]:
     """Return a loader's chain of nested batch samplers and samplers, outermost first."""
     for name in ("batch_sampler", "sampler"):
-        if (inner := getattr(loader, name, None)) is not None:
+        inner = getattr(loader, name, None)
+        if inner is not None:
             return [inner, *samplers_of(inner)]
     return []
 

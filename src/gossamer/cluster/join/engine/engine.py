@@ -566,7 +566,8 @@ class UserEngine:
         """Add a step's loss to the turn's sum; None: the program has given none."""
         if isinstance(loss, Tensor):
             # Losses on a device are added there: reading one would wait for all of its work.
-            loss = loss.detach().float() if loss.device.type != "cpu" else float(loss.detach())
+            is_on_host = loss.device.type == "cpu"
+            loss = float(loss.detach()) if is_on_host else loss.detach().float()
         if loss is None:
             self._lacks_loss = True
             loss = math.nan
@@ -974,14 +975,14 @@ class UserEngine:
         """
         check = self._overwrites
         is_of_others = self._watched is not None and self._watched.isdisjoint(slots)
-        if check.is_over or (check.awaits_steps and is_of_others):
+        is_busy_with_others = check.awaits_steps and is_of_others
+        if check.is_over or is_busy_with_others:
             return
         if self._num_steps == 1 and not (self._in_parts or check.awaits_steps):
             return  # the next turn would begin it again before its second step
         # A few values may return to their old ones by chance.
-        is_enough = (
-            sum(self.layout.slots[index].numel for index in slots) >= SAMPLED * self.site.size
-        )
+        num_values = sum(self.layout.slots[index].numel for index in slots)
+        is_enough = num_values >= SAMPLED * self.site.size
         self._watched = slots if is_enough else None
         check.before(self._sample())
 

@@ -118,8 +118,10 @@ class Exchange:
             if self._site.read_into(batch.sources, tuple(batch.shapes), out):
                 continue
             now = self._site.read_all(batch.sources, tuple(batch.shapes))
-            use = partial(_read_rounded, batch.flats, out) if batch.is_rounded else out.copy_
-            self._with_copy(now, use)
+            if batch.is_rounded:
+                self._with_copy(now, partial(_read_rounded, batch.flats, out))
+            else:
+                self._with_copy(now, out.copy_)
         return copy
 
     def finish(self) -> None:
@@ -162,7 +164,8 @@ class Exchange:
 
         `vector` holds this rank's shards of `parts`, concatenated.
         """
-        values, masters = self._values, self._masters
+        values = self._values
+        masters = self._masters
         batches: list[_Batch] = []
         last_kind = None
         room = 0

@@ -130,8 +130,11 @@ def sample_of_collation(user: UserLoader) -> DataSample | None:
         if user.is_map_style:
             spare = spare_copy(loader.batch_sampler)
             keys = list(next(iter(seeded(sampler_at(spare, 0, 0), 0))))
-        dataset = user.dataset if keys else repeatable(spare_copy(user).dataset)
-        batches = _loader(user, dataset, keys, collate, len(keys) if keys else user.batch)
+        if keys:
+            batches = _loader(user, user.dataset, keys, collate, len(keys))
+        else:
+            dataset = repeatable(spare_copy(user).dataset)
+            batches = _loader(user, dataset, keys, collate, user.batch)
         return next(iter(seeded(batches, 0)), None)
 
 
@@ -267,7 +270,9 @@ def _parts_of(value: Any, path: str = "") -> _Parts:
         return {name: found for parts in nested for name, found in parts.items()}
     if isinstance(value, torch.Tensor) and not value.is_meta:
         value = value.detach().to_dense().cpu().real
-        value = (value.double() if value.is_floating_point() else value).numpy()
+        if value.is_floating_point():
+            value = value.double()
+        value = value.numpy()
     if isinstance(value, str | os.PathLike):  # without folders and signatures, which may differ
         words = [str(value)] if os.path.exists(value) else str(value).split()  # noqa: PTH110
         value = ascii([word.partition("?")[0].rpartition("/")[2] for word in words]).encode()
@@ -278,7 +283,9 @@ def _parts_of(value: Any, path: str = "") -> _Parts:
         if array.size and is_inexact:
             return {path: _projected(array, _DECODING if is_image else 0.0)}
         value = None if array.dtype.hasobject else array.tobytes()
-    return {path: (float(zlib.crc32(value)), 0.0)} if isinstance(value, bytes) else {}
+    if not isinstance(value, bytes):
+        return {}
+    return {path: (float(zlib.crc32(value)), 0.0)}
 
 
 def _projected(array: Any, noise: float) -> Fingerprint:

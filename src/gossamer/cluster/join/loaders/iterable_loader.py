@@ -131,7 +131,8 @@ class IterableLoader(KeyedLoader):
                     f"items, and the steps of all sites need more; make it endless, give it an "
                     f"`__iter__` that begins again, or train fewer steps"
                 )
-            if self._is_by_epochs and count != self._examples and self._parts == 1:
+            pass_is_epoch = self._is_by_epochs and self._parts == 1
+            if pass_is_epoch and count != self._examples:
                 notify_once(
                     "pass_is_no_epoch",
                     f"a pass over the data has {count} items, and an epoch has {self._examples}, "
@@ -209,8 +210,12 @@ class UnshardedLoader(IterableLoader):
                 f"run.prepare: each rank reads its own part of the stream, and the sites have "
                 f"{sorted(ranks)} ranks; give all sites as many, or give each rank the whole stream"
             )
-        self._parts = self._run.ranks if self._fixed._has_parts and len(ranks) == 1 else 1
-        self._processes = 0 if self._user.is_map_style else max(site.processes for site in sites)
+        keeps_parts = self._fixed._has_parts and len(ranks) == 1
+        self._parts = self._run.ranks if keeps_parts else 1
+        if self._user.is_map_style:
+            self._processes = 0
+        else:
+            self._processes = max(site.processes for site in sites)
         return self._parts, self._processes
 
     def saved_objects(self) -> dict[str, Any]:
@@ -225,12 +230,14 @@ class UnshardedLoader(IterableLoader):
             self._has_former_order = True
             self._first = None
             self._items.close()
-        former = self._former_reader(queue)
-        return former._fetch(queue, epoch, first) if former else super()._fetch(queue, epoch, first)
+        if former := self._former_reader(queue):
+            return former._fetch(queue, epoch, first)
+        return super()._fetch(queue, epoch, first)
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:
-        former = self._former_reader(queue)
-        return former._count(queue, step) if former else super()._count(queue, step)
+        if former := self._former_reader(queue):
+            return former._count(queue, step)
+        return super()._count(queue, step)
 
     def _beyond_end(self) -> Iterator[Any]:
         assert self._queue is not None
@@ -244,7 +251,9 @@ class UnshardedLoader(IterableLoader):
         """
         fixed = self._fixed
         fixed.stand_in_for(self)
-        return fixed if queue.settings.has_cursor or queue.settings.shards else None
+        if queue.settings.has_cursor or queue.settings.shards:
+            return fixed
+        return None
 
     def use_epochs(self) -> None:
         super().use_epochs()
@@ -258,8 +267,10 @@ class UnshardedLoader(IterableLoader):
             return batches
         # The ranks' parts take turns in the data order.
         places = [place for place in step.places if place % self._parts == self._run.rank]
-        least = self.accumulate * (self._batch if self._drops_last else 1)
-        places = [*itertools.islice(itertools.cycle(places or batches[0]), max(len(places), least))]
+        batch_least = self._batch if self._drops_last else 1
+        num_places = max(len(places), self.accumulate * batch_least)
+        repeated = itertools.cycle(places or batches[0])
+        places = list(itertools.islice(repeated, num_places))
         return [part.tolist() for part in np.array_split(places, self.accumulate)]
 
     def _key(self, queue: StepQueue, places: list[int]) -> Any:
@@ -276,7 +287,9 @@ class UnshardedLoader(IterableLoader):
         return self._user.copy(_Itself(), keys, seed, settings)
 
     def _passes(self) -> Iterator[Iterable[Any]]:
-        return self._sampler_passes() if self._user.is_map_style else self._stream_passes()
+        if self._user.is_map_style:
+            return self._sampler_passes()
+        return self._stream_passes()
 
     def _sampler_passes(self) -> Iterator[Iterable[Any]]:
         sampler = self._user.keys.sampler if self._is_batched else self._user.keys
@@ -303,8 +316,10 @@ class UnshardedLoader(IterableLoader):
             **{name: getattr(user.loader, name) for name in _SETTINGS if processes},
         )
         if processes:  # as many steps ahead as the program's loader
-            per_step = self._run.sites * self.site_batch / self._parts / (loader.batch_size or 1)
-            loader.prefetch_factor = max(2, round((user.loader.prefetch_factor or 2) * per_step))
+            batch_size = loader.batch_size or 1
+            per_step = self._run.sites * self.site_batch / self._parts / batch_size
+            steps_ahead = user.loader.prefetch_factor or 2
+            loader.prefetch_factor = max(2, round(steps_ahead * per_step))
         start_on_cpu(loader)
         if user.of_library is not None:
             pipeline = repeatable(user.of_library)
@@ -312,7 +327,8 @@ class UnshardedLoader(IterableLoader):
             loader = pipeline
         for epoch in itertools.count():
             set_pass(stream, epoch)
-            turns = _shuffled_turns(loader, 1 if self._has_former_order else max(1, processes))
+            num_readers = 1 if self._has_former_order else max(1, processes)
+            turns = _shuffled_turns(loader, num_readers)
             examples = itertools.chain.from_iterable(turns) if processes else stream
             yield turns if user.of_library else examples
 

@@ -209,7 +209,9 @@ class PreparedLoader(DataLoader[Any], ABC):
     @property
     def site_data(self) -> SiteData:
         """The description of this loader for the other sites."""
-        is_divided = self._run.division.divisor > 1
+        program_step = None
+        if self._run.division.divisor > 1:
+            program_step = self.program_batch * self.program_accumulate
         return SiteData(
             batch=self.site_batch,
             ranks=self._run.ranks,
@@ -217,7 +219,7 @@ class PreparedLoader(DataLoader[Any], ABC):
             examples=self._examples,
             is_shared=self._is_shared,
             processes=self._user.loader.num_workers,
-            program_step=self.program_batch * self.program_accumulate if is_divided else None,
+            program_step=program_step,
         )
 
     def sample(self) -> DataSample | None:
@@ -234,9 +236,14 @@ class PreparedLoader(DataLoader[Any], ABC):
         """
         if is_final not in self._sites:
             self._sites[is_final] = self._run.exchange(self.site_data, is_final=is_final)
-        sites = [(site, (site if is_final else self).accumulate) for site in self._sites[is_final]]
+        sites = [
+            (site, site.accumulate if is_final else self.accumulate)
+            for site in self._sites[is_final]
+        ]
         sizes = tuple(site.batch * count for site, count in sites)
-        counts = [self._examples] if self._is_shared else [site.examples for site, _ in sites]
+        counts = [site.examples for site, _ in sites]
+        if self._is_shared:
+            counts = [self._examples]
         examples = min(ENDLESS, sum(ENDLESS if count is None else count for count in counts))
         if examples == ENDLESS and self._is_by_epochs:
             raise ConfigError(
@@ -341,7 +348,8 @@ class PreparedLoader(DataLoader[Any], ABC):
         # batches that are drawn and not counted were only peeked at, and are yielded again.
         backlog = self._num_drawn - self._num_trained
         is_ahead = self.has_ended and backlog <= self._backlogs[-1] + self.accumulate
-        self._num_drawn = self._num_trained + (backlog if is_ahead else 0)
+        if not is_ahead:
+            self._num_drawn = self._num_trained
         self.has_ended = False
         epoch = None
         if num_previewed and self._queue is not None:
@@ -349,9 +357,8 @@ class PreparedLoader(DataLoader[Any], ABC):
         while (queue := self._follow()) is not None:
             step = self._next_step(queue, self._num_drawn)
             settings = queue.settings
-            is_cut = (
-                settings.division.end_of(epoch or 0) > settings.last_step and not self._is_by_epochs
-            )
+            outlasts_run = settings.division.end_of(epoch or 0) > settings.last_step
+            is_cut = outlasts_run and not self._is_by_epochs
             if step is None and (epoch is None or is_cut):
                 # The loop prefetches beyond the run's last step; with no batch it fails or spins.
                 for batch in self._beyond_end():
@@ -371,7 +378,8 @@ class PreparedLoader(DataLoader[Any], ABC):
 
     def _follow(self) -> StepQueue | None:
         """Return the site's current queue of steps, and reset the batch counts if it is new."""
-        if (queue := self._run.queue()) is not self._queue:
+        queue = self._run.queue()
+        if queue is not self._queue:
             self._queue = queue
             self._num_drawn = 0
             self._num_trained = 0

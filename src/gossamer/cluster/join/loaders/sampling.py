@@ -56,7 +56,8 @@ def stock_name(sampler: object) -> str | None:
     The libraries are PyTorch, torchdata and Accelerate. Returns None for a custom sampler.
     """
     kind = next((base for base in type(sampler).__mro__ if "__iter__" in vars(base)), object)
-    return kind.__name__ if kind.__module__.partition(".")[0] in _LIBRARIES else None
+    package = kind.__module__.partition(".")[0]
+    return kind.__name__ if package in _LIBRARIES else None
 
 
 class _SamplerCopy:
@@ -100,7 +101,10 @@ class _SamplerCopy:
         for name in sorted(_fields(new).keys() - {"dataset", "data_source"}):
             copy = self._copy_layer if name == "sampler" else self._copy
             part = vars(new)[name]
-            vars(new)[name] = self._copies[id(part)] if id(part) in self._copies else copy(part)
+            if id(part) in self._copies:
+                vars(new)[name] = self._copies[id(part)]
+            else:
+                vars(new)[name] = copy(part)
         self.layers.append(new)
         return new
 
@@ -113,14 +117,16 @@ class _SamplerCopy:
         elif isinstance(part, torch.Generator):
             new = torch.Generator(part.device).manual_seed(next(self._seeds[type(part)]))
         elif isinstance(part, _GENERATORS):
-            make: Any = np.random.default_rng if type(part) is np.random.Generator else type(part)
+            is_numpy_generator = type(part) is np.random.Generator
+            make: Any = np.random.default_rng if is_numpy_generator else type(part)
             new = make(next(self._seeds[type(part)]))
         elif type(part) is tuple:
             new = tuple(map(self._copy, part))
         elif isinstance(part, list | dict | deque):
             new = shallow_copy(part)
             self._copies[id(part)] = new
-            for key, item in part.items() if isinstance(part, dict) else enumerate(part):
+            items = part.items() if isinstance(part, dict) else enumerate(part)
+            for key, item in items:
                 if not isinstance(item, (int, float, str, np.generic)):
                     new[key] = self._copy(item)
         elif type(part) in (set, np.ndarray):
@@ -146,7 +152,8 @@ def _is_layer(part: object) -> bool:
 def _position(part: Any) -> int:
     """Return an order-independent hash of the numbers in a sampler's attribute."""
     if isinstance(part, list | dict | deque | set):
-        return len(part) + sum(map(_position, part.values() if isinstance(part, dict) else part))
+        members = part.values() if isinstance(part, dict) else part
+        return len(part) + sum(map(_position, members))
     if type(part) is np.ndarray and part.dtype.kind in "biu":
         return int(part.sum())
     return hash((part,)) if isinstance(part, (int, float, np.number)) else 0
@@ -252,7 +259,8 @@ class Sampling:
         else:
             self._shuffles = False
         self.is_listed = self._items is None
-        self.length = len(self._listed(0) if self._items is None else self._items)
+        items = self._listed(0) if self._items is None else self._items
+        self.length = len(items)
         if not self.length:
             raise ConfigError("run.prepare: the loader has no examples; give it at least one")
 
@@ -276,7 +284,9 @@ class Sampling:
                 number = shuffled(place, self.length, self._seed)
             else:
                 number = strided(place, self.length, stride, block)
-            listed = self._listed(place // self.length) if self._items is None else self._items
+            listed = self._items
+            if listed is None:
+                listed = self._listed(place // self.length)
             if len(listed) != self.length:
                 notify_once(
                     "sampler_length_varies",
@@ -303,7 +313,9 @@ class Sampling:
         """
         seed = shuffled(epoch, 1 << 32, self._seed)
         ranks = replicas_of(self._sampler) if self._is_whole else 1
-        samplers = (self._moved if epoch else []) or [self._sampler] * ranks
+        samplers = [self._sampler] * ranks
+        if epoch and self._moved:
+            samplers = self._moved
         copies = [_SamplerCopy(sampler, seed) for sampler in samplers]
         parts = []
         with generators_kept():

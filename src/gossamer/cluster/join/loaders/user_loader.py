@@ -104,7 +104,9 @@ def _is_wrapper(layer: object) -> bool:
 
 def _check_iterable(given: object) -> None:
     is_indexed = hasattr(given, "__getitem__") and not isinstance(given, Dataset | type)
-    if isinstance(given, str | bytes | Mapping) or not (isinstance(given, Iterable) or is_indexed):
+    is_data = isinstance(given, str | bytes | Mapping)
+    can_iterate = isinstance(given, Iterable) or is_indexed
+    if is_data or not can_iterate:
         raise ConfigError(
             f"run.prepare: needs a DataLoader or another iterable of batches; got "
             f"{type(given).__name__}. Put a dataset in a DataLoader, and call a generator function"
@@ -142,8 +144,10 @@ class UserLoader:
         while _is_wrapper(inner):
             self._wrappers.append(inner)
             inner = inner.loader
-        self._of_fabric: Any = inner if type(inner).__name__ == "_FabricDataLoader" else None
-        inner = inner if self._of_fabric is None else inner._dataloader
+        self._of_fabric: Any = None
+        if type(inner).__name__ == "_FabricDataLoader":
+            self._of_fabric = inner
+            inner = inner._dataloader
         self.is_plain = not isinstance(inner, DataLoader)
         if self.is_plain:
             _check_iterable(given)
@@ -161,13 +165,15 @@ class UserLoader:
         self.keys: Any = getattr(self.loader, self.keys_name)
         splits = self._undo_accelerate()
         self.is_map_style = not isinstance(self.dataset, IterableDataset)
-        self.batch: int = max(1, (getattr(self.keys, "batch_size", None) or 1) // splits)
+        whole_batch = getattr(self.keys, "batch_size", None) or 1
+        self.batch: int = max(1, whole_batch // splits)
 
     @property
     def is_dealt_out(self) -> bool:
         """True if Accelerate divides what the loader has read over the ranks, and not its keys."""
         is_dispatcher = hasattr(self._accelerated, "split_batches")
-        return is_dispatcher or (self._accelerated is not None and not self.is_map_style)
+        is_accelerated_stream = self._accelerated is not None and not self.is_map_style
+        return is_dispatcher or is_accelerated_stream
 
     def _check_not_begun(self) -> None:
         if name := _begun_part(self.loader):
@@ -248,7 +254,8 @@ class UserLoader:
 
         `accelerator.prepare` returns a prepared loader unchanged, so it would move no batches.
         """
-        if (device := getattr(self._of_fabric, "device", None)) is not None:
+        device = getattr(self._of_fabric, "device", None)
+        if device is not None:
             return sys.modules[type(self._of_fabric).__module__].move_data_to_device(batch, device)
         state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
         if state is None or self.is_plain:

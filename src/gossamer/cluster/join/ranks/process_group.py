@@ -80,9 +80,10 @@ def _connecting() -> Iterator[None]:
     NCCL works. Some processes then fail, and the others wait for them.
     """
     given = os.environ.get("GLOO_SOCKET_IFNAME")
+    setting = "not set" if given is None else repr(given)
     advice = (
         f"set GLOO_SOCKET_IFNAME on each machine to the network interface that leads to the "
-        f"others, such as eth0; it is {'not set' if given is None else repr(given)} here"
+        f"others, such as eth0; it is {setting} here"
     )
     waiting = threading.Timer(
         CONNECTED_S,
@@ -167,9 +168,11 @@ class GroupSite(Site):
         with _connecting():
             self._control: dist.ProcessGroup | None = self._new_group()
             self._for_shards = self._new_group()
-            self._channels = connect_channels(self._control, _CHANNELS_TAG) if self.size > 1 else {}
-            self._flags = connect_channels(self._control, _FLAGS_TAG) if self.size > 1 else {}
+            self._channels = {}
+            self._flags = {}
             if self.size > 1:
+                self._channels = connect_channels(self._control, _CHANNELS_TAG)
+                self._flags = connect_channels(self._control, _FLAGS_TAG)
                 self.heartbeat_channels = connect_channels(self._control, _HEARTBEATS_TAG)
         # The group's store may outlast this site.
         self._token = self.broadcast(lambda: {"token": uuid.uuid4().hex})["token"]
@@ -319,8 +322,11 @@ class GroupSite(Site):
             return DTensor.from_local(
                 local, mesh, placements, run_check=False, shape=shape, stride=like.stride()
             ).to(like.device)  # back from the mesh's device, if `like` is offloaded
-        is_counter = like is None or (shape.numel() == 1 and shape != like.shape)
-        device = "cpu" if like is None or is_counter else like.device
+        device: torch.device | str = "cpu"
+        if like is not None:
+            is_counter = shape.numel() == 1 and shape != like.shape
+            if not is_counter:
+                device = like.device
         whole = torch.empty(shape, dtype=values.dtype, device=device)
         self.write(whole, values)
         return placed(whole, like)
@@ -416,7 +422,8 @@ class GroupSite(Site):
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         if not self.is_leader:
             (message,) = self._hear()
-            if (error := raisable(message["error"])) is not None:
+            error = raisable(message["error"])
+            if error is not None:
                 raise error
             value: dict[str, Any] = message["value"]
             return value

@@ -93,12 +93,14 @@ class LoopRates:
             self.schedule.has_clock = clock is not None
         if self.schedule is not None and plan is not None:
             steps = plan.batching.epoch_steps
-            unit = 1 / float(clock.epoch_steps if clock else steps)  # as in `epoch + i / batches`
+            epoch_time = clock.epoch_steps if clock else steps
+            unit = 1 / float(epoch_time)  # as in `epoch + i / batches`
             self.schedule.time_units = {1 / steps: unit, unit: unit}
             lengths = (stated_length(scheduler) or 0 for scheduler in self.schedule.schedulers)
             is_short = min(lengths) < self._time(plan.epochs * steps - 1)
             # A lone `scheduler=` was made for the run's steps, and follows them exactly.
-            is_exact = self.is_of_trainer or not (clock or self.schedule.schedulers[1:])
+            is_lone = not clock and len(self.schedule.schedulers) <= 1
+            is_exact = self.is_of_trainer or is_lone
             self._may_have_phases = is_short and not is_exact
 
     def begin(self, inner_steps: int, position: Position | None) -> None:
@@ -122,7 +124,9 @@ class LoopRates:
     def state(self, worker: int) -> dict[str, Any]:
         """Return schedule and hyperparameters as JSON data, for checkpoints and joining workers."""
         assert self._program is not None
-        state = self.schedule.state() | schedule_marks(self.began_with) if self.schedule else {}
+        state: dict[str, Any] = {}
+        if self.schedule:
+            state = self.schedule.state() | schedule_marks(self.began_with)
         if self._length is not None:
             state["length"] = [self._length.tokens, self._length.num_steps]
         if self._clock is not None:
@@ -142,7 +146,8 @@ class LoopRates:
         if length and command.share_of_run is not None:
             step = command.share_of_run * length.num_steps
         changes: Changes = {}
-        if (given := command.schedule) is not None:
+        given = command.schedule
+        if given is not None:
             changes = self._load(given, command, int(step))
             is_own = given.get("worker", command.worker) == command.worker
             expects_saved_rate = is_own and not changes and not self.schedule
@@ -152,7 +157,8 @@ class LoopRates:
         self.move_to(step)
         if length:
             scheduled = replace(length, num_steps=self._time(length.num_steps))
-            if warning := self.drift.warning(scheduled, self._time(step), self._steps_here):
+            warning = self.drift.warning(scheduled, self._time(step), self._steps_here)
+            if warning:
                 notify_of_site(self._site, "schedule_drifts", warning)
         return changes
 
@@ -176,7 +182,8 @@ class LoopRates:
         if self._position is None:
             return None
         data_plan = self._position.data_plan
-        return [data_plan.steps, data_plan.batching.epoch_steps if data_plan.is_by_epochs else None]
+        epoch_steps = data_plan.batching.epoch_steps if data_plan.is_by_epochs else None
+        return [data_plan.steps, epoch_steps]
 
     def _load(self, given: dict[str, Any], command: SiteCommand, step: int) -> Changes:
         """Load a checkpoint's or peer's schedule, and reconcile it with the program's settings.
@@ -189,11 +196,12 @@ class LoopRates:
             self.schedule.now.time = self._time(self._within_epoch(step))
             our_clock = self._clock.state() if self._clock else {}
             saved_clock = given.get("clock", {})
-            if our_clock != saved_clock and our_clock and saved_clock:  # as with another batch
+            has_other_clock = our_clock != saved_clock
+            if has_other_clock and our_clock and saved_clock:  # as with another batch
                 scale = Fraction(int(our_clock["calls"]), saved_clock["calls"])
                 stretch = our_clock["epoch_steps"] / saved_clock["epoch_steps"]
                 self.schedule.change_clock(scale, stretch)
-            elif our_clock != saved_clock and (self.schedule.by_steps() or not step):
+            elif has_other_clock and (self.schedule.by_steps() or not step):
                 self.schedule.change_clock(Fraction(1))
         # After a resize, even another worker's schedule may still be that of the old plan.
         is_outdated = given.get("plan", self._plan()) != self._plan()
@@ -285,7 +293,9 @@ class LoopRates:
 
     def _time(self, step: float) -> int:
         """Convert a global step of the run to the steps that the schedulers count."""
-        return int(step) if self._clock is None else self._clock.step_at(int(step))
+        if self._clock is None:
+            return int(step)
+        return self._clock.step_at(int(step))
 
     def _next_epoch(self) -> int | None:
         """Return the epoch of the site's next step, if the run knows it."""
@@ -326,7 +336,9 @@ class LoopRates:
         if self.schedule is not None:
             # If an epoch has one step, only calls after `run.step` count as per-epoch calls.
             has_steps = self._position and self._position.data_plan.batching.epoch_steps > 1
-            epoch = self._next_epoch() if has_steps and self._epoch is not None else None
+            epoch = None
+            if has_steps and self._epoch is not None:
+                epoch = self._next_epoch()
             self.schedule.move_to(self._time(self._within_epoch(step)), epoch)
 
     def _note_rate(self, within: float) -> None:
@@ -335,10 +347,10 @@ class LoopRates:
         `within` is added to the step, so that only comparable records of sites share a step.
         """
         step = self._step if self.schedule is None else int(self._step)
-        is_noted = (
-            self.used and self.used[-1].step // self._inner_steps == step // self._inner_steps
-        )
-        if self._optimizer is None or (is_noted and self.used[-1].is_exact):
+        round_index = step // self._inner_steps
+        is_noted = self.used and self.used[-1].step // self._inner_steps == round_index
+        is_settled = is_noted and self.used[-1].is_exact
+        if self._optimizer is None or is_settled:
             return
         is_exact = True
         if self.schedule is not None and self.schedule.is_by_steps:
@@ -350,7 +362,8 @@ class LoopRates:
         if is_noted and not is_exact:
             return
         groups = groups_of(self._optimizer.optimizers)[:GROUPS_REPORTED]
-        rates = tuple(float(f"{float(group.get('lr') or 0):.6g}") for group in groups)
+        exact_rates = (float(group.get("lr") or 0) for group in groups)
+        rates = tuple(float(f"{rate:.6g}") for rate in exact_rates)
         if all(map(math.isfinite, rates)):
             used = UsedRate(step=step + within, epoch=self._epoch, rates=rates, is_exact=is_exact)
             num_kept = min(RATES_REPORTED, max(2, _VALUES_REPORTED // len(rates)))

@@ -94,7 +94,10 @@ class PacedSchedule:
         self._schedule.load(given)
         known = [(count_of(watched.scheduler), watched) for watched in self._watched]
         saved = stored_calls(given, steps, time, known, is_late=self.expects_late_calls)
-        self.now = Progress(**saved["progress"] | ({} if time is None else {"time": time}))
+        progress = dict(saved["progress"])
+        if time is not None:
+            progress["time"] = time
+        self.now = Progress(**progress)
         self._undo = None
         for watched, fields in zip(self._watched, saved["counts"], strict=False):
             watched.load(CallCount(**fields), self.now)
@@ -109,8 +112,12 @@ class PacedSchedule:
         calls = {}
         for watched, first in zip(self._watched, firsts, strict=True):
             count = watched.count
-            made = count.made if first is None else (count_of(watched.scheduler) or 0) - first
-            due = (made + count.owed(self.now)) * (scale if count.is_by_steps else 1)
+            made = count.made
+            if first is not None:
+                made = (count_of(watched.scheduler) or 0) - first
+            due: Fraction | int = made + count.owed(self.now)
+            if count.is_by_steps:
+                due *= scale
             if due < 0 or not (count.is_repeatable or watched.time_argument(self.now)):
                 return False
             calls[watched] = int(due) if count.is_repeatable else 0
@@ -275,11 +282,13 @@ class PacedSchedule:
     def _end_step(self) -> None:
         now = self.now
         has_calls = any(watched.count.in_step for watched in self._watched)
-        now.has_gaps |= now.steps > 0 and not has_calls
+        if now.steps > 0 and not has_calls:
+            now.has_gaps = True
         for watched in self._watched:
             watched.count.end_step(now, has_calls=has_calls)
             watched.in_advance = 0
-        now.epoch_began = now.steps if now.epochs_passed else now.epoch_began
+        if now.epochs_passed:
+            now.epoch_began = now.steps
         now.from_time = now.time
         now.from_epoch = now.epoch
         now.is_between_epochs = False
@@ -305,7 +314,8 @@ class PacedSchedule:
         self._repeat(calls)
         for watched, number in calls.items():
             watched.count.made += number
-            if (time := watched.time_argument(now)) is not None:
+            time = watched.time_argument(now)
+            if time is not None:
                 self._call(watched, partial(watched.step, time))
 
     def _repeat(self, calls: Mapping[WatchedScheduler, int], *, in_phases: bool = False) -> None:

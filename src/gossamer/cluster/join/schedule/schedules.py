@@ -83,7 +83,8 @@ class EpochPlan:
             per_step = self._clock_of_length(length, self.calls)
             per_site_step = as_site._clock_of_length(length, self.calls)
             per_batch = as_site._clock_of_length(length, self.calls * self.site_accumulate)
-            if clock := per_step or per_site_step or per_batch:
+            clock = per_step or per_site_step or per_batch
+            if clock:
                 return clock
         return None if made_for == "run unless stated" else self._clock
 
@@ -122,7 +123,8 @@ class EpochPlan:
             return None
         name = type(scheduler).__name__
         length = stated_length(scheduler)
-        if has_clock and self.knows_share and (length or 0) < alone * (1 - DRIFT_SHARE):
+        is_sized_short = (length or 0) < alone * (1 - DRIFT_SHARE)
+        if has_clock and self.knows_share and is_sized_short:
             return (
                 f"the schedule ({name}) will go through the {alone} steps of one machine, but was "
                 f"prepared after `len(loader)` gave a site's share, {steps} steps in all. If it "
@@ -136,7 +138,8 @@ class EpochPlan:
             )
         length = length or max(getattr(scheduler, "milestones", None) or [0])
         is_decay_ahead = at_end > peak / 4 and 0 <= beyond < at_end / 2
-        if not has_clock and (length > (1 + DRIFT_SHARE) * steps or is_decay_ahead):
+        outlasts_run = length > (1 + DRIFT_SHARE) * steps
+        if not has_clock and (outlasts_run or is_decay_ahead):
             return (
                 f"the schedule ({name}) is cut short: the run ends at its step {steps}, and the "
                 f"program alone at {alone}. To use the whole schedule, {PREPARE_BOTH}"
@@ -170,7 +173,9 @@ def evaluate_within(given: object, context: Callable[[], AbstractContextManager[
             with context():
                 return function(step)
 
-        return factor if isinstance(function, FunctionType | MethodType) else function
+        if isinstance(function, FunctionType | MethodType):
+            return factor
+        return function
 
     for scheduler in schedulers_in(given):
         for _, part in parts_of(scheduler):
@@ -212,11 +217,12 @@ def check_pace(given: object, num_processes: int, num_steps: Callable[[], int]) 
 def steps_left_in(given: object) -> list[int]:
     """Return the remaining steps of each given scheduler that states its total length."""
     schedulers = given if isinstance(given, Sequence) else (given,)
-    return [
-        length - (count_of(member) or 0)
-        for member in schedulers
-        if (length := stated_length(member)) is not None
-    ]
+    steps_left = []
+    for member in schedulers:
+        length = stated_length(member)
+        if length is not None:
+            steps_left.append(length - (count_of(member) or 0))
+    return steps_left
 
 
 def length_warning(steps_left: Sequence[int], run: RunLength) -> str | None:

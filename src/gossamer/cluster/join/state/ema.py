@@ -65,14 +65,17 @@ class Ema:
                 f"ema: got {type(given).__name__}; pass a module or another object with "
                 f"`state_dict` and `load_state_dict`, or a dict or list of them"
             )
-        self._objects[name] = unwrapped(given, None) if isinstance(given, nn.Module) else given
+        if isinstance(given, nn.Module):
+            given = unwrapped(given, None)
+        self._objects[name] = given
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the tensors in the EMAs' state dicts by name, not copied; ints become tensors."""
         found = {}
 
         def note(name: str, value: object) -> None:
-            value = torch.tensor(value, device="cpu") if type(value) is int else value
+            if type(value) is int:
+                value = torch.tensor(value, device="cpu")
             if isinstance(value, Tensor) and unusual_kind(value) is None:
                 found[name] = value
 
@@ -121,7 +124,9 @@ class Ema:
             self._stride += (max(0, run_step - self._run_step) - self._stride) / _SMOOTHING_STEPS
         self._run_step = run_step
         for name, decay in list(self._decays.items()):
-            stride = max(1.0, self._stride) if name in self._of_trainer else self._stride
+            stride = self._stride
+            if name in self._of_trainer:
+                stride = max(1.0, stride)
             if decay is not None and decay.raise_to(step_ratio * stride):
                 continue
             if decay := self._decays.pop(name):
@@ -174,7 +179,8 @@ class Ema:
         self.steps = int(tensors.get(EMA_STEPS, 0))
         for name, average in self._objects.items():
             average.load_state_dict(_mapped(written, name, average.state_dict()))
-            if self._run_step is not None and (decay := self._decays.get(name)):
+            decay = self._decays.get(name)
+            if self._run_step is not None and decay:
                 decay.write()
 
 

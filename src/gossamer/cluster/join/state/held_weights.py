@@ -49,7 +49,9 @@ class _Entry:
 
     def values(self) -> Tensor | None:
         """Return this rank's shard as it is now; None if it is freed, quantised or reshaped."""
-        return self._usable(self._members[self._key]) if self._key in self._members else None
+        if self._key not in self._members:
+            return None
+        return self._usable(self._members[self._key])
 
     def has_changed(self, values: Tensor) -> bool:
         """Return whether `values` differ from those at the loop's end by more than a cast."""
@@ -87,7 +89,9 @@ class _LastingEntry(_Entry):
         now = super().values()
         if now is None:
             now = self._usable(self._original)
-        if now is None or (self._memory is not None and _is_cast_of(now.cpu(), self._memory)):
+        if now is None:
+            return self._memory
+        if self._memory is not None and _is_cast_of(now.cpu(), self._memory):
             return self._memory
         return now
 

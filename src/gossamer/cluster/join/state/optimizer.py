@@ -200,12 +200,14 @@ class UserOptimizer:
         if self._is_unsendable:
             return
         values = list(self._values())
-        faults = [
-            f"{optimizer} keeps {name.rpartition('.')[2]!r} as {kind}, which is neither an "
-            f"ordinary tensor nor a plain value, and"
-            for optimizer, name, value in values
-            if (kind := _unsendable_kind(value)) is not None
-        ]
+        faults = []
+        for optimizer_name, name, value in values:
+            kind = _unsendable_kind(value)
+            if kind is not None:
+                faults.append(
+                    f"{optimizer_name} keeps {name.rpartition('.')[2]!r} as {kind}, which is "
+                    f"neither an ordinary tensor nor a plain value, and"
+                )
         compares = self._site.size > 1 and not self._has_compared
         self._has_compared = self._num_steps > 0
         if compares and _differs_between_ranks(self._site, values):
@@ -426,7 +428,9 @@ def _split_name(name: str) -> tuple[int, str, str]:
     """Split the name of an optimizer state entry into optimizer index, parameter name and key."""
     prefix, _, key = name.rpartition(".")
     number, colon, parameter = prefix.partition(":")
-    return (int(number), parameter, key) if colon and number.isdecimal() else (0, prefix, key)
+    if colon and number.isdecimal():
+        return int(number), parameter, key
+    return 0, prefix, key
 
 
 class UserMoments:
@@ -506,7 +510,8 @@ class UserSchedule:
             scheduler.load_state_dict(_merged(scheduler.state_dict(), state))
         for group, values in zip(groups, given["groups"], strict=True):
             for name, value in values.items():
-                if isinstance(current := group.get(name), Tensor):
+                current = group.get(name)
+                if isinstance(current, Tensor):
                     current.fill_(value)
                 else:
                     group[name] = _merged(current, value)

@@ -86,7 +86,8 @@ class WithOutside(nn.Module):
     def __init__(self, model: nn.Module, outside: Sequence[Any]) -> None:
         super().__init__()
         self.add_module(WRAPPED[0], model)
-        self.add_module(OUTSIDE_MODEL, holder := nn.Module())
+        holder = nn.Module()
+        self.add_module(OUTSIDE_MODEL, holder)
         # `register_parameter` would refuse a bare tensor.
         holder._parameters.update({str(index): tensor for index, tensor in enumerate(outside)})
 
@@ -133,7 +134,8 @@ class UserParameters:
         sharing = _sharing_memory(self.model, self.layout.names, self._buffers.names)
         self._by_slot: dict[int, Tensor] = {}  # the parameters, as they were last looked up
         self._paths: list[_Link] = []  # from the model to them; see `tensors`
-        self._is_users, self._are_slots_current = True, False  # see `in_use`
+        self._is_users = True  # see `in_use`
+        self._are_slots_current = False
         self.shapes = tuple(slot.shape for slot in self.layout.slots)
         shares = [share_of(site, shape) for shape in self.shapes]
         self.sizes = [share.stop - share.start for share in shares]
@@ -163,11 +165,13 @@ class UserParameters:
     def _make_view(self, name: str, parameter: Tensor, flat: Tensor) -> None:
         """Move a parameter's values into `flat`, its range of the flat vector, if they fit."""
         is_plain = isinstance(parameter, nn.Parameter) and type(parameter.data) is Tensor
-        fits = parameter.is_cpu and flat.is_cpu and parameter.dtype is flat.dtype
+        is_on_cpu = parameter.is_cpu and flat.is_cpu
+        fits = is_on_cpu and parameter.dtype is flat.dtype
         if is_plain and fits and parameter.is_contiguous():
             flat.copy_(parameter.detach().view(-1))
             # Through NumPy, as libraries that save models treat a shared storage as tied.
-            array = self._views[name] = flat.numpy()
+            array = flat.numpy()
+            self._views[name] = array
             parameter.data = torch.from_numpy(array).view(parameter.shape)
 
     def _stepped(self) -> list[Tensor]:
@@ -222,11 +226,14 @@ class UserParameters:
 
         If it cannot, the model's parameters are looked up once and cached for the block.
         """
-        before, self._is_users, self._are_slots_current = self._is_users, by_user, False
+        was_users = self._is_users
+        self._is_users = by_user
+        self._are_slots_current = False
         try:
             yield
         finally:
-            self._is_users, self._are_slots_current = before, False
+            self._is_users = was_users
+            self._are_slots_current = False
 
     @as_one_call
     def tensors(self) -> Mapping[int, Tensor]:
@@ -265,7 +272,8 @@ class UserParameters:
         That tensor is the parameter's master weight if it has one, and else the parameter itself.
         Parameters that are views of the flat vector need no copy, and are left out.
         """
-        masters = self.master_tensors() if slots is None or slots else {}
+        wants_any = slots is None or slots
+        masters = self.master_tensors() if wants_any else {}
         for slot, parameter in self._parameters(slots).items():
             if slot in masters or not self.is_view(parameter, slot):
                 yield slot, masters.get(slot, parameter), slot in masters
@@ -378,7 +386,9 @@ class UserParameters:
         """
         named = {plain_name(name): whole_of(self._site, value) for name, value in tensors.items()}
         self._site.barrier()
-        return {name: whole.cpu() for name, whole in named.items()} if self._site.is_leader else {}
+        if not self._site.is_leader:
+            return {}
+        return {name: whole.cpu() for name, whole in named.items()}
 
     def about(self, tokenizer: object = None) -> dict[str, Any]:
         """Return, on rank 0, the description by which workers check that their models match."""
@@ -478,7 +488,8 @@ class UserParameters:
 
         `give` can then undo steps that the loop takes after the end of the run.
         """
-        self._joined_flat, first = self.flat, self.flat.data_ptr()
+        self._joined_flat = self.flat
+        first = self.flat.data_ptr()
         tensors = [local_part(tensor) for tensor in self._parameters().values()]
         # Only parameters on the CPU are ever views.
         on_cpu = [tensor for tensor in tensors if tensor.is_cpu and self.flat.is_cpu]

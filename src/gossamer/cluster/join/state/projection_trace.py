@@ -107,7 +107,8 @@ class Projection:
             positional, named = tree_map_only(_View, tensor_at, operation.arguments)
             outputs = tree_leaves(operation.function(*positional, **named))
             for position, view in operation.outputs.items():
-                bases[view.storage] = whole[view] = outputs[position]
+                bases[view.storage] = outputs[position]
+                whole[view] = outputs[position]
                 if outputs[position].shape != view.shape:
                     resized.add(view.storage)
         return {slot: tensor_at(view) for slot, view in self.results.items()}
@@ -165,9 +166,11 @@ class Recorder(dispatch.TorchDispatchMode):
             storage = weight.view.storage
             if _key(shard) in self._imported or storage in self._hidden:
                 hidden.append(slot)
-            elif (view := self._view_of(shard)) is None or storage in self._restored:
                 continue
-            elif view.storage in written:
+            view = self._view_of(shard)
+            if view is None or storage in self._restored:
+                continue
+            if view.storage in written:
                 results[slot] = view
             elif slot in self._samples and not _are_equal(self._samples[slot], sampled(shard)):
                 hidden.append(slot)
@@ -198,7 +201,8 @@ class Recorder(dispatch.TorchDispatchMode):
 
     def _track_weights(self) -> None:
         for slot, parameter in self._parameters.items():
-            if is_plain(shard := shard_of(parameter)):
+            shard = shard_of(parameter)
+            if is_plain(shard):
                 view = self._track(shard)
                 self._weights[slot] = _Weight(view, shard.untyped_storage().nbytes())
                 self._slots_in.setdefault(view.storage, []).append(slot)
@@ -257,7 +261,10 @@ class Recorder(dispatch.TorchDispatchMode):
                 continue
             slots = self._slots_in.get(target.storage, ())
             if any(self._weights[slot].view.shape == target.shape for slot in slots):
-                (self._hidden if self._is_imported(source) else self._restored).add(target.storage)
+                if self._is_imported(source):
+                    self._hidden.add(target.storage)
+                else:
+                    self._restored.add(target.storage)
 
     def _projections(self, results: Mapping[int, _View]) -> list[Projection]:
         """Return the operations that lead to `results`, in groups that share no storage.

@@ -102,7 +102,8 @@ class Projections:
         self._precede_hooks(optimizer)
         if not self._is_step_due():
             return None
-        if callable(closure := named.get("closure")):
+        closure = named.get("closure")
+        if callable(closure):
             return args, named | {"closure": partial(self._call_unrecorded, closure)}
         if len(args) == 2 and callable(args[1]):
             return (args[0], partial(self._call_unrecorded, args[1])), named
@@ -175,7 +176,8 @@ class Projections:
             for projection in trace.projections:
                 projection.is_of_masters = trace is not traces[0]
             found += [projection for projection in trace.projections if not projection.is_random]
-        self._step_has_bounds |= is_of_step and bool(found)
+        if is_of_step and found:
+            self._step_has_bounds = True
         slots = _slots_of(found)
         self._recorded = [old for old in self._recorded if slots.isdisjoint(old.results)] + found
         self._recorded_at |= dict.fromkeys(slots, self._step)
@@ -185,7 +187,8 @@ class Projections:
         self.stop_recording()
         self._thread = get_ident()
         self._stepping = []  # also after a step that has raised an error
-        self._needs_check |= self._searches or self._has_held or self._is_near_end
+        if self._searches or self._has_held or self._is_near_end:
+            self._needs_check = True
         self._is_near_end = steps_left <= _LAST_STEPS
         self._step += 1
         self._searches = self._step <= _FIRST_STEPS or self._step % _SEARCH_EVERY_STEPS == 0
@@ -221,7 +224,8 @@ class Projections:
         self._recorded = [own for own in common if failed.isdisjoint(own.results)]
         for projection in self._recorded:
             projection.is_checked = True
-        self._has_held |= bool(self._recorded)
+        if self._recorded:
+            self._has_held = True
         # An older recording may only be out of date.
         current = {slot for slot in failed if self._recorded_at.get(slot) == self._step - 1}
         self._warn_of({*hidden, *current})

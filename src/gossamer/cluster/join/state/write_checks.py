@@ -50,7 +50,8 @@ class WriteChecks:
         self._to_host = to_host
         self._enough = SAMPLED * site.size  # fewer values may return to their old ones by chance
         self._largest = _largest(values.parts_in([slice(0, values.layout.numel)]))
-        self._overwrites, self._moves = OverwriteCheck(), FrozenCheck()
+        self._overwrites = OverwriteCheck()
+        self._moves = FrozenCheck()
         self.frozen: list[int] = []
         self.trial: list[Tensor] = []
         self._trials: list[list[Tensor]] = []
@@ -64,7 +65,8 @@ class WriteChecks:
         """
         self._sample_frozen(parts)
         is_of_others = self.trial and self._watched.keys().isdisjoint(parts)
-        if self._overwrites.is_over or len(self._trials) >= _TRIALS or is_of_others:
+        is_over = self._overwrites.is_over or len(self._trials) >= _TRIALS
+        if is_over or is_of_others:
             return
         chosen = _largest(parts)
         tensors = self._values.tensors()
@@ -122,7 +124,8 @@ class WriteChecks:
             return tensor
         local = local_part(tensor).reshape(-1)
         is_sharded = local.numel() < tensor.numel()
-        return local[within_share(self._site, extent) if is_sharded else elements_of(extent)]
+        elements = within_share(self._site, extent) if is_sharded else elements_of(extent)
+        return local[elements]
 
     def _sample(self, tensors: Iterable[Tensor]) -> Tensor:
         samples = [sampled(tensor) for tensor in tensors]

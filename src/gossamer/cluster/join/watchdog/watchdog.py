@@ -115,7 +115,8 @@ class RankWatchdog:
         number = self._signal or self._signals.received()
         self._signals.close()
         outcome = self._engine.outcome
-        if number and not (outcome and isinstance(outcome.error, Interrupted)):
+        has_answered_signal = outcome and isinstance(outcome.error, Interrupted)
+        if number and not has_answered_signal:
             die_by(number)
 
     def _watch(self) -> None:
@@ -128,10 +129,12 @@ class RankWatchdog:
                 beats.sent = Heartbeat(
                     number, position, self._allowed_s(), is_interrupted=self.is_interrupted
                 )
-                if hang := self._missing_heartbeats() or self._standstill():
+                hang = self._missing_heartbeats() or self._standstill()
+                if hang:
                     print_stacks()
                     self._fail(_FAILED, hang)
-            if number := max([number, *(beat.signal for beat in beats.heard.values())]):
+            number = max([number, *(beat.signal for beat in beats.heard.values())])
+            if number:
                 self._follow_signal(number)
             elif self.is_interrupted and self._network and not self._follows_interrupt:
                 self._follows_interrupt = True
@@ -152,7 +155,10 @@ class RankWatchdog:
         self._signal = number
         self._signalled_s += BEAT_S
         gone = self._beats.dead + [rank for rank in self._beats.left if rank]  # 0 may have saved
-        if lost := self._silent_for(ANSWER_S) or (gone if self._trains else []):
+        lost = self._silent_for(ANSWER_S)
+        if not lost and self._trains:
+            lost = gone
+        if lost:
             self._fail(-number, f"rank {lost[0]} of this site has ended or hangs")
         if not self._trains:
             if is_new and not self.is_leaving and self._signals.received():
@@ -164,13 +170,17 @@ class RankWatchdog:
             self._exit(-number, "")
         process = self._network.process
         if is_new:
-            after = "" if os.getppid() == self._parent else ", after its parent process has ended"
+            is_orphan = os.getppid() != self._parent
+            after = ", after its parent process has ended" if is_orphan else ""
             process.stop_reason = f"stopped by {signal.Signals(number).name}{after}"
             self._network.call(process.end_within, self._grace_s, self._stop_within_round)
-        self._ended_s += BEAT_S * self.result.done()
+        if self.result.done():
+            self._ended_s += BEAT_S
         # At a boundary the loop learns of the worker's end at once, and within a round it does not.
-        has_ended = self._ended_s > (0.0 if self.ends_program else NOTICE_S)
-        if has_ended or (self._signalled_s > self._grace_s + ANSWER_S and not process.is_saving):
+        notice_s = 0.0 if self.ends_program else NOTICE_S
+        has_ended = self._ended_s > notice_s
+        is_overdue = self._signalled_s > self._grace_s + ANSWER_S
+        if has_ended or (is_overdue and not process.is_saving):
             self._exit(-number, f"interrupted: {process.stop_note()}")
 
     @property
@@ -227,8 +237,8 @@ class RankWatchdog:
         busy_until_s = max(dict(process.progress.busy_works).values(), default=0.0)
         starting_s = process.first_step_s if process.progress.starting else 0.0
         excused_s = max(starting_s, busy_until_s - time.monotonic())
-        # The silence so far is part of the announced work.
-        excused_s += max(self._beats.silent_s.values()) if busy_until_s > time.monotonic() else 0.0
+        if busy_until_s > time.monotonic():  # the silence so far is part of the announced work
+            excused_s += max(self._beats.silent_s.values())
         return excused_s + process.job.settings.deadline_s + self._timeout_s()
 
     def _silent_for(self, seconds: float) -> list[int]:
@@ -240,7 +250,9 @@ class RankWatchdog:
         """Return an error message if any rank's heartbeats have stopped for too long; else None."""
         allowed_s = self._beats.sent.allowed_s
         ranks = self._silent_for(allowed_s)
-        return f"{hanging(ranks)}: no heartbeat for {allowed_s:.0f} s" if ranks else None
+        if not ranks:
+            return None
+        return f"{hanging(ranks)}: no heartbeat for {allowed_s:.0f} s"
 
     def _standstill(self) -> str | None:
         """Return an error message that locates a hang, or None if the site does not hang.

@@ -36,7 +36,8 @@ class _WholeStep(torch.optim.Optimizer):
 
     def __init__(self, wrapper: Any) -> None:
         super().__init__([{"params": []}], {})
-        self._step, wrapper.step = wrapper.step, self.step
+        self._step = wrapper.step
+        wrapper.step = self.step
 
     def step(self, closure: Any = None) -> Any:
         return self._step() if closure is None else self._step(closure)
@@ -50,7 +51,8 @@ class ZeroOptimizer(UserOptimizer):
     """
 
     def __init__(self, engine: Any, partitions: Mapping[str, Partition], *, site: Site) -> None:
-        self._engine, self._basic = engine, basic_optimizer(engine)
+        self._engine = engine
+        self._basic = basic_optimizer(engine)
         super().__init__(self._basic, model=engine.module, site=site)
         # Other optimizers occur only in stage 0 with fp32, and step the parameters themselves.
         self._partitions = partitions if is_elementwise(self._basic) else {}
@@ -68,16 +70,20 @@ class ZeroOptimizer(UserOptimizer):
         return ZeroSchedule(schedulers, self)
 
     def stepping(self) -> Sequence[torch.optim.Optimizer]:
-        if (wrapper := self._engine.optimizer) is self._basic:
+        wrapper = self._engine.optimizer
+        if wrapper is self._basic:
             return self.optimizers
-        if not isinstance(whole := getattr(wrapper.step, "__self__", None), _WholeStep):
+        whole = getattr(wrapper.step, "__self__", None)
+        if not isinstance(whole, _WholeStep):
             whole = _WholeStep(wrapper)
         whole.param_groups = self._basic.param_groups
         return [whole]
 
     def _trained(self) -> list[dict[str, Tensor]]:
         named = self._named()
-        return [{n: named[n] for n in self._partitions}] if self._partitions else super()._trained()
+        if not self._partitions:
+            return super()._trained()
+        return [{name: named[name] for name in self._partitions}]
 
     def _holders(self) -> dict[str, Any]:
         """Map the names of DeepSpeed's counters and loss-scale values to the objects with them."""
@@ -90,10 +96,13 @@ class ZeroOptimizer(UserOptimizer):
 
     def _numbers(self) -> dict[str, float]:
         numbers = {key: getattr(holder, key) for key, holder in self._holders().items()}
-        return numbers | (self._autocast_scaler.state_dict() if self._autocast_scaler else {})
+        if self._autocast_scaler:
+            numbers |= self._autocast_scaler.state_dict()
+        return numbers
 
     def _values(self) -> Iterator[tuple[str, str, Any]]:
-        kind, states = type(self._basic).__name__, self._basic.state
+        kind = type(self._basic).__name__
+        states = self._basic.state
         for key, number in self._numbers().items():
             yield kind, f"{OWN}.{_ENGINE}{key}", number
         if not self._partitions:
@@ -119,8 +128,10 @@ class ZeroOptimizer(UserOptimizer):
         initial = _COUNTERS | {"sum": self._basic.defaults.get("initial_accumulator_value", 0)}
         for state in self._basic.state.values():
             for key, value in state.items():
-                is_tensor = isinstance(value, Tensor)
-                state[key] = value.fill_(initial.get(key, 0)) if is_tensor else value and 0
+                if isinstance(value, Tensor):
+                    state[key] = value.fill_(initial.get(key, 0))
+                elif value:
+                    state[key] = 0
         others = {}
         for (name, shape, _), share in shares:
             parameter, _, key = name.rpartition(".")
