@@ -362,14 +362,15 @@ class Checkpoints:
         self.sweep()
         number, tensors, document, parts = snapshot
         folder = self._folder(number)
-        document = {
+        label: dict[str, Any] = {
             "schema_version": SCHEMA_VERSION,
             "run_id": self.run_id,
             **self._marks(number),
             "settings": self.settings,
-            **({"data_weights": list(self.data_weights)} if self.data_weights else {}),
-            **document,
         }
+        if self.data_weights:
+            label["data_weights"] = list(self.data_weights)
+        document = {**label, **document}
         method = self.settings.get("method", {})
         if is_decoupled(method):
             document["schema_version"] = SPLIT_VERSION
@@ -448,8 +449,9 @@ class Checkpoints:
         oldest = number - self.kept
         checksums = {}
         for index, (name, tensors) in enumerate(parts.items()):
-            is_renewed = index == number // self.kept % len(parts)
-            is_renewed &= not name.startswith(REMAINDER_STEM)  # which is new in each round
+            has_turn = index == number // self.kept % len(parts)
+            is_remainder = name.startswith(REMAINDER_STEM)  # which is new in each round
+            is_renewed = has_turn and not is_remainder
             if name in self._written.get(oldest, ()) and not is_renewed:
                 with suppress(OSError):  # the file system has no hard links
                     (folder / name).hardlink_to(self._folder(oldest) / name)
@@ -492,8 +494,10 @@ class WorkerCheckpoints(Checkpoints):
         aside = complete(self.root, "abandoned-").values() if round_index is None else ()
         found: list[Path] = [folder for folder in (own, *aside) if folder is not None]
         last = max(found, key=lambda folder: folder.stat().st_mtime_ns, default=None)
+        if last is None or last == own:
+            return own
         with suppress(CheckpointError):  # it is damaged
-            if last is not None and last != own and read_sealed(last).get("run_id") == self.run_id:
+            if read_sealed(last).get("run_id") == self.run_id:
                 return last
         return own
 
@@ -596,9 +600,12 @@ class SyncerCheckpoints(Checkpoints):
 
         Raises `OSError` where the disk is full or may not be written to; what was there stays.
         """
-        number = max(self.numbers(), default=-1) + 1 if number is None else number
+        if number is None:
+            number = max(self.numbers(), default=-1) + 1
         tensors = state_tensors(state)
-        vectors = {name: tensors.pop(name) for name in state.in_parts} if parts else {}
+        vectors = {}
+        if parts:
+            vectors = {name: tensors.pop(name) for name in state.in_parts}
         files = {
             f"{part}.safetensors": {
                 f"{name}@{piece.start}": vector[piece if share is None else share.local(piece)]
@@ -619,7 +626,8 @@ class SyncerCheckpoints(Checkpoints):
             document["schema_version"] = CODEC_VERSION
         if "exchanges" in document["state"].get("reports", ()):
             document["schema_version"] = MERGES_VERSION
-        if (remainder := self.remainder) is not None:
+        remainder = self.remainder
+        if remainder is not None:
             files[remainder.file] = {"content": remainder.content}
             document["remainder"] = [remainder.round, remainder.file]
         self.write(Snapshot(number, tensors, document, files))
@@ -647,8 +655,10 @@ class SyncerCheckpoints(Checkpoints):
         fixed = {n: tensor for n, tensor in tensors.items() if n not in blank.by_learner}
         if "share" in document and (share is None or document["share"] != _bounds(share)):
             raise CheckpointError(f"{path} is of another model, or of another syncer's fragments")
-        if files := [path.with_name(name) for name in document.get("parts", ())]:
-            tensors |= _read_parts(files, {name: fixed.pop(name) for name in blank.in_parts}, share)
+        files = [path.with_name(name) for name in document.get("parts", ())]
+        if files:
+            vectors = {name: fixed.pop(name) for name in blank.in_parts}
+            tensors |= _read_parts(files, vectors, share)
         elif share is not None and not share.is_whole and "share" not in document:
             saved = {
                 name: _share_of(path, saved[name], share) if name in blank.in_parts else saved[name]
@@ -701,7 +711,9 @@ def _read_parts(
             local = piece if share is None else share.local(piece)
             if local is None and share is not None and piece.stop <= share.model_numel:
                 continue  # another syncer's
-            target = vectors[name][local] if local is not None and name in vectors else None
+            target = None
+            if local is not None and name in vectors:
+                target = vectors[name][local]
             if target is None or (target.shape, target.dtype) != (values.shape, values.dtype):
                 raise CheckpointError(f"{path} is of another model")
             target.copy_(values)

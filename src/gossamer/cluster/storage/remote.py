@@ -299,7 +299,8 @@ class UrlCopy:
     def _hold_if_new(self, folder: Path) -> Path | None:
         """Return `_hold` of a checkpoint; None if it is copied, or replaced by a newer one."""
         with suppress(FileNotFoundError):
-            return None if self._is_copied(folder / STATE) else self._hold(folder)
+            if not self._is_copied(folder / STATE):
+                return self._hold(folder)
         return None
 
     def _copy_checkpoint(self, number: int, held: Path | None) -> bool:
@@ -350,7 +351,9 @@ class UrlCopy:
                     raise
                 return self._hold(folder)
         # A syncer replaces a round's folder when another learner passes it.
-        return held if _file_stamp(held / STATE) == stamp else self._hold(folder)
+        if _file_stamp(held / STATE) != stamp:
+            return self._hold(folder)
+        return held
 
     def _forget(self, checkpoint: str) -> None:
         number = self._numbered([checkpoint]).get(checkpoint)
@@ -383,7 +386,8 @@ class UrlCopy:
         if self._copied.get(name) != stamp:
             began_s = time.monotonic()
             self._store.put(path, name)
-            self._link_s += max(time.monotonic() - began_s, stamp[0] / (self.rate or math.inf))
+            at_rate_s = stamp[0] / (self.rate or math.inf)
+            self._link_s += max(time.monotonic() - began_s, at_rate_s)
             self._copied[name] = stamp
 
     # ------------------------------------------------------------------------------------- fetching
@@ -433,7 +437,8 @@ class UrlCopy:
         while not wait([fetched], timeout=WARN_EVERY_S).done:
             beat()
             notify("download_slow", f"still reading {name} from {self.url}")
-        if (error := fetched.exception()) is not None:
+        error = fetched.exception()
+        if error is not None:
             raise CheckpointError(f"cannot read {self.url} ({self._store.describe(error)})")
 
     def _fetch(self, damaged: Container[int]) -> None:

@@ -173,7 +173,8 @@ def select_models(
     # A Trainer's best model is of no round. With data weights nobody has evaluated it.
     picked = [m for m in models if m.is_final and "best" in read_summary(m.path.parent)]
     is_picked = any(not m.data_weights and m in _choose(models) for m in picked)
-    if which is not None and not (which == "best" and is_picked):
+    picked_is_wanted = which == "best" and is_picked
+    if which is not None and not picked_is_wanted:
         models = _before_revisions([model for model in models if model not in picked])
         live = [m for m in models if not is_abandoned(back, m.generation or 0, m.rounds or 0)]
         final_round = max((m.rounds or 0 for m in live if m.is_final), default=0)
@@ -247,13 +248,15 @@ def _select_round(
     paths = {model.worker: model.path for model in chosen if is_valid(model)}
     if not paths:
         others = sorted({model.rounds for model in models if model.rounds} - {number})
+        remark = ", the best," if best else ""
         raise ConfigError(
-            f"no whole model of round {number}{', the best,' if best else ''} is here; --round "
+            f"no whole model of round {number}{remark} is here; --round "
             f"can be {', '.join(map(str, others[-20:])) or 'none yet'}"
         )
     left_out = dict.fromkeys(workers - paths.keys(), f"its model of round {number} is not here")
     is_common = chosen[0].is_final or SHARED_MODEL in read_label(chosen[0].path.parent)
-    for worker, share in enumerate(() if is_common else chosen[0].data_weights):
+    own_shares = () if is_common else chosen[0].data_weights
+    for worker, share in enumerate(own_shares):
         if share and worker not in paths:
             left_out[worker] = (
                 f"its model of round {number} is not here. With gossip the others' "
@@ -266,7 +269,8 @@ def _select_round(
 def _follows(model: SavedModel, back: Rollback) -> bool:
     """Return whether a model is one that a rollback went to, or from after it."""
     is_target = model.rounds == back.to_round and model.worker in back.workers
-    return (is_target and not model.is_final) or (model.generation or 0) >= back.generation
+    is_later = (model.generation or 0) >= back.generation
+    return (is_target and not model.is_final) or is_later
 
 
 def read_label(checkpoint: Path) -> dict[str, Any]:
