@@ -153,7 +153,8 @@ class ChunkReader:
 
     async def read(self) -> None:
         """Say "go", and return when the entry has the whole payload. Raises `Refused`."""
-        stream, entry = self.stream, self.entry
+        stream = self.stream
+        entry = self.entry
         if entry.payload is None or entry.arrival is not None:
             entry.drop_payload()  # it was pushed before, and blocks do not arrive in order
             entry.payload = new_payload(stream.header)
@@ -169,7 +170,8 @@ class ChunkReader:
 
     async def _fill(self, raw: Tensor) -> None:
         """Read chunks, and report progress now and then, and when the bytes have doubled."""
-        stream, entry = self.stream, self.entry
+        stream = self.stream
+        entry = self.entry
         loop = asyncio.get_running_loop()
         reported_at = float("-inf")
         reported_bytes = 0
@@ -177,26 +179,31 @@ class ChunkReader:
         since = time.monotonic()
         total = entry.header.num_bytes
         while entry.received < total:
-            if (chunk := await stream.read()) is None:
+            chunk = await stream.read()
+            if chunk is None:
                 raise Refused(Reason.TRUNCATED, f"{entry.received} of {total} bytes")
-            if chunk != WAITS:
+            has_data = chunk != WAITS
+            if has_data:
                 await self._put(raw, chunk)
             now = time.monotonic()
-            if chunk != WAITS and entry.received > measured_from and stream.is_measured:
+            if has_data and entry.received > measured_from and stream.is_measured:
                 stream.route.achieved.add(len(chunk), since, now)
             since = now
             stream.watchdog.feed()
             self.connection.add(len(chunk), loop.time())
             if not entry.header.goes_first:
                 stream.route.received.add(len(chunk), loop.time())
-            if loop.time() - reported_at >= PROGRESS_S or entry.received > 2 * reported_bytes:
+            is_due = loop.time() - reported_at >= PROGRESS_S
+            has_doubled = entry.received > 2 * reported_bytes
+            if is_due or has_doubled:
                 reported_at = loop.time()
                 reported_bytes = entry.received
                 await stream.reply(Reply("progress", entry.received))
 
     async def _put(self, raw: Tensor, chunk: bytes) -> None:
         """Check a chunk, and append it to the payload."""
-        entry, header = self.entry, self.entry.header
+        entry = self.entry
+        header = entry.header
         start = entry.received
         end = entry.received + len(chunk)
         if len(chunk) > CHUNK_BYTES_MAX or end > header.num_bytes:
@@ -207,5 +214,6 @@ class ChunkReader:
         entry.checksum = zlib.crc32(chunk, entry.checksum)
         entry.received = end
         loop = asyncio.get_running_loop()
-        if (wait_s := self.limiter.receive(len(chunk), loop.time()) - loop.time()) > 0:
+        wait_s = self.limiter.receive(len(chunk), loop.time()) - loop.time()
+        if wait_s > 0:
             await asyncio.sleep(wait_s)

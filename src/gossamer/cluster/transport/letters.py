@@ -60,8 +60,10 @@ class LetterInbox(Letterbox):
             return entry
         if tag.step < newest_step:
             raise self._late()
-        if (other := self._coming.get(header.message_id)) is not None:
-            if other.arrival is not None and header.retry and other.key == entry.key:
+        other = self._coming.get(header.message_id)
+        if other is not None:
+            is_same_letter = header.retry and other.key == entry.key
+            if other.arrival is not None and is_same_letter:
                 other.resume()
                 return other
             self.fail(other, Refused(Reason.WITHDRAWN, f"worker {sender} sends it anew"))
@@ -136,7 +138,8 @@ class LetterInbox(Letterbox):
         self._forget(entry)
         entry.state = "failed"
         entry.error = error
-        if (stop := entry.stop) is not None:
+        stop = entry.stop
+        if stop is not None:
             entry.stop = None
             stop()
 

@@ -29,15 +29,19 @@ from gossamer.cluster.transport.pacing import RateLimiter
 
 _log = logging.getLogger(__name__)
 
-_BLOCKS_OF_WINDOW, _BLOCK_BYTES_LEAST = 4, 32 << 10
+_BLOCKS_OF_WINDOW = 4
+_BLOCK_BYTES_LEAST = 32 << 10
 _WINDOW_BYTES_MAX = 64 << 20  # of one connection
 _WINDOW_BYTES_LEAST = 2 << 20  # of a pool: its receipts may wait in a deep queue
-_SHARED, _SHARED_BYTES_LEAST = 0.5, 192 << 10  # of the windows of short paths that share a link
-_REPLACE_S, _REPLACE_MAX_S = 1.0, 30.0  # before a pool that has other connections replaces one
+_SHARED = 0.5  # of the windows of short paths that share a link
+_SHARED_BYTES_LEAST = 192 << 10
+_REPLACE_S = 1.0  # before a pool that has other connections replaces one
+_REPLACE_MAX_S = 30.0
 _SILENT_KEEPALIVES = 1.5  # a connection is replaced twice before its messages' watchdogs give up
 _FAILURES_MAX = 5  # connections in a row that delivered nothing
 _BACKOFF_S = 0.05
-_GATHER_ROUND_TRIPS, _GATHER_S_MAX = 1 / 16, 0.01  # to serve several connections in one waking
+_GATHER_ROUND_TRIPS = 1 / 16  # to serve several connections in one waking
+_GATHER_S_MAX = 0.01
 _LOOK_S = 0.05  # between a busy pool's looks at its timeouts
 
 
@@ -190,7 +194,8 @@ class Pool:
             return _BLOCK_BYTES_LEAST
         if self.growth.is_short:
             windows = [pool.busy_window_bytes for pool in self._uplink.pools]
-            if len(busy := [window for window in windows if window is not None]) > 1:
+            busy = [window for window in windows if window is not None]
+            if len(busy) > 1:
                 share = _SHARED * sum(busy) / len(busy)
                 return min(max(share, _SHARED_BYTES_LEAST), _WINDOW_BYTES_MAX)
         least = max(_WINDOW_BYTES_LEAST / self._wanted, 2 * _BLOCK_BYTES_LEAST)
@@ -206,10 +211,12 @@ class Pool:
         sockets.register(self._bell, select.POLLIN)
         for lane in self.lanes:
             is_due = lane.due_at <= now
-            wait_s = wait_s if is_due else min(wait_s, lane.due_at - now)
+            if not is_due:
+                wait_s = min(wait_s, lane.due_at - now)
             writes = select.POLLOUT if lane.is_writing and is_due else 0
             sockets.register(lane.descriptor, select.POLLIN | writes)
-        events = dict(sockets.poll(None if self.busy_window_bytes is None else 1000 * wait_s))
+        timeout_ms = None if self.busy_window_bytes is None else 1000 * wait_s
+        events = dict(sockets.poll(timeout_ms))
         if self._bell.fileno() in events:
             self._bell.recv(4096)
         for lane in list(self.lanes):
@@ -254,7 +261,8 @@ class Pool:
         is_full = is_full and not self._dialling
         self._full_since = (now, self.moved_bytes, all_bytes) if is_full else None
         window_bytes = sum(lane.window.num_bytes for lane in self.lanes)
-        self.busy_window_bytes = window_bytes if is_full or self._is_busy() else None
+        is_busy = is_full or self._is_busy()
+        self.busy_window_bytes = window_bytes if is_busy else None
 
     # -------------------------------------------------------------- opening and losing connections
 
@@ -314,7 +322,8 @@ class Pool:
             self._dials_at = now + _BACKOFF_S * self._failures
             keepalive_s = grown(self._uplink.keepalive_s)
             is_silent = now - self.used_at >= 2 * _SILENT_KEEPALIVES * keepalive_s
-            if not self._was_reached or self._failures >= _FAILURES_MAX or is_silent:
+            has_failed_often = self._failures >= _FAILURES_MAX
+            if not self._was_reached or has_failed_often or is_silent:
                 self._failures = 0
                 self._fail_queue(str(error.strerror or error))
 

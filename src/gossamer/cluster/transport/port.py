@@ -96,9 +96,10 @@ class PortServer:
                     if self._closed.is_set() or len(self._threads) >= most:
                         connection.close()
                         continue
-                    thread = self._threads[connection] = threading.Thread(
+                    thread = threading.Thread(
                         target=self._serve, args=(connection,), name="take", daemon=True
                     )
+                    self._threads[connection] = thread
                     thread.start()
 
     def _serve(self, connection: Connection) -> None:
@@ -170,7 +171,10 @@ class _BlockReader:
             count = self.connection.read_some(memory[filled : filled + step])
             filled += count
             now = time.monotonic()
-            if is_paced and (wait_s := self.limiter.receive(count, now) - now) > 0:
+            wait_s = 0.0
+            if is_paced:
+                wait_s = self.limiter.receive(count, now) - now
+            if wait_s > 0:
                 if self.closed.wait(wait_s):
                     raise ConnectionError("the port is closed")
                 now += wait_s

@@ -59,7 +59,8 @@ class PushWriter:
         self._departure: Departure | None = None
         self._ports: tuple[DataPort, ...] = ()  # to which it departs
         self._early_bytes = 0  # of the grant's room, until the receiver's "go"
-        self._had_go = self._is_ended = False
+        self._had_go = False
+        self._is_ended = False
         self._has_left = asyncio.Future[None]()
 
     async def write(self, stream: SendingStream, payload: Tensor | Copy) -> None:
@@ -89,7 +90,8 @@ class PushWriter:
         """See `Writer.note_reply`."""
         if reply.kind != "go":
             return
-        grant = self._route.grant = parse_grant(reply.grant)
+        grant = parse_grant(reply.grant)
+        self._route.grant = grant
         self._had_go = True
         self._give_back()
         if self._departure is None:
@@ -109,7 +111,8 @@ class PushWriter:
         self._give_back()
         if self._departure is not None:
             self._departure.end(self._had_go)
-        self._departure = self._payload = None
+        self._departure = None
+        self._payload = None
 
     def _push_early(self, num_bytes: int) -> None:
         route = self._route
@@ -140,7 +143,8 @@ class PushWriter:
             self._has_left.set_result(None)
             return
         grant = self._route.grant
-        if trouble.reason is Reason.UNREACHABLE and (grant is None or grant.ports != self._ports):
+        has_other_ports = grant is None or grant.ports != self._ports
+        if trouble.reason is Reason.UNREACHABLE and has_other_ports:
             trouble = Refused(Reason.INTERRUPTED, str(trouble))  # another process is there now
         self._fail(trouble)
 
@@ -196,9 +200,11 @@ class PushReader:
         arrival = entry.arrival
         if arrival is None or arrival.token != manifest.token:
             entry.drop_payload()
-            entry.received = entry.checksum = 0
+            entry.received = 0
+            entry.checksum = 0
             payload, arrival = await self.data_path.expect(entry.header, manifest, route, waiting)
-            entry.payload, entry.arrival = payload, arrival
+            entry.payload = payload
+            entry.arrival = arrival
         await stream.reply(Reply("go", entry.received, stream.process_id, grant=pack_grant(grant)))
         return arrival
 
@@ -226,7 +232,8 @@ class PushReader:
 
     def _count(self, arrival: Arrival) -> None:
         progress, at = arrival.latest
-        if (more := progress.moved_bytes - self.entry.received) > 0:
+        more = progress.moved_bytes - self.entry.received
+        if more > 0:
             self.entry.received += more
             self.counters.bytes_received += more
             self.stream.watchdog.feed()

@@ -33,7 +33,9 @@ from gossamer.sharding import LocalShard, Placement, ShardGroup, on_ranks
 from gossamer.sharding.side_channel import OnNotice, SideChannel
 from gossamer.utils.host_memory import returned_memory
 
-PUSHED, TAKEN = "pushed", "taken"  # the kinds of notices
+# The kinds of notices.
+PUSHED = "pushed"
+TAKEN = "taken"
 
 
 @dataclass(eq=False)
@@ -96,13 +98,16 @@ def set_up(group: ShardGroup, name: str, first: dict[str, Any]) -> str:
     if name in group.kept:
         return machine
     is_beside_first = machine == first["network"]
-    if not is_beside_first and is_loopback(first["host"]) and first["tunnels"] is None:
+    is_local_only = is_loopback(first["host"]) and first["tunnels"] is None
+    if not is_beside_first and is_local_only:
         raise ConfigError(f"the site has several machines, and listens at {first['host']} only")
     credentials = None
     if first["certificate"] is not None:
         credentials = Credentials.load(first["folder"], first["certificate"])
     rate = first["rate"]
-    up, down = (RateLimiter(None if rate is None else rate / group.size) for _ in range(2))
+    rank_rate = None if rate is None else rate / group.size
+    up = RateLimiter(rank_rate)
+    down = RateLimiter(rank_rate)
     ends = DataEnds(credentials, Limits(**first["limits"]), up, down)
     rank = Rank(ends, first["host"], first["public_host"], is_beside_first)
     if credentials is not None and first["tunnels"] is not None:
@@ -132,7 +137,8 @@ def open_port(group: ShardGroup, name: str, peer_host: str, behind: str | None) 
     """Return the address, the id and the local address of this rank's port. Raises `OSError`."""
     rank: Rank = group.kept[name]
     host, public_host = rank.hosts(peer_host)
-    host = LOOPBACK if behind and rank.is_beside_first else host
+    if behind and rank.is_beside_first:
+        host = LOOPBACK
     port = rank.ends.open_port(host, public_host, behind)
     return [port.address, port.port_id.hex(), rank.ends.local_address]
 
@@ -216,4 +222,5 @@ def cancel(group: ShardGroup, name: str, sender: str | None, token: str) -> None
 def limit_rates(group: ShardGroup, name: str, up: float, down: float) -> None:
     """Set this rank's share of the site's rate, in bytes per second."""
     ends: DataEnds = group.kept[name].ends
-    ends.up.rate, ends.down.rate = up, down
+    ends.up.rate = up
+    ends.down.rate = down

@@ -40,10 +40,14 @@ from gossamer.printing import printable
 _log = logging.getLogger(__name__)
 
 SERVICE = "gossamer.Transport"
-MESSAGE, BARE, WITHDRAW = "Message", "Bare", "Withdraw"
-TAKEN, WITHDRAWN = b"T", b"W"  # the answers to a withdrawal
+MESSAGE = "Message"
+BARE = "Bare"
+WITHDRAW = "Withdraw"
+TAKEN = b"T"  # this and the next answer a withdrawal
+WITHDRAWN = b"W"
 
-_BACKOFF_S, _BACKOFF_MAX_S = 0.05, 0.5
+_BACKOFF_S = 0.05
+_BACKOFF_MAX_S = 0.5
 
 _UNWANTED = (Reason.LATE, Reason.WITHDRAWN, Reason.LIFE, Reason.CLOSING)
 _PERMANENT = ("ssl_error_ssl", "certificate", "verification")
@@ -129,7 +133,8 @@ class Sending:
         self._watchdog: Watchdog | None = None
         self._is_attempting = False  # a stream is open
         self._attempted_at = 0.0
-        self._begun = self._withdrawing = False
+        self._begun = False
+        self._withdrawing = False
         self.is_lost = False  # it has failed by itself, and its receiver would have wanted it
         self.is_written = False  # all bytes have left this process's memory in this attempt
         self._on_written: Callable[[], None] | None = None
@@ -167,8 +172,9 @@ class Sending:
             self._done.add_done_callback(_mark_read)
         self._payload = None
         self._writer.end()
-        withdraws = self._begun and not self._withdrawing and not isinstance(error, PeerLost)
-        withdraws = withdraws and self.header.note is None  # a letter ends with its stream
+        may_have_arrived = self._begun and not isinstance(error, PeerLost)
+        is_letter = self.header.note is not None  # which ends with its stream
+        withdraws = may_have_arrived and not self._withdrawing and not is_letter
         if at_once or not withdraws:
             self._done.set_exception(error)
         if withdraws:
@@ -231,9 +237,8 @@ class Sending:
         """Retry until there is a verdict, or nothing has moved for the keepalive."""
         task = asyncio.current_task()
         assert task is not None
-        watchdog = self._watchdog = Watchdog(
-            self._sender.keepalive_s, task.cancel, self._is_excused
-        )
+        watchdog = Watchdog(self._sender.keepalive_s, task.cancel, self._is_excused)
+        self._watchdog = watchdog
         trouble = "it does not answer"
         backoff = _BACKOFF_S
         try:
@@ -313,13 +318,15 @@ class Sending:
             retry=self._begun,
             is_pushed=self._writer.is_pushed,
         )
-        self._sender.counters.retries += self._begun
+        if self._begun:
+            self._sender.counters.retries += 1
         self._begun = True
         self.is_written = False
         self._is_attempting = True
         self._attempted_at = asyncio.get_running_loop().time()
+        send = self._call if self._is_bare else self._stream
         try:
-            return await (self._call if self._is_bare else self._stream)(channel, header)
+            return await send(channel, header)
         except RPC_ERRORS as error:
             raise _Broken(_describe(error)) from None
         except asyncio.CancelledError:
@@ -379,7 +386,8 @@ class Sending:
             if not writer.done():
                 await asyncio.wait([writer])
             self._writer.end_attempt()
-            if not writer.cancelled() and (failure := writer.exception()) is not None:
+            failure = None if writer.cancelled() else writer.exception()
+            if failure is not None:
                 raise failure
 
     async def _read(self, call: aio.StreamStreamCall[bytes, bytes], stream: SendingStream) -> Reply:

@@ -108,7 +108,8 @@ class SitePath(DataPath):
         self._ended: dict[str, bool] = {}  # pushes, of which the ranks learn with the next one
         self._why_chunks = "its own warning has the cause"
         self._hearing = threading.Lock()
-        self._is_used = self._is_closed = False
+        self._is_used = False
+        self._is_closed = False
 
     async def start(self, address: str, data_port: int | None) -> None:
         self._loop = asyncio.get_running_loop()
@@ -308,8 +309,10 @@ class SitePath(DataPath):
             if about is not None and self._rate is None:
                 notices = about.notices
                 notices.held += heard
-                notices.num_due -= is_last
-                if is_last and error is None and notices.num_due > 0:
+                if is_last:
+                    notices.num_due -= 1
+                is_success = is_last and error is None
+                if is_success and notices.num_due > 0:
                     return
                 heard, notices.held = notices.held, []
             call_in(self._loop, self._note_all, heard)
@@ -348,7 +351,8 @@ class SitePath(DataPath):
             on_error(self._refusal_of(error))
 
         def check(call: Future[Any]) -> None:
-            if not call.cancelled() and (error := call.exception()) is not None:
+            error = None if call.cancelled() else call.exception()
+            if error is not None:
                 call_in(self._loop, note, error)
 
         call = self._submit(partial(self._group.call, function, self._name, *args))
@@ -362,7 +366,8 @@ class SitePath(DataPath):
         try:
             while not (await asyncio.wait([done], timeout=period_s))[0]:
                 await meanwhile()
-            if (error := done.exception()) is not None:
+            error = done.exception()
+            if error is not None:
                 raise self._refusal_of(error)
             return done.result()
         finally:
@@ -397,6 +402,7 @@ class SitePath(DataPath):
             host, public_host = self._hosts()
             own = ranks.Rank(self.ends, host, public_host, on_notice=self._hear)
             self._group.kept[self._name] = own
+            tunnels = self.ends.tunnels
             first = {
                 "host": host,
                 "public_host": public_host,
@@ -405,7 +411,7 @@ class SitePath(DataPath):
                 "folder": None if credentials is None else str(credentials.folder),
                 "rate": self._rate,
                 "limits": asdict(self.ends.limits),
-                "tunnels": None if self.ends.tunnels is None else self.ends.tunnels.settings.dump(),
+                "tunnels": None if tunnels is None else tunnels.settings.dump(),
             }
             machines = self._group.call(ranks.set_up, self._name, first)
             self._group.call(ranks.connect, self._name)

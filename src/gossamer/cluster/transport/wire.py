@@ -196,9 +196,15 @@ def pack_header(header: Header) -> bytes:
         raise ValueError(f"run id and kind need 1 to 64 bytes each, got {texts}")
     if len(header.note or ()) > NOTE_NUMBERS_MAX:
         raise ValueError(f"a note has at most {NOTE_NUMBERS_MAX} numbers, got {header.note}")
-    flags = (_CONTROL if header.traffic is CONTROL else 0) | (_RETRY if header.retry else 0)
-    flags |= 0 if header.note is None else _LETTER
-    flags |= _PUSHED if header.is_pushed else 0
+    flags = 0
+    if header.traffic is CONTROL:
+        flags |= _CONTROL
+    if header.retry:
+        flags |= _RETRY
+    if header.note is not None:
+        flags |= _LETTER
+    if header.is_pushed:
+        flags |= _PUSHED
     try:
         body = _START.pack(_MAGIC, PROTOCOL_VERSION) + _FIXED.pack(
             flags,
@@ -232,10 +238,11 @@ def parse_header(frame: bytes) -> Header:
     if magic != _MAGIC:
         raise Refused(Reason.PROTOCOL, "not a message of this protocol")
     if version != PROTOCOL_VERSION:
+        which = "an older" if version < PROTOCOL_VERSION else "a newer"
         raise Refused(
             Reason.PROTOCOL,
-            f"the sender runs {'an older' if version < PROTOCOL_VERSION else 'a newer'} release of "
-            f"Gossamer than the receiver; install the same release on all machines",
+            f"the sender runs {which} release of Gossamer than the receiver; install the same "
+            f"release on all machines",
         )
     if len(frame) < _START.size + _FIXED.size + _CHECKSUM.size:
         raise Refused(Reason.MALFORMED, "the header ends early")
@@ -314,7 +321,9 @@ def _parse_texts(body: bytes, offset: int) -> tuple[list[str], int]:
 
 
 def _short(shape: tuple[int, ...]) -> str:
-    return str(shape) if len(shape) <= 8 else f"({shape[0]}, ..., {len(shape)} dimensions)"
+    if len(shape) <= 8:
+        return str(shape)
+    return f"({shape[0]}, ..., {len(shape)} dimensions)"
 
 
 # ------------------------------------------------------------------------------ payload and trailer
