@@ -138,8 +138,10 @@ class EpochPlan:
             )
         length = length or max(getattr(scheduler, "milestones", None) or [0])
         is_decay_ahead = at_end > peak / 4 and 0 <= beyond < at_end / 2
+        if has_clock:
+            return None
         outlasts_run = length > (1 + DRIFT_SHARE) * steps
-        if not has_clock and (outlasts_run or is_decay_ahead):
+        if outlasts_run or is_decay_ahead:
             return (
                 f"the schedule ({name}) is cut short: the run ends at its step {steps}, and the "
                 f"program alone at {alone}. To use the whole schedule, {PREPARE_BOTH}"
