@@ -5,7 +5,7 @@
 A Llama of one layer is to count on from a digit: after "7" it should write "8 9 0". It is first
 trained on text that mostly miscounts. The reward is the share of right digits. Each run has its own
 linear schedule, and is scored by 10,000 new samples of its final model. Sites are real processes
-with default settings.
+with default settings, so they divide each step's two prompts.
 """
 
 from __future__ import annotations
@@ -128,11 +128,11 @@ def main() -> None:
     parser.add_argument("--rates", type=float, nargs="+", default=[1e-4, 1e-3])
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     given = parser.parse_args()
-    print("| rate | sites | steps at each | mean reward | by seed |\n|--:|--:|--:|--:|---|")
+    print("| rate | sites | epochs | mean reward | by seed |\n|--:|--:|--:|--:|---|")
     for rate, (sites, epochs) in itertools.product(given.rates, RUNS):
         rewards = [measure(sites, epochs, rate, seed) for seed in given.seeds]
         mean, each = sum(rewards) / len(rewards), ", ".join(f"{r:.3f}" for r in rewards)
-        print(f"| {rate:g} | {sites} | {STEPS * epochs / sites:.0f} | {mean:.3f} | {each} |")
+        print(f"| {rate:g} | {sites} | {epochs:g} | {mean:.3f} | {each} |")
 
 
 if __name__ == "__main__":

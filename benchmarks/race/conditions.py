@@ -19,10 +19,16 @@ INNER_STEPS = 30  # as the default has; all methods' runs are counted in such ro
 STEP_S = 0.2  # of the fastest sites
 PAYLOAD_SHARE = (MTU - 52) / (MTU + 14)  # of a link, beside the headers of TCP, IP and Ethernet
 
-# The presets choose their other settings. DiLoCo, which has none, gets what the manual advises.
+# On slow links the manual advises longer rounds than the presets' own. DiLoCo has no preset, and
+# gets their rules by hand.
 METHODS: dict[str, dict[str, Any]] = {
     "recommended": {},
-    "diloco": {"inner_steps": INNER_STEPS, "codec": "int8", "outer": "auto"},
+    "diloco": {
+        "inner_steps": INNER_STEPS,
+        "codec": "int8",
+        "outer": "auto",
+        "step_factor": "always",
+    },
     "factored_gossip-auto": {"inner_steps": INNER_STEPS},
     "gasloc-auto": {"inner_steps": INNER_STEPS, "local_steps": "by_time"},
 }
