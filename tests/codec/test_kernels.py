@@ -182,6 +182,15 @@ def test_a_syncer_has_the_same_bits(case: Case, merge: Merge) -> None:
     assert len(same_outcome(lambda: syncer_merges(case, merge))) == 3
 
 
+@pytest.mark.parametrize("has_kernels", [False, True])
+def test_the_profiler_shows_a_syncers_outer_step(*, has_kernels: bool) -> None:
+    case = Case("ternary", 700, [slice(0, 700)], seed=0)
+    merge = Merge([1.0, 2.0], RARE, None, 4, None, MergeKind.USUAL, None, keeps_error=True)
+    with using_kernels(has_kernels), torch.profiler.profile(acc_events=True) as profile:
+        syncer_merges(case, merge)
+    assert "gossamer::outer_step" in {event.name for event in profile.events()}
+
+
 @settings(max_examples=by_tier(30))
 @given(cases(), st.sampled_from(UNENCODABLE[:3]))
 def test_a_syncer_refuses_the_same_steps(case: Case, value: float) -> None:

@@ -25,6 +25,7 @@ from torch import Tensor
 from gossamer.errors import check
 from gossamer.utils.cores import on_threads, thread_shares
 from gossamer.utils.heartbeat import beat
+from gossamer.utils.profiling import profiled
 
 LARGE_VALUES = 1 << 23
 """The size of a model from which kernels save more time than Numba takes to load."""
@@ -106,6 +107,7 @@ class Kernels:
         """Write the payload of `values`; return false if the codec cannot hold a value."""
         return not math.isnan(self.encode_difference(values, (), into))
 
+    @profiled("encode")
     def encode_difference(self, values: Runs, less: Runs, into: Sections) -> float:
         """Write the payload of `values - less`, and return their `squared_distance`.
 
@@ -116,24 +118,28 @@ class Kernels:
         given = self._payload(into), _table(values, numel), subtrahend
         return float(sum(self._run("encode", numel, into.block, given)))
 
+    @profiled("decode")
     def decode(self, payload: Sections, out: Tensor, *, factor: float = 1.0) -> None:
         """Write a payload's values to `out`, with its scales multiplied by `factor`."""
         check(out.numel() == payload.numel, "a kernel's vectors differ in length")
         given = self._payload(payload), np.float32(factor), out.data_ptr()
         self._run("decode", payload.numel, payload.block, given)
 
+    @profiled("decode")
     def subtract_decoded(self, base: Runs, payload: Sections, out: Runs) -> int:
         """Write `base` less a payload's values to `out`, and return the sum of its 64-bit words."""
         numel = payload.numel
         given = self._payload(payload), _table(base, numel), _table(out, numel)
         return sum(self._run("subtract_decoded", numel, payload.block, given))
 
+    @profiled("decode")
     def advance(self, base: Runs, payload: Sections, values: Runs) -> None:
         """Copy `values` to `base`, and subtract from them the old `base` less the payload's."""
         numel = payload.numel
         given = self._payload(payload), _table(base, numel), _table(values, numel)
         self._run("advance", numel, payload.block, given)
 
+    @profiled("outer_step")
     def merge(
         self,
         delta: Tensor | Sequence[tuple[Sections, float]],

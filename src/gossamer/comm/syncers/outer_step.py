@@ -19,6 +19,7 @@ from gossamer.outer.fused import fused_add_
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import blocks_of, pieces_in
+from gossamer.utils.profiling import profiled
 from gossamer.utils.tensors import as_one_call
 
 _MEMORY_SHARE = 0.15  # of the run, that the momentum of frequent merges remembers
@@ -174,6 +175,7 @@ class OuterStep:
         )
 
     @as_one_call
+    @profiled("outer_step")
     def _step(self, slices: Sequence[slice], delta: Tensor, step: Coefficients) -> None:
         """Update weights and momentum in place, with the bits of `gossamer.codec.loops.merge`."""
         for piece, part in pieces_in(slices, delta):
