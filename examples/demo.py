@@ -146,7 +146,7 @@ def main(changes: Sequence[str]) -> None:
         rounds = max(1, train.rounds // train.workers)
         gossamer("train", file, f"--set=train.rounds={rounds}", "--out", alone)
 
-        say("The report shows the crash, the return, and one worker alone in the same time.")
+        say("The report shows the crash, the return, and the rounds of one worker in that time.")
         gossamer("report", run, alone, "--out", page)
 
         say("The workers' model writes. A model this small learns short words, but no grammar.")
