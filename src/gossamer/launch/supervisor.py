@@ -163,8 +163,13 @@ class Supervisor:
         """Ask these processes to end, or kill them, and do not restart them."""
         for worker in workers:
             self.release(worker)
-            if process := self._processes.get(worker):
-                process.kill() if at_once else process.stop()
+            process = self._processes.get(worker)
+            if process is None:
+                continue
+            if at_once:
+                process.kill()
+            else:
+                process.stop()
 
     async def stop(self, grace_s: float, is_saving: Callable[[], bool] = bool) -> list[int]:
         """End all processes; kill those that take longer than `grace_s`, and return them.
@@ -178,7 +183,8 @@ class Supervisor:
         due = loop.time() + grace_s
         while self._processes and loop.time() < due:
             await asyncio.sleep(0.02)
-            due = loop.time() + grace_s if is_saving() else due
+            if is_saving():
+                due = loop.time() + grace_s
         late = self.alive
         for process in self._processes.values():
             process.kill()
@@ -200,7 +206,8 @@ class Supervisor:
         record = self.workers[worker]
         while not self._stopping.is_set():
             began_s = loop.time()
-            (former, reached), record.raised = record.raised, ("", 0)
+            former, reached = record.raised
+            record.raised = ("", 0)
             output = TracebackFilter(self._shown)
             process = await self._starter(worker, partial(self._on_event, output))
             self._processes[worker] = process
@@ -231,8 +238,7 @@ class Supervisor:
                 return
             if loop.time() - began_s > HEALTHY_S:
                 record.restarts = 0
-            last_words = process.last_words() or "no error message"
-            last_words += _IF_KILLED * (code == -signal.SIGKILL)
+            last_words = _cause_of_death(process, code)
             is_repeated = former and record.raised[0] == former and record.raised[1] <= reached
             if is_repeated:
                 last_words = f"{former.splitlines()[-1]} (twice, without progress in between)"
@@ -248,6 +254,13 @@ class Supervisor:
             self._emit(worker, "died", {**died, "pause_s": pause_s, "restarts_left": left})
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)
+
+
+def _cause_of_death(process: StartedProcess, code: int) -> str:
+    cause = process.last_words() or "no error message"
+    if code == -signal.SIGKILL:
+        cause += _IF_KILLED
+    return cause
 
 
 def refusal_of(code: int, last_words: str) -> Outcome | None:
@@ -290,7 +303,8 @@ class Child:
         cleanup: contextlib.ExitStack,
     ) -> None:
         self.outcome: Outcome | None = None
-        self._outcome_file, self._cleanup = outcome_file, cleanup
+        self._outcome_file = outcome_file
+        self._cleanup = cleanup
         self._child = child
         self._program = program
         self._emit = emit
@@ -312,7 +326,8 @@ class Child:
                 with "raised" after an exception.
             host: where it listens; None: as its settings say.
         """
-        variables, cleanup = program.variables(host), contextlib.ExitStack()
+        variables = program.variables(host)
+        cleanup = contextlib.ExitStack()
         name = variables.get(OUTCOME_VARIABLE)
         if name is None:  # only a site of `start` keeps its outcome, for its next start
             with contextlib.suppress(OSError):  # on a full disk the exit code has to do
@@ -321,7 +336,8 @@ class Child:
                 cleanup.callback(Path(name).unlink, missing_ok=True)
                 cleanup.callback(Path(f"{name}.round").unlink, missing_ok=True)
                 variables[LAUNCHED_VARIABLE] = name
-        if outcome_file := Path(name) if name else None:
+        outcome_file = Path(name) if name else None
+        if outcome_file:
             clear_outcome(outcome_file)
         with _opened_log(program.log) as file:
             offset = file.tell()
@@ -348,12 +364,13 @@ class Child:
             code = await self._child.wait()
             written = read_outcome(self._outcome_file) if self._outcome_file else None
             reached = reported_round(self._outcome_file)
-        self.outcome = written or refusal_of(code, last_words := self.last_words())
+        self.outcome = written or refusal_of(code, self.last_words())
         # A coordinator or a syncer reports no rounds, so a long life counts as its progress.
-        program, is_young = self._program, time.monotonic() < began_s + HEALTHY_S
+        is_young = time.monotonic() < began_s + HEALTHY_S
+        program = self._program
         reports_rounds = isinstance(program, SiteProgram) and program.environment.coordinator
         if code == 1 and not self.outcome and (reports_rounds or is_young):
-            traceback = lasting_exception(self._tail.decode(errors="replace"), last_words)
+            traceback = lasting_exception(self._tail.decode(errors="replace"), self.last_words())
             self._emit("raised", {"traceback": traceback, "round": reached})
         return code
 
