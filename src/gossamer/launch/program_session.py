@@ -166,17 +166,18 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
             f"the run in {str(folder)!r} has no checkpoint: its programs finished no round, or "
             f"gave another folder to `gossamer.join`; launch them again in a new folder"
         )
-    if asked.rounds is not None and asked.rounds < start[1]:
-        raise ConfigError(f"--rounds {asked.rounds}: {start[1]} are done; give as many or more")
+    run_id, rounds_done = start
+    if asked.rounds is not None and asked.rounds < rounds_done:
+        raise ConfigError(f"--rounds {asked.rounds}: {rounds_done} are done; give as many or more")
     FolderLock(folder).release()  # which refuses before anything is changed
     earlier = read_summary(folder)
     stored = peek_state(folder / STORE)
     clear(folder)
     (folder / SUMMARY).unlink(missing_ok=True)
     _write_settings(folder, asked)
-    common_round = None if method.num_syncers else start[1]
+    common_round = None if method.num_syncers else rounds_done
     offsets = step_offsets(folder, asked.workers, new, common_round)
-    return ProgramPlan(asked, folder, start[0], offsets, start[1], earlier, stored)
+    return ProgramPlan(asked, folder, run_id, offsets, rounds_done, earlier, stored)
 
 
 def _with_values_of(asked: LaunchedProgram, stored: Mapping[str, Any]) -> LaunchedProgram:

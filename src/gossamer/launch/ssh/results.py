@@ -30,7 +30,7 @@ def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None
     flags += [f"--include={pattern}" for pattern in wanted]
     transfer.fetch(node, "run", folder, *flags, "--exclude=*")
     if with_model:
-        _lead_recipes_here(folder, node.record)
+        _localize_recipe_paths(folder, node.record)
 
 
 def fetch_checkpoints(folder: Path, nodes: list[Node]) -> bool:
@@ -58,16 +58,17 @@ def fetch_checkpoints(folder: Path, nodes: list[Node]) -> bool:
     return True
 
 
-def _lead_recipes_here(folder: Path, record: HostsRecord) -> None:
+def _localize_recipe_paths(folder: Path, record: HostsRecord) -> None:
     """Turn a delivered recipe's paths from a host's code and data to those of this machine."""
-    folders = {rf"{re.escape(record.remote)}/site-\d+/{CODE}": record.directory}
+    local_by_pattern = {rf"{re.escape(record.remote)}/site-\d+/{CODE}": record.directory}
     for version, source in zip(record.data_versions, record.data.values(), strict=True):
-        folders[version] = source.parent
+        local_by_pattern[version] = source.parent  # a host's copy is in a folder of that name
     for path in (folder / DELIVERED).rglob(DELIVERED_RECIPE):
         text = path.read_text("utf-8")
-        for there, here in folders.items():
-            opening = json.dumps(str(here)).removesuffix('"')
-            text = opening.join(re.split(rf'"[^"]*/{there}', text))
+        for pattern, local in local_by_pattern.items():
+            # The start of a JSON string is replaced; `re.sub` would interpret its backslashes.
+            new_start = json.dumps(str(local)).removesuffix('"')
+            text = new_start.join(re.split(rf'"[^"]*/{pattern}', text))
         path.write_text(text, "utf-8")
 
 

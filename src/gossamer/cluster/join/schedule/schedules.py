@@ -68,12 +68,12 @@ class EpochPlan:
     def _steps_alone(self) -> int:
         return -(-self.batches // self.accumulate)
 
-    def clock_for(self, given: object, made_for: MadeFor) -> ScheduleClock | None:
-        """Return the conversion from the run's steps to those that the `given` schedulers count.
+    def clock_for(self, schedulers: object, made_for: MadeFor) -> ScheduleClock | None:
+        """Return the conversion from the run's steps to those that the schedulers count.
 
         Returns None if they count the run's steps already.
         """
-        lengths = list(filter(None, map(stated_length, schedulers_in(given))))
+        lengths = list(filter(None, map(stated_length, schedulers_in(schedulers))))
         if made_for != "alone" and any(map(self._fits_run, lengths)):
             return None
         # A schedule may also be stepped in every batch, or be sized by the site's accumulation.
