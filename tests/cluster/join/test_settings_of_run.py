@@ -10,23 +10,27 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 
 import gossamer as gm
-from gossamer.cluster.coordinator.run_settings import method_of, settings_to_share
+from gossamer.cluster.coordinator.run_settings import fetch_settings, method_of, settings_to_share
+from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.commands.processes import user_loops_of
-from gossamer.commands.syncer import _job_of_run
+from gossamer.commands.syncer import _job_of_run, _wait_for_settings
 from gossamer.deployment import coordinator_of
-from gossamer.errors import ConfigError
+from gossamer.errors import ConfigError, Interrupted
 from gossamer.membership.protocol import RunSettings, decode, encode
 from gossamer.methods import FORMER_METHODS, METHODS, PRESETS
+from gossamer.migrations.releases import NEWEST
+from gossamer.utils.signals import signals_call
 from harnesses.joining import PATIENCE_S, serving
 from harnesses.polling import wait_until
 from harnesses.ports import reserve_address, reserve_port
@@ -168,6 +172,23 @@ def test_a_continued_run_has_its_former_defaults_and_its_changes(tmp_path: Path)
     assert run.steps_completed == 2 * 2 + 2 * 3
 
 
+def test_a_run_of_0_5_keeps_its_release_through_every_restart(tmp_path: Path) -> None:
+    settings = planned(tmp_path, "diloco")
+
+    def release_after_start() -> str:
+        with serving(settings) as address:
+            return asyncio.run(fetch_settings(address, None, None)).began_with
+
+    assert release_after_start() == NEWEST
+    with closing(Store(settings.store)) as store:
+        document = store.load()
+        assert document is not None
+        del document["began_before_0_6"]  # as 0.5.0 stored it
+        store.save(0, document)
+    # The second start reads what the first has stored.
+    assert [release_after_start(), release_after_start()] == ["0.5.0", "0.5.0"]
+
+
 def test_a_late_coordinator_is_waited_for(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     settings = planned(tmp_path, "diloco:inner_steps=2", workers=1, port=reserve_port())
 
@@ -193,6 +214,22 @@ def test_ctrl_c_ends_the_wait(caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(KeyboardInterrupt):
         program(address)
     signal.signal(signal.SIGINT, before)
+
+
+def test_a_signal_that_comes_together_with_the_settings_stops_a_syncer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @contextmanager
+    def signalled_at_the_end(*given: Any, **named: Any) -> Iterator[None]:
+        with signals_call(*given, **named):
+            yield
+            signal.raise_signal(signal.SIGTERM)
+
+    monkeypatch.setattr("gossamer.commands.syncer.signals_call", signalled_at_the_end)
+    with serving(planned(tmp_path, "decoupled_diloco")) as address:
+        link: Any = SimpleNamespace(coordinator=address, credentials=None, proxy=None)
+        with pytest.raises(Interrupted, match="stopped while waiting for the coordinator"):
+            asyncio.run(_wait_for_settings(link, tied=False))
 
 
 RANK = """

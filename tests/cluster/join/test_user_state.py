@@ -33,7 +33,7 @@ from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.user_state import USER_FILE, StateSource, small_copy, user_tensors
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import CheckpointPlan
+from gossamer.membership.protocol import CheckpointPlan, Period
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.notices import Notices
 from harnesses.polling import wait_until
@@ -228,6 +228,16 @@ def test_the_coordinators_copy_has_the_small_objects_and_goes_back(
     for skip_data, expected in ((False, 2), (True, 9)):
         run.rollbacks = [SimpleNamespace(generation=2, to_round=2, skip_data=skip_data)]
         assert restored(7) == expected
+
+
+def test_the_copy_of_the_checkpoint_that_was_due_last_stays_until_the_next(tmp_path: Path) -> None:
+    plan = CheckpointPlan(periods=(Period(every=10),))
+    copies = StateCopies(tmp_path, generation=1, rollbacks=(), plan=plan)  # none is reported yet
+    for number in range(1, 20):
+        copies.keep(number, f"round {number}".encode())
+    assert copies.find(10) == b"round 10"
+    copies.keep(20, b"round 20")
+    assert copies.find(10) == b""
 
 
 @pytest.mark.parametrize("is_released", [False, True])
