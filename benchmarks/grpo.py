@@ -5,7 +5,7 @@
 A Llama of one layer is to count on from a digit: after "7" it should write "8 9 0". It is first
 trained on text that mostly miscounts. The reward is the share of right digits. Each run has its own
 linear schedule, and is scored by 10,000 new samples of its final model. Sites are real processes
-with default settings, so they divide each step's two prompts.
+with default settings. They divide a step's two prompts if the program accumulates them.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import tempfile
 from collections.abc import Callable
 from multiprocessing.context import ForkProcess
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from datasets import Dataset
@@ -32,7 +33,17 @@ from gossamer.integrations import GossamerCallback
 
 STEPS = 200  # of an epoch alone, with two prompts in each
 LENGTH = 3  # of a completion
-RUNS = ((1, 1.0), (1, 0.5), (2, 1.0), (2, 1.3))  # sites and epochs
+
+
+class Job(NamedTuple):
+    """A run's sites, and its program's epochs and gradient accumulation."""
+
+    sites: int
+    epochs: float
+    accumulation: int
+
+
+JOBS = (Job(1, 1.0, 1), Job(1, 0.5, 1), Job(2, 1.0, 2), Job(2, 1.0, 1), Job(2, 1.3, 1))
 
 
 def right_digits(prompts: list[str], completion_ids: list[list[int]], **_: object) -> list[float]:
@@ -54,7 +65,7 @@ def pretrained(config: LlamaConfig) -> LlamaForCausalLM:
     return model
 
 
-def train(folder: str, epochs: float, rate: float, seed: int) -> float:
+def train(folder: str, job: Job, rate: float, seed: int) -> float:
     """Return the mean reward after training."""
     torch.set_num_threads(1)
     torch.manual_seed(seed)
@@ -65,8 +76,10 @@ def train(folder: str, epochs: float, rate: float, seed: int) -> float:
         num_attention_heads=2, pad_token_id=10, eos_token_id=11, bos_token_id=None,
     )  # fmt: skip
     arguments = GRPOConfig(
-        f"{folder}/out", num_train_epochs=epochs, learning_rate=rate, seed=seed, num_generations=8,
-        per_device_train_batch_size=16, max_completion_length=LENGTH, use_cpu=True, bf16=False,
+        f"{folder}/out", num_train_epochs=job.epochs, learning_rate=rate, seed=seed,
+        per_device_train_batch_size=16 // job.accumulation, num_generations=8,
+        gradient_accumulation_steps=job.accumulation,
+        max_completion_length=LENGTH, use_cpu=True, bf16=False,
         gradient_checkpointing=False, report_to=[], save_strategy="no", disable_tqdm=True,
     )  # fmt: skip
     model, prompts = pretrained(config), list("0123456789") * 1000
@@ -80,10 +93,10 @@ def train(folder: str, epochs: float, rate: float, seed: int) -> float:
     return sum(right_digits(prompts, sampled[:, 1:].tolist())) / len(prompts)
 
 
-def site(folder: str, variables: dict[str, str], epochs: float, rate: float, seed: int) -> None:
+def site(folder: str, variables: dict[str, str], job: Job, rate: float, seed: int) -> None:
     os.environ.update(variables)
     os.dup2(2, 1)  # the standard output is for the table
-    Path(folder, "reward").write_text(f"{train(folder, epochs, rate, seed):.4f}")
+    Path(folder, "reward").write_text(f"{train(folder, job, rate, seed):.4f}")
 
 
 def command(*words: str) -> None:
@@ -99,7 +112,8 @@ def fork(work: Callable[..., None], *given: object) -> ForkProcess:
     return process
 
 
-def measure(sites: int, epochs: float, rate: float, seed: int) -> float:
+def measure(job: Job, rate: float, seed: int) -> float:
+    sites = job.sites
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     with tempfile.TemporaryDirectory() as folder:
@@ -113,7 +127,7 @@ def measure(sites: int, epochs: float, rate: float, seed: int) -> float:
             shared = {"GOSSAMER_COORDINATOR": address, "GOSSAMER_LISTEN": "127.0.0.1:0"}
             shared["GOSSAMER_FOLDER"] = f"{folder}/run"
             environments = [shared | {"GOSSAMER_WORKER": str(n)} for n in range(sites)]
-        for process in [fork(site, folder, each, epochs, rate, seed) for each in environments]:
+        for process in [fork(site, folder, each, job, rate, seed) for each in environments]:
             process.join()
             if process.exitcode:
                 sys.exit("a site has failed")
@@ -128,11 +142,13 @@ def main() -> None:
     parser.add_argument("--rates", type=float, nargs="+", default=[1e-4, 1e-3])
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     given = parser.parse_args()
-    print("| rate | sites | epochs | mean reward | by seed |\n|--:|--:|--:|--:|---|")
-    for rate, (sites, epochs) in itertools.product(given.rates, RUNS):
-        rewards = [measure(sites, epochs, rate, seed) for seed in given.seeds]
+    print("| rate | sites | epochs | accumulation | mean reward | by seed |")
+    print("|--:|--:|--:|--:|--:|---|")
+    for rate, job in itertools.product(given.rates, JOBS):
+        rewards = [measure(job, rate, seed) for seed in given.seeds]
         mean, each = sum(rewards) / len(rewards), ", ".join(f"{r:.3f}" for r in rewards)
-        print(f"| {rate:g} | {sites} | {epochs:g} | {mean:.3f} | {each} |")
+        cells = " | ".join(f"{value:g}" for value in (rate, *job))
+        print(f"| {cells} | {mean:.3f} | {each} |", flush=True)
 
 
 if __name__ == "__main__":
