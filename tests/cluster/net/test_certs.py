@@ -132,6 +132,16 @@ def test_certificates_that_end_soon_are_renewed_and_trust_the_old_ones(
     assert issue(new, 1, extend=True) == []
 
 
+def test_renewal_also_covers_the_certificates_that_are_not_asked_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patched:
+        patched.setattr("gossamer.cluster.net.certs.VALID_FOR", timedelta(days=5))
+        issue(tmp_path, 2, num_syncers=1, relay=True, sites=True)
+    renewed = {path.stem for path in issue(tmp_path, 1, extend=True)}
+    assert renewed == {"ca", "coordinator", "worker-0", "worker-1", "syncer-0", "relay", "sites"}
+
+
 def test_half_a_pair_is_not_overwritten(folder: Path, tmp_path: Path) -> None:
     torn = tmp_path / "torn"
     shutil.copytree(folder, torn)

@@ -111,10 +111,10 @@ def issue(
         num_workers: certificates for workers 0 .. num_workers - 1.
         hosts: further names and addresses to put into every certificate.
         num_syncers: certificates for syncers 0 .. num_syncers - 1.
-        relay: a certificate for `gossamer relay`; one that is there is renewed in any case.
+        relay: a certificate for `gossamer relay`.
         sites: a certificate for a shared `site.json`.
         extend: keep the keys and certificates that are there, write the missing ones, and renew
-            certificates that end soon. Renewed and old ones trust each other, so that the machines
+            all that end soon. Renewed and old ones trust each other, so that the machines
             of a run can get them one after the other.
 
     Returns the files written. Raises `ConfigError` where it would overwrite one.
@@ -129,7 +129,7 @@ def issue(
     names = [COORDINATOR, *(peer_name(peer_id, num_workers) for peer_id in peer_ids)]
     alternatives = [_alternative(host) for host in hosts]
     present = sorted(p.name for p in folder.glob("*.pem")) if folder.is_dir() else []
-    names += [RELAY_NAME] if relay or f"{RELAY_NAME}.pem" in present else []
+    names += [RELAY_NAME] if relay else []
     names += [SITES_NAME] if sites else []
     if present and not extend:
         raise ConfigError(
@@ -147,7 +147,8 @@ def issue(
     if extend:
         authority, key = _load_authority(folder)
         editions = read_editions(folder, _authority_id(authority))
-        existing = [name for name in ("ca", *names) if f"{name}.pem" in present]
+        stems = [name.removesuffix(".pem") for name in present]
+        existing = [s for s in stems if s in ("ca", COORDINATOR) or _REVOCABLE.fullmatch(s)]
         written += _renew([folder / f"{name}.pem" for name in existing], authority, key)
         names = [name for name in names if name not in existing]
     else:
