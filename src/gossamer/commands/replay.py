@@ -68,7 +68,7 @@ def replay(
     With --set the run is repeated with another setting, such as a learning rate, and with the same
     events. With --without it is simulated with the remaining failures.
 
-    If the run was not started by `gossamer launch`, give its RECIPE, too. The run's own
+    If the run was started from site files or with --hosts, give its RECIPE, too. The run's own
     settings, such as those given to `gossamer prepare`, replace the recipe's.
 
     Examples:

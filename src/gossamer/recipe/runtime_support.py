@@ -77,8 +77,8 @@ def unmeasured(recipe: Recipe) -> str | None:
     if not named:
         return None
     return (
-        f"this run ignores {_listed(named)}: only `gossamer launch` has the checkpoints of all "
-        f"workers in one folder. Each worker evaluates its own model"
+        f"this run ignores {_listed(named)}: only `gossamer launch` without --hosts has the "
+        f"checkpoints of all workers in one folder. Each worker evaluates its own model"
     )
 
 
