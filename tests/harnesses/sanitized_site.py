@@ -74,7 +74,8 @@ class Checked:
         steps: of its last attempt: the rounds completed before each, and where the loop's thread
             has waited for the device since the step before.
         updates: the calls of `run.step` in that attempt that have changed the largest matrix.
-        staged: the bytes that each of those calls has copied to pinned memory.
+        staged: the bytes that each of those calls has copied to pinned memory, for each byte of
+            that matrix which it has changed.
         weights: the sum of each parameter at the end.
     """
 
@@ -82,7 +83,7 @@ class Checked:
     streams: int
     steps: list[tuple[int, list[str]]]
     updates: int
-    staged: list[int]
+    staged: list[float]
     weights: list[float]
 
     def waits_by_round(self) -> list[tuple[list[str], int]]:
@@ -211,7 +212,7 @@ class _PlannedError(Exception):
 def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
     steps: list[tuple[int, list[str]]] = []
     updated: list[int] = []  # the numbers of steps
-    staged: list[int] = []
+    staged: list[float] = []
     options: dict[str, Any] = {"worker": 0, "state_on": case.state_on}
     if case.saves:
         options |= {"folder": folder, "checkpoint_every": 1}
@@ -224,8 +225,9 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
             round_, before = run.rounds_completed, _peek(model)
             toy_device.staged.clear()
             run.step(loss)
-            if not torch.equal(before, _peek(model)):
-                staged.append(sum(toy_device.staged))
+            changed = before[before != _peek(model)]
+            if changed.numel():
+                staged.append(sum(toy_device.staged) / changed.nbytes)
                 updated.append(len(steps))
             waits, sanitizer.waits = sanitizer.waits, []
             steps.append((round_, [at for thread, at in waits if thread == "MainThread"]))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harnesses.sanitized_site import WIDTH, Case, run_sanitized
+from harnesses.sanitized_site import Case, run_sanitized
 from harnesses.tiers import scheduled
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
@@ -39,7 +39,8 @@ def test_no_streams_race(name: str, tmp_path: Path) -> None:
         assert rank.updates > 1  # the last may be the final average
         assert rank.weights == of_other_site
         if case.state_on == "host":  # later updates are decoded into pinned memory
-            assert min(rank.staged[:-1]) < WIDTH**2 / 10 < rank.staged[0]
+            # There is a block for one of the two fragments, which one step may both apply.
+            assert min(rank.staged[:-1]) < 0.75 < rank.staged[0]
         first_round, _ = rank.steps[0]
         assert first_round > 0 or not case.rejoins
 
