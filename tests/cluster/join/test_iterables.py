@@ -246,6 +246,7 @@ def test_interleaved_sites_pass_the_places_in_order_even_after_a_resume_with_oth
 
 
 @pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.filterwarnings("ignore:The `srun` command is available")  # where Slurm is installed
 def test_fabric_sets_a_loader_up_before_or_after(is_first, monkeypatch):
     fabric = pytest.importorskip("lightning_fabric").Fabric(accelerator="cpu", devices=1)
     fabric.strategy.distributed_sampler_kwargs = {"num_replicas": 2, "rank": 1}
