@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -15,22 +16,15 @@ from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import simulate
 
 SITES = 4
-INNER_STEPS = 30  # as the default has; all methods' runs are counted in such rounds
-STEP_S = 0.2  # of the fastest sites
+STEP_S = 0.2  # of the fastest sites, whose steps have one micro-batch each
 PAYLOAD_SHARE = (MTU - 52) / (MTU + 14)  # of a link, beside the headers of TCP, IP and Ethernet
 
-# On slow links the manual advises longer rounds than the presets' own. DiLoCo has no preset, and
-# gets their rules by hand.
+# DiLoCo has no preset, and gets the presets' rules by hand.
 METHODS: dict[str, dict[str, Any]] = {
     "recommended": {},
-    "diloco": {
-        "inner_steps": INNER_STEPS,
-        "codec": "int8",
-        "outer": "auto",
-        "step_factor": "always",
-    },
-    "factored_gossip-auto": {"inner_steps": INNER_STEPS},
-    "gasloc-auto": {"inner_steps": INNER_STEPS, "local_steps": "by_time"},
+    "diloco": {"inner_steps": 12, "codec": "int8", "outer": "auto", "step_factor": "always"},
+    "factored_gossip-auto": {},
+    "gasloc-auto": {"local_steps": "by_time"},
 }
 
 
@@ -40,7 +34,7 @@ class Condition:
 
     Args:
         transfer_steps: the time that the model in fp32 takes on each site's link, in steps.
-        kills: a site, and the time of its SIGKILL as a share of the run of one site alone.
+        kills: a site, and the time of its SIGKILL as a share of a run without waits.
     """
 
     transfer_steps: tuple[float, ...]
@@ -68,7 +62,7 @@ class Entry:
     condition: str
     method: str
     seed: int
-    rounds: int
+    steps: int
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -85,16 +79,10 @@ class Entry:
         return gm.build_method(self.method, self.settings).num_syncers
 
     @property
-    def tokens(self) -> int | None:
-        """Return `train.tokens` where learners end together: as many as `diloco` trains on."""
-        tokens = SITES * self.rounds * INNER_STEPS * llama.TOKENS_PER_STEP
-        return tokens if self.num_syncers else None
-
-    @property
     def kills(self) -> list[tuple[int, float]]:
         """Return each killed site, and the seconds from the run's first step to its kill."""
-        alone_s = self.rounds * INNER_STEPS * STEP_S
-        return [(site, share * alone_s) for site, share in CONDITIONS[self.condition].kills]
+        ideal_s = self.steps * STEP_S
+        return [(site, share * ideal_s) for site, share in CONDITIONS[self.condition].kills]
 
 
 def predicted_goodput(entry: Entry, restarts_s: list[float]) -> float:
@@ -118,10 +106,14 @@ def predicted_goodput(entry: Entry, restarts_s: list[float]) -> float:
         numerics="none",
         listener=NullListener(),
     )
-    method = gm.build_method(entry.method, entry.settings)
+    method = gm.build_method(entry.method, entry.settings).with_batch_divisor(SITES)
+    rounds = math.ceil(entry.steps / method.inner_steps)
+    tokens = None
+    if entry.num_syncers:  # its learners end together, when the data is used up
+        tokens = SITES * entry.steps * llama.TOKENS_PER_MICRO_BATCH
     return run(
         method=method,
-        training=gm.Training(workers=SITES, rounds=entry.rounds, tokens=entry.tokens),
+        training=gm.Training(workers=SITES, rounds=rounds, tokens=tokens, global_batch="grow"),
         network=network(workers=links),
         timing=gm.Timing(step_time=STEP_S, speeds=condition.speeds),
         faults=gm.Faults(crashes=crashes),

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import lzma
 import math
-from collections.abc import Iterator
 from functools import cache
 from importlib import resources
 
 import torch
 from torch import Tensor
 from torch.nn.functional import cross_entropy
+from torch.optim.lr_scheduler import LambdaLR
 
 from gossamer.tasks.models.llama import Llama, LlamaShape
 
-BATCH_SIZE = 4
+MICRO_BATCH = 4
+ACCUMULATE = 4
+BATCH_SIZE = ACCUMULATE * MICRO_BATCH
 SEQUENCE_LENGTH = 32
-TOKENS_PER_STEP = BATCH_SIZE * SEQUENCE_LENGTH
+TOKENS_PER_MICRO_BATCH = MICRO_BATCH * SEQUENCE_LENGTH
 HELD_OUT = 256  # sequences
 
 
@@ -29,11 +31,11 @@ def sequences() -> Tensor:
     return rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
 
 
-def batches(seed: int) -> Iterator[Tensor]:
-    """Yield random batches without end."""
-    rows, generator = sequences()[HELD_OUT:], torch.Generator().manual_seed(seed)
-    while True:
-        yield rows[torch.randint(len(rows), (BATCH_SIZE,), generator=generator)].long()
+def examples(seed: int, num_steps: int) -> Tensor:
+    """Return the rows of an epoch of so many optimizer steps, in random order."""
+    rows = sequences()[HELD_OUT:]
+    order = torch.randperm(len(rows), generator=torch.Generator().manual_seed(seed))
+    return rows[order[: num_steps * BATCH_SIZE]].long()
 
 
 def make_model(seed: int) -> Llama:
@@ -45,26 +47,37 @@ def loss_of(model: Llama, batch: Tensor) -> Tensor:
     return cross_entropy(model(batch[:, :-1]).flatten(0, 1), batch[:, 1:].flatten())
 
 
-class Training:
-    """AdamW with warm-up, a cosine schedule and clipping, for the sites and for one alone."""
+def make_optimizer(model: Llama, learning_rate: float) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(model.parameters(), lr=learning_rate, fused=True)
 
-    def __init__(self, model: Llama, learning_rate: float, num_steps: int) -> None:
-        self.model = model
-        self.optimizer = torch.optim.AdamW(model.parameters(), lr=learning_rate, fused=True)
-        self.scheduler = torch.optim.lr_scheduler.LambdaLR(
-            self.optimizer,
-            lambda step: min(20 * step / num_steps, math.cos(math.pi / 2 * step / num_steps) ** 2),
-        )
 
-    def step(self, batch: Tensor) -> Tensor:
-        """Take one optimizer step, and return the batch's loss."""
-        self.optimizer.zero_grad()
-        loss = loss_of(self.model, batch)
-        loss.backward()
-        torch.nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
-        self.optimizer.step()
-        self.scheduler.step()
-        return loss
+def make_scheduler(optimizer: torch.optim.Optimizer, num_steps: int) -> LambdaLR:
+    """Return a cosine schedule with a warm-up of 5 %."""
+
+    def factor(step: int) -> float:
+        progress = step / num_steps
+        return min(20 * progress, math.cos(math.pi / 2 * progress) ** 2)
+
+    return LambdaLR(optimizer, factor)
+
+
+def update(model: Llama, optimizer: torch.optim.Optimizer, scheduler: LambdaLR) -> None:
+    """Take one optimizer step with the clipped gradient."""
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    scheduler.step()
+    optimizer.zero_grad()
+
+
+def trained_alone(seed: int, learning_rate: float, num_steps: int) -> Llama:
+    """Return the model of the sites' program on one machine, without Gossamer."""
+    model = make_model(seed)
+    optimizer = make_optimizer(model, learning_rate)
+    scheduler = make_scheduler(optimizer, num_steps)
+    for batch in examples(seed, num_steps).split(BATCH_SIZE):
+        loss_of(model, batch).backward()
+        update(model, optimizer, scheduler)
+    return model
 
 
 @torch.no_grad()
@@ -77,7 +90,7 @@ class Task:
     """The same model and data for the simulator."""
 
     unit = "tokens"
-    units_per_batch = TOKENS_PER_STEP
+    units_per_batch = TOKENS_PER_MICRO_BATCH
 
     def build(self) -> Llama:
         return make_model(0)
@@ -86,7 +99,7 @@ class Task:
         return loss_of(model, batch)
 
     def train_batch(self, worker: int, step: int) -> Tensor:
-        return next(batches(hash((worker, step))))
+        return examples(hash((worker, step)), 1)[:MICRO_BATCH]
 
     def eval_batches(self) -> list[Tensor]:
         return [sequences()[:HELD_OUT].long()]

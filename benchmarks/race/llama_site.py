@@ -1,4 +1,4 @@
-"""One site of the race: a user's loop around `gm.join`, with paced steps and snapshots."""
+"""One site of the race: a user's loop around `gm.join`, for one epoch of paced steps."""
 
 from __future__ import annotations
 
@@ -9,35 +9,43 @@ from pathlib import Path
 from typing import Any
 
 import llama
-from safetensors.torch import save_file
+from torch.utils.data import DataLoader
 
 import gossamer as gm
 
 
 def main(
-    method: str, settings: dict[str, Any], seed: int, learning_rate: float, step_s: float
+    *,
+    method: str,
+    settings: dict[str, Any],
+    seed: int,
+    steps: int,
+    learning_rate: float,
+    micro_batch_s: float,
 ) -> None:
     model = llama.make_model(seed)
-    llama.sequences()
-    ready = time.monotonic()
-    run = gm.join(method=gm.build_method(method, settings), model=model, seed=seed)
-    Path(f"ready-{run.worker}.txt").write_text(str(ready))
-    training = llama.Training(model, learning_rate, run.num_steps)
-    run.use(model, optimizer=training.optimizer, scheduler=training.scheduler)
-    with run, Path(f"steps-{run.worker}.jsonl").open("a", buffering=1) as log:
-        for batch in llama.batches(hash((seed, run.worker, run.steps_completed))):
-            began, rounds = time.monotonic(), run.rounds_completed
-            loss = training.step(batch)
-            time.sleep(max(0.0, began + step_s - time.monotonic()))
-            print(json.dumps([began, time.monotonic()]), file=log)
-            run.step(loss, num_samples=batch.numel())
-            if run.rounds_completed > rounds:
-                weights = {name: value.clone() for name, value in model.state_dict().items()}
-                name = f"snapshot-{run.rounds_completed}-{run.worker}.safetensors"
-                save_file(weights, "new-" + name, metadata={"time": str(time.monotonic())})
-                Path("new-" + name).replace(name)  # a kill leaves no torn snapshot
-            if run.over:
-                break
+    optimizer = llama.make_optimizer(model, learning_rate)
+    loader = DataLoader(llama.examples(seed, steps), llama.MICRO_BATCH)
+    ready_s = time.monotonic()
+    run = gm.join(method=gm.build_method(method, settings), model=model, optimizer=optimizer)
+    Path(f"ready-{run.worker}.txt").write_text(str(ready_s))
+    accumulate = run.accumulation(llama.ACCUMULATE)
+    loader, scheduler = run.prepare(loader, llama.make_scheduler(optimizer, steps))
+    for _ in run.epochs(1):
+        for count, batch in enumerate(loader, 1):
+            began_s = time.monotonic()
+            with Path(f"batches-{run.worker}.txt").open("a") as log:
+                print(began_s, file=log)
+            loss = llama.loss_of(model, batch)
+            (loss / accumulate).backward()
+            ends_step = count % accumulate == 0
+            if ends_step:
+                llama.update(model, optimizer, scheduler)
+            time.sleep(max(0.0, began_s + micro_batch_s - time.monotonic()))
+            if ends_step:
+                run.step(loss)
+    end = {"ended_s": time.monotonic(), "loss": llama.held_out_loss(model)}
+    Path(f"end-{run.worker}.json").write_text(json.dumps(end))
 
 
 if __name__ == "__main__":

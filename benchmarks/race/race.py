@@ -2,21 +2,23 @@
 
     python benchmarks/race/race.py runs/race
 
-It needs root. Each site runs a user's loop around a small Llama, with paced steps. The target is
-the final loss of one site that runs the same loop alone. Runs that `--results` has are not
-repeated, so the same command continues a stopped race, or only prints its table. The condition
-"convex" is Local MixVR's: see convex.py.
+It needs root. The sites divide one epoch of a user's loop around a small Llama, with paced steps.
+A run's speed-up is over one site alone that trains just long enough to end with the same loss. Runs
+that `--results` has are not repeated, so the same command continues a stopped race, or only prints
+its table. The condition "convex" is Local MixVR's: see convex.py.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import math
 import signal
 import sys
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
-from itertools import islice, pairwise, product
+from itertools import pairwise, product
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -25,12 +27,13 @@ import convex
 import llama
 import real_runs
 import torch
-from conditions import CONDITIONS, INNER_STEPS, METHODS, STEP_S, Entry, predicted_goodput
+from conditions import CONDITIONS, METHODS, STEP_S, Entry, predicted_goodput
 
 from gossamer.report.statistics import SeedMean
 from gossamer.testing.namespaces import missing
 
-RATES = (0.0009, 0.0013, 0.002, 0.003, 0.0045)
+RATES = (0.0013, 0.002, 0.003, 0.0045, 0.0068, 0.01)
+LENGTHS = (0.125, 0.25, 0.5, 0.75, 1.0, 1.5)  # of the runs of one site alone, in epochs
 TUNING_SEED = 9
 Row = dict[str, Any]
 
@@ -38,11 +41,13 @@ Row = dict[str, Any]
 class Race:
     """The runs of one length, and the file that keeps their results."""
 
-    def __init__(self, folder: Path, results: Path, rounds: int) -> None:
-        self.folder, self.results, self.rounds = folder, results, rounds
+    def __init__(self, folder: Path, results: Path, steps: int) -> None:
+        self.folder = folder
+        self.results = results
+        self.steps = steps
         lines = results.read_text().splitlines() if results.exists() else []
         self.rows: list[Row] = [json.loads(line) for line in lines]
-        self.learning_rate = min(RATES, key=lambda rate: self.alone(TUNING_SEED, rate))
+        self.learning_rate = self._best_rate(steps)
 
     def find(self, key: Row) -> Row:
         """Return the stored row with these values; an empty one if there is none."""
@@ -53,16 +58,27 @@ class Race:
         with self.results.open("a") as file:
             print(json.dumps(row), file=file)
 
-    def alone(self, seed: int, rate: float) -> float:
+    def alone(self, seed: int, epochs: float) -> tuple[float, float]:
+        """Return the seconds and the final loss of one site, at the best rate for this length."""
+        steps = round(epochs * self.steps)
+        time_s = steps * llama.ACCUMULATE * STEP_S
+        return time_s, self._loss_alone(seed, self._best_rate(steps), steps)
+
+    def _best_rate(self, steps: int) -> float:
+        return min(RATES, key=lambda rate: self._loss_alone(TUNING_SEED, rate, steps))
+
+    def _loss_alone(self, seed: int, rate: float, steps: int) -> float:
         """Return the final loss of one site. It waits for nothing, so its steps need no pacing."""
-        key = {"method": "alone", "seed": seed, "rounds": self.rounds, "learning_rate": rate}
+        key = {"method": "alone", "seed": seed, "steps": steps, "learning_rate": rate}
         if not self.find(key):
-            num_steps = self.rounds * INNER_STEPS
-            training = llama.Training(llama.make_model(seed), rate, num_steps)
-            for batch in islice(llama.batches(seed), num_steps):
-                training.step(batch)
-            self.add(key | {"loss": round(llama.held_out_loss(training.model), 4)})
+            model = llama.trained_alone(seed, rate, steps)
+            self.add(key | {"loss": round(llama.held_out_loss(model), 4)})
         return self.find(key)["loss"]
+
+    def speed_up(self, row: Row) -> float:
+        """Return the time of one site alone for a run's final loss, divided by the run's."""
+        runs = (self.alone(row["seed"], epochs) for epochs in LENGTHS)
+        return time_to(row["loss"], runs) / row["time_s"]
 
     def measure(self, entries: list[Entry], together: int) -> None:
         """Run the entries that are missing, in batches whose processes all start at one time."""
@@ -79,16 +95,20 @@ class Race:
         for entry, folder, restarts_s in zip(new, folders, restarts, strict=True):
             predicted = round(predicted_goodput(entry, restarts_s), 3)
             row = asdict(entry) | {"predicted": predicted, "restarts_s": restarts_s}
-            self.add(row | real_runs.figures(entry, folder))
+            self.add(row | real_runs.figures(folder))
             print(f"done: {folder}", file=sys.stderr)
 
 
-def time_to(target: float, curve: list[tuple[float, float]]) -> str:
-    """Return the seconds after which a curve first falls to a loss, interpolated."""
-    for (before_s, before), (after_s, after) in pairwise(curve):
-        if after <= target:
-            return f"{after_s - (after_s - before_s) * (target - after) / (before - after):.0f}"
-    return "never"
+def time_to(target: float, runs: Iterable[tuple[float, float]]) -> float:
+    """Return the seconds for a loss, between those of longer and longer runs; NaN outside them.
+
+    The loss falls about linearly in the logarithm of the time.
+    """
+    for (before_s, before), (after_s, after) in pairwise(runs):
+        if after <= target < before:
+            share = (before - target) / (before - after)
+            return before_s * (after_s / before_s) ** share
+    return math.nan
 
 
 def interval(values: list[float]) -> str:
@@ -102,28 +122,26 @@ def show(*cells: str) -> None:
 
 def race_on_text(options: argparse.Namespace, conditions: list[str]) -> None:
     """Run the methods in each condition, and print a row for each."""
-    race = Race(options.folder, options.results or options.folder / "race.jsonl", options.rounds)
-    targets = [race.alone(seed, race.learning_rate) for seed in options.seeds]
+    race = Race(options.folder, options.results or options.folder / "race.jsonl", options.steps)
     for method in options.methods:
         runs = product(conditions, options.seeds)
-        race.measure([Entry(c, method, seed, options.rounds) for c, seed in runs], options.together)
+        race.measure([Entry(c, method, seed, options.steps) for c, seed in runs], options.together)
     print(f"All have the learning rate that is best for one site, {race.learning_rate:g}.\n")
-    headings = ["condition", "method", "goodput", "predicted", "seconds to the target, by seed"]
-    show(*headings, "seconds in all", "final loss")
+    show("condition", "method", "goodput", "simulated", "seconds", "final loss", "speed-up")
     show(*["---"] * 7)
-    alone_s = f"{options.rounds * INNER_STEPS * STEP_S:.0f}"
-    show("", "one site alone", "100%", "", alone_s, alone_s, interval(targets))
+    for name, epochs in [("one site alone", 1.0), ("the same, a quarter of the data", 0.25)]:
+        times_s, losses = zip(*(race.alone(seed, epochs) for seed in options.seeds), strict=True)
+        show("", name, "", "", f"{mean(times_s):.0f}", interval(list(losses)), "1")
     for condition, method in product(conditions, options.methods):
-        entries = [Entry(condition, method, seed, options.rounds) for seed in options.seeds]
+        entries = [Entry(condition, method, seed, options.steps) for seed in options.seeds]
         rows = [race.find(asdict(entry)) for entry in entries]
-        curves = [row["curve"] for row in rows]
         show(
             condition,
             f"`{method}`",
             *(f"{mean(row[key] for row in rows):.0%}" for key in ("goodput", "predicted")),
-            ", ".join(map(time_to, targets, curves)),
-            f"{mean(curve[-1][0] for curve in curves):.0f}",
-            interval([curve[-1][1] for curve in curves]),
+            f"{mean(row['time_s'] for row in rows):.0f}",
+            interval([row["loss"] for row in rows]),
+            ", ".join(f"{race.speed_up(row):.1f}" for row in rows),
         )
 
 
@@ -136,7 +154,7 @@ def main() -> None:
     parser.add_argument("--results", type=Path, help="default: race.jsonl in the folder")
     parser.add_argument("--conditions", nargs="+", choices=conditions, default=conditions)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
-    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--steps", type=int, default=360, help="optimizer steps in the epoch")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--together", type=int, default=1, help="runs of a method at one time")
     options = parser.parse_args()

@@ -9,24 +9,24 @@ import time
 from pathlib import Path
 from typing import Any
 
-import llama
 from conditions import CONDITIONS, SITES, STEP_S, Entry
-from safetensors import safe_open
-from safetensors.torch import load_file
 from sites import sites_on
 
 
 def run(entry: Entry, learning_rate: float, folder: Path) -> list[float]:
     """Run an entry, and return the seconds from each kill until the site called `gm.join` again."""
     condition = CONDITIONS[entry.condition]
-    flags = f"--method {entry.written_method} --workers {SITES} --rounds {entry.rounds}"
-    flags += f" --set seed={entry.seed}"
-    if entry.tokens:
-        flags += f" --set train.tokens={entry.tokens}"
+    flags = f"--method {entry.written_method} --workers {SITES} --set seed={entry.seed}"
 
     def program(site: int) -> list[str]:
-        options = {"method": entry.method, "settings": entry.settings, "seed": entry.seed}
-        options |= {"learning_rate": learning_rate, "step_s": STEP_S / condition.speeds[site]}
+        options = {
+            "method": entry.method,
+            "settings": entry.settings,
+            "seed": entry.seed,
+            "steps": entry.steps,
+            "learning_rate": learning_rate,
+            "micro_batch_s": STEP_S / condition.speeds[site],
+        }
         return [str(Path(__file__).resolve().with_name("llama_site.py")), json.dumps(options)]
 
     if folder.exists():  # of an interrupted race
@@ -36,7 +36,7 @@ def run(entry: Entry, learning_rate: float, folder: Path) -> list[float]:
         sites.start_servers(flags.split(), entry.num_syncers)
         for site in range(SITES):
             sites.start_site(site, program(site))
-        sites.wait(lambda: any(folder.glob("steps-*")))
+        sites.wait(lambda: any(folder.glob("batches-*")))
         began = time.monotonic()
         for site, after_s in entry.kills:
             sites.wait(lambda due=began + after_s: time.monotonic() >= due)
@@ -47,30 +47,22 @@ def run(entry: Entry, learning_rate: float, folder: Path) -> list[float]:
     return [float((folder / f"ready-{site}.txt").read_text()) - at for site, at in killed.items()]
 
 
-def figures(entry: Entry, folder: Path) -> dict[str, Any]:
-    """Return a finished run's goodput, each site's share of time in steps, and its loss curve.
+def figures(folder: Path) -> dict[str, Any]:
+    """Return a finished run's goodput, each site's micro-batches, and its time and final loss.
 
-    A point of the curve is the mean of the sites' weights after a round, at the time when the last
-    site had them.
+    The time lasts from the first step until all sites have the final model.
     """
-    steps = [
-        [json.loads(line) for line in (folder / f"steps-{site}.jsonl").read_text().splitlines()]
-        for site in range(SITES)
-    ]
-    began = min(own[0][0] for own in steps)
-    model = llama.make_model(entry.seed)
-    curve = [(0.0, llama.held_out_loss(model))]
-    for index in range(1, entry.rounds + 1):
-        files = sorted(folder.glob(f"snapshot-{index}-*"))
-        weights = [load_file(file) for file in files]
-        model.load_state_dict(
-            {key: sum(w[key] for w in weights) / len(files) for key in weights[0]}
-        )
-        ended = max(float(safe_open(file, "pt").metadata()["time"]) for file in files)
-        curve.append((ended - began, llama.held_out_loss(model)))
+    starts = [(folder / f"batches-{site}.txt").read_text().split() for site in range(SITES)]
+    ends = [json.loads((folder / f"end-{site}.json").read_text()) for site in range(SITES)]
+    losses = {end["loss"] for end in ends}
+    if len(losses) > 1:
+        raise RuntimeError(f"the sites ended with different models: see {folder}")
+    began_s = min(float(own[0]) for own in starts)
+    ended_s = max(end["ended_s"] for end in ends)
     percent = re.findall(r"goodput (\d+)%", (folder / "coordinator.log").read_text())[-1]
     return {
         "goodput": int(percent) / 100,
-        "training": [round(sum(b - a for a, b in own) / curve[-1][0], 3) for own in steps],
-        "curve": [(round(time_s, 2), round(loss, 4)) for time_s, loss in curve],
+        "micro_batches": [len(own) for own in starts],
+        "time_s": round(ended_s - began_s, 1),
+        "loss": round(losses.pop(), 4),
     }
