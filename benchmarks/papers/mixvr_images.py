@@ -10,7 +10,7 @@ few minutes of work and stops; call it until it exits with 3, which says that no
 
 Suites. "mnist": Fashion-MNIST, M = 4, a network of two convolutions, batches of 4, two epochs (7500
 batches per worker). "resnet": the same images halved to 14 x 14, M = 8, resnet8 with batch
-normalisation, batches of 16, half an epoch (234 batches per worker), one seed; it stands for
+normalisation, batches of 16, half an epoch (234 batches per worker); it stands for
 CIFAR-10 with ResNet-18, which two cores do not bear.
 
 How. The trainings of "resnet" are the simulator's. Those of "mnist" train all their replicas, seeds

@@ -63,7 +63,6 @@ groups:
         annotations:
           summary: "An update of {{ $labels.site }} was rejected. Check its data and hardware."
 
-      # No `for`: the recent loss is already the lowest of three rounds.
       - alert: GossamerError
         expr: |
           gossamer_problem_age_seconds{severity="error"} < 900
@@ -72,6 +71,7 @@ groups:
         annotations:
           summary: "{{ $labels.site }} reports {{ $labels.code }}. See `gossamer status`."
 
+      # No `for`: the recent loss is already the lowest of three rounds.
       - alert: GossamerLossRising
         expr: |
           gossamer_loss_recent

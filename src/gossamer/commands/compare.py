@@ -129,7 +129,7 @@ def compare(
 ) -> None:
     """Run one recipe with several methods, settings or seeds, and compare the results.
 
-    If the recipe changes the inner steps, the outer learning rate or the outer momentum, the change
+    If the recipe changes the inner steps, the codec, or the outer learning rate or momentum, that
     applies to all methods. Other settings of its method do not. Without --method only the recipe's
     own method runs. If a run fails, the others continue. If a run's inner steps differ from the
     recipe's, its rounds are adjusted to keep the total number of steps.

@@ -55,9 +55,9 @@ def export(
 ) -> None:
     """Write the newest model of a run, from what its workers have saved.
 
-    Older rounds and superseded results are never mixed in. The output names the round, the workers
-    that were used, and those that were left out. No GPU is needed. `transformers` can load the
-    models of the task causal_lm; others are written to model.safetensors.
+    The output names the round, the workers that were used, and those that were left out. No GPU is
+    needed. `transformers` can load the models of the task causal_lm, and those of programs that use
+    it or PEFT; others are written to model.safetensors.
 
     Examples:
 

@@ -430,7 +430,7 @@ def worker(
     The recipe must be the same as the coordinator's. If the worker is started again, it continues
     from its checkpoint or copies the state of another worker.
 
-    With decoupled_diloco, more workers than the recipe has can join at any time.
+    With the default method and some others, more workers than the recipe has can join.
 
     Examples:
 

@@ -28,7 +28,7 @@ def stop(
     proxy: ProxyOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Stop a run: all workers finish the same round, save a checkpoint, and exit.
+    """Stop a run: the workers finish a round, save a checkpoint, and exit.
 
     Their exit code is 130. The run can be resumed without losing a step. If rounds take 5 s or
     more, each gossip worker ends after its own current round, and one round may be repeated. If the

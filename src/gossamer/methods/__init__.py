@@ -88,7 +88,7 @@ RECOMMENDED = "recommended"
 WITHOUT_SYNCER = "diloco:codec=int8,outer=auto"
 """The method to take if no machine can hold that preset's syncer."""
 
-# Rounds cannot adapt to the links here. These are as long as the default's merges on fast links.
+# Rounds cannot adapt to the links here. The default merges about as often on four fast sites.
 _DEFAULTS_RULES = {"inner_steps": 12, "outer": "auto", "step_factor": "always"}
 
 AUTO_PRESETS = (RECOMMENDED, "factored_gossip-auto", "gasloc-auto")

@@ -18,7 +18,7 @@ Update      The default rule, without `due_steps` (`gossamer.comm.syncers.merge_
             Changing buffers are averaged once in a round. The final model is Theta.
 
             The preset has `merge_every` = "auto": the run's length and a merge's cost give an
-            interval of at most H (`gossamer.mixing.interval`), and such merges have no momentum
+            interval of at most H (`gossamer.mixing.interval`), and frequent merges have no momentum
             (`gossamer.comm.syncers.outer_step`). Its `step_factor` raises the inner rate where
             learners divide a fixed amount of data (`gossamer.training.step_factor`).
             Its codecs are "auto": three levels, or int4 with one merge in a round. Learners and

@@ -1,6 +1,6 @@
 """The rule of `outer = "auto"`: an outer learning rate and momentum for the size of a run.
 
-docs/explanation/outer-settings.md has the sweep that it comes from, and its checks.
+It comes from benchmarks/outer_sweep.py, and benchmarks/outer_settings.py checks it.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 `question` holds the settings. `estimate` simulates a few rounds of each method without numerics and
 extrapolates, `search` finds its best inner steps and codec, and `decision` recommends a method.
-`rank_costs` has all measured constants. `network_costs` says what distance and a relay cost.
+`rank_costs` has a rank's measured costs. `network_costs` says what distance and a relay cost.
 `evidence` scales published losses to the planned run, and `scaling` turns them into extra tokens.
 `start` writes the commands that start a planned run.
 

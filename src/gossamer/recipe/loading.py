@@ -373,7 +373,7 @@ def split_method(text: str) -> tuple[str, dict[str, Any]]:
 def variant(recipe: Recipe, text: str, *, base: Path | None = None) -> Recipe:
     """Return `recipe` with another method, written NAME or NAME:key=value,key=value.
 
-    The hyperparameters that methods share (inner steps, outer learning rate, outer momentum) come
+    The hyperparameters that methods share (inner steps, codec, outer rate and momentum) come
     from the recipe where it has other values than its method's defaults, then a preset's own
     settings, then those written. Lists are joined by "+": mix2_subset=embedding+head.
 

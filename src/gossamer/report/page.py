@@ -53,7 +53,7 @@ _THINNED = "a long run, so the curves of older rounds are thinned, and there is 
 _TERMS = {  # by the heading of a column
     "utilisation": "the share of the time in which the workers train, and do not wait",
     "goodput": "the share of all sites' time whose work reaches the model, which outages lower",
-    "consensus\nL2": "the squared distance of the workers' weights from their mean; 0: identical",
+    "consensus\nL2": "the mean squared distance between two workers' weights; 0: identical",
     "JS\ndistance": "how much the workers' predictions differ (Jensen-Shannon); 0: identical",
 }
 _PAUSE_MS = 2000  # between two updates of a live page

@@ -100,8 +100,8 @@ class DatasetSource:
     """A map-style `torch.utils.data.Dataset` of (image, class) pairs; items are read when needed.
 
     An image is a tensor [C, H, W] or [H, W], or an array or picture [H, W] or [H, W, C]. Bytes are
-    scaled to [0, 1], other values are left as they are. Items that differ from one reading to the
-    next (random augmentation) make runs that cannot be repeated.
+    scaled to [0, 1], other values are left as they are. A run with random augmentation repeats
+    only if that draws from PyTorch's generator.
 
     Raises `ConfigError` where the data set has no length or its items are something else.
     """

@@ -24,7 +24,8 @@ NO_DATA = (ConfigError, OSError, LookupError)  # errors of a task whose data are
 STALE = (
     "the running statistics of batch normalisation are gathered before the workers' weights are "
     "averaged, and may not fit the final model; before you use it, renew them on training data "
-    "with torch.optim.swa_utils.update_bn(loader, model), using a loader that is not prepared"
+    "with torch.optim.swa_utils.update_bn(loader, model), using a loader that is not prepared, "
+    "and save the model yourself"
 )
 
 

@@ -32,7 +32,8 @@ def own_optimizer(
     if "closure" in needed:
         raise ConfigError(
             f"{reference}: {kind.__name__} computes the loss several times in a step, which is not "
-            f"possible here; choose one whose step() needs no closure"
+            f"possible here; choose one whose step() needs no closure, or use it in your own loop, "
+            f"with `gm.join`"
         )
     if hasattr(kind, "train") and hasattr(kind, "eval"):
         raise ConfigError(

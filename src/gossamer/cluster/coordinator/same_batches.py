@@ -35,7 +35,7 @@ class SameBatches:
             f"workers {min(twin, worker)} and {max(twin, worker)} have the same losses step by "
             f"step: they train on the same batches, and one of them adds nothing. Give each its "
             f"own part of the data, by its index (with `gm.join`: `run.worker` of "
-            f"`run.num_workers`, known before `with`)"
+            f"`run.num_workers`, known before `with`), or let `run.prepare` divide the loader"
         )
 
 

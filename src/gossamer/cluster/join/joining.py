@@ -113,7 +113,7 @@ def join(
         method: the training method. Needed only for one that you have written, as no code is taken
             from the coordinator.
         model: updated in place. Its trainable parameters become views of one flat vector if they
-            are fp32 on the CPU; otherwise they are copied from and to it in each round. The model
+            are fp32 on the CPU; otherwise they are copied from and to it for exchanges. The model
             may be moved or cast later, but names and shapes of its parameters must not change.
             Until the run is entered it may be empty, on the meta device, or left to `Run.use`.
             Several models go in a dict or list. Parameters that the optimizers train outside the

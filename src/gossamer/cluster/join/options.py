@@ -82,7 +82,7 @@ class Options(LinkOptions):
             notify(
                 "batch_sizes",
                 f"averages weight the workers by batches of {sizes}; your program has to set its "
-                f"batch size to `run.batch_sizes[run.worker]` itself",
+                f"batch size in proportion to `run.batch_sizes[run.worker]` itself",
                 severity="info",
             )
         return Training(

@@ -184,7 +184,7 @@ class Registration(Run):
     def _has_own_data(self) -> bool:
         """True if the run or the program says that this site's data is its own.
 
-        Nothing that may quote an example then leaves the site.
+        Nothing that may quote an example then reaches the coordinator or another site.
         """
         data = self._declared_data
         reads_unshared = data is not None and not data.is_shared

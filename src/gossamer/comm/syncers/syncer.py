@@ -55,7 +55,7 @@ _KEPT_BYTES_MAX = 1 << 29
 class SyncerState(MethodState):
     """The checkpointed state of a syncer, the server that holds the global weights.
 
-    It is saved after each merge, before the result is broadcast.
+    A checkpoint of it follows a merge, and is taken before the result is broadcast.
 
     Args:
         point, momentum: the global weights and the outer momentum [P], or a `SyncerShare` of them.

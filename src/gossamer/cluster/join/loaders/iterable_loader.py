@@ -360,7 +360,8 @@ class BatchesLoader(IterableLoader):
             notify(
                 "ranks_read_alike",
                 "the site's ranks begin with the same batch, and only a DataLoader is divided over "
-                "them; give each rank its own batches, or prepare the DataLoader itself",
+                "them; unless they are sequence-parallel, give each rank its own batches, or "
+                "prepare the DataLoader itself",
             )
 
     def _key(self, queue: StepQueue, places: list[int]) -> Any:
