@@ -14,6 +14,7 @@ from gossamer.errors import RunFailed
 from gossamer.measure.settings import Measure
 from gossamer.methods import AcceleratedGASLoC, GASLoC, Method
 from gossamer.methods.gasloc_first import with_blocking_links
+from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage, Partition, SlowPhase
 from gossamer.sim.network.links import Network
@@ -307,6 +308,22 @@ def test_a_slow_worker_does_fewer_steps_and_the_others_do_not_wait_for_it() -> N
     per_batch = both["equal"].summary["samples"] / (4 * 12 * 20)
     assert both["by_speed"].summary["samples"] == per_batch * sum(4 * mean for mean in steps)
     assert both["by_speed"].summary["utilization"] > 0.75 > both["equal"].summary["utilization"]
+
+
+def test_a_worker_that_makes_up_for_others_does_not_count_as_slow(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    train = WorkerContext.train
+
+    async def train_more(ctx: WorkerContext, num_steps: int, **options: Any) -> Any:
+        return await train(ctx, num_steps * (1 + ctx.worker), **options)
+
+    monkeypatch.setattr(WorkerContext, "train", train_more)
+    result = run(
+        gasloc(inner_steps=8, local_steps="by_speed"), workers=2, rounds=4,
+        timing=Timing(step_time=1.0), task=TinyMLP(), numerics="none",
+    )  # fmt: skip
+    assert per_round(result, "local_steps") == [8] * 4
 
 
 def test_speed_is_estimated_anew_while_running() -> None:

@@ -311,8 +311,9 @@ class GASLoC(OuterMethod):
         """Do the inner steps, and note how long one took."""
         steps = self._steps(ctx.worker, round_, news, neighbours)
         begun = ctx.now()
-        await ctx.train(steps, base=point)
-        step_s = (ctx.now() - begun) / steps
+        report = await ctx.train(steps, base=point)
+        # A program takes more steps than it is asked for if it makes up for other sites' data.
+        step_s = (ctx.now() - begun) / max(1, report.num_steps)
         ctx.replica.steps_completed += self.inner_steps - steps  # the schedule goes by rounds
         if self.local_steps != "equal":
             ctx.record("local_steps", steps)

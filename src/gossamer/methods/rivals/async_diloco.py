@@ -207,7 +207,7 @@ class AsyncDiLoCo(Method):
             steps = state.steps or self.inner_steps
             began_s = ctx.now()
             report = await ctx.train(steps)
-            step_ns = round((ctx.now() - began_s) / steps * 1e9)
+            step_ns = round((ctx.now() - began_s) / max(1, report.num_steps) * 1e9)
             replica.steps_completed += self.inner_steps - steps  # the schedule goes by rounds
             ctx.record("local_steps", steps)
             state.samples += report.num_samples
