@@ -352,6 +352,13 @@ def test_targets_spare_reading_the_images() -> None:
     assert task.train.labels.tolist() == [0, 1, 1]
 
 
+def test_a_transform_of_the_targets_gives_the_labels() -> None:
+    data = Listed([(torch.zeros(4, 4), label) for label in (1, 0, 1)])
+    vars(data).update(targets=[7, 4, 9], target_transform=lambda digit: digit % 2)
+    task = ImageTask(train=data, test=data, batch_size=1, probe_samples=1)
+    assert task.train.labels.tolist() == [1, 0, 1]
+
+
 class Endless(IterableDataset[Any]):
     """Has no length."""
 

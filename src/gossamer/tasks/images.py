@@ -158,7 +158,9 @@ class DatasetSource:
     def _read_labels(self, count: int) -> Tensor:
         """Return labels from the attribute `targets`, which spares reading images, or the items."""
         known = getattr(self._dataset, "targets", None)
-        if not isinstance(known, Tensor | list | tuple | np.ndarray) or len(known) != count:
+        has_all = isinstance(known, Tensor | list | tuple | np.ndarray) and len(known) == count
+        is_transformed = getattr(self._dataset, "target_transform", None) is not None
+        if is_transformed or not has_all:
             known = [self._item(index)[1] for index in range(count)]
         labels = torch.as_tensor(np.asarray(known), device="cpu")
         if labels.ndim != 1 or labels.is_floating_point() or labels.min() < 0:
