@@ -309,6 +309,17 @@ def test_the_answer_changes_with_the_links() -> None:
     assert faster.time_s == min(estimate(there, method).equal_loss_time_s for method in methods)
 
 
+def test_a_swept_latency_replaces_those_of_the_sites() -> None:
+    def planned(latencies: list[str]) -> Question:
+        links = [f"1Gbit/s,latency={latency}" for latency in latencies]
+        return question(sites=[{"gpus": "8xA100"}] * 2, network=links, inner_steps=30)
+
+    near = planned(["5ms", "20ms"])
+    swept_s = estimate(with_value(near, "network.latency", 0.4), "diloco").time_s
+    assert swept_s == pytest.approx(estimate(planned(["400ms"] * 2), "diloco").time_s)
+    assert swept_s > estimate(near, "diloco").time_s
+
+
 def test_sites_with_slow_links_are_left_out() -> None:
     rates = ["1Gbit/s", "1Gbit/s", "20Mbit/s", "10Mbit/s"]
     asked = question(network=rates, inner_steps=30)

@@ -41,10 +41,17 @@ def share_of(asked: tuple[Question, RunEstimate, Cause]) -> float:
 
 
 def _without_distance(network: Network) -> Network:
-    """Return the network without latency. Measured rates stay: those of the links are unknown."""
+    return with_latency(network, 0.0)
+
+
+def with_latency(network: Network, latency_s: float) -> Network:
+    """Return the network with one latency on all paths.
+
+    Measured rates stay, as those of the links are unknown.
+    """
     far = {"latency", "startup"}
     values = {
-        "latency": 0.0,
+        "latency": latency_s,
         "workers": [link.model_dump(exclude=far) for link in network.workers],
         "pairs": [link.model_dump(exclude=far) for link in network.pairs],
         "relay": None if network.relay is None else network.relay.model_dump(exclude=far),

@@ -6,8 +6,8 @@ import math
 
 from gossamer.errors import ConfigError, nearest
 from gossamer.plan.links import scaled
+from gossamer.plan.network_costs import with_latency
 from gossamer.plan.question import Question, with_batch
-from gossamer.sim.network.links import Network
 from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import PLAN_POINTS_MAX, check_limit
 from gossamer.utils.units import (
@@ -88,8 +88,7 @@ def with_value(question: Question, key: str, value: float) -> Question:
     if key == "network.bandwidth":
         return question.changed({"network": scaled(network, value / network.bandwidth)})
     if key == "network.latency":
-        values = {**network.model_dump(exclude_unset=True), "latency": value}
-        return question.changed({"network": Network(**values)})
+        return question.changed({"network": with_latency(network, value)})
     if key == "step_tokens" and value * question.inner_steps <= question.tokens:
         return with_batch(question.changed({key: value}))
     return question.changed({key: round(value) if key == "inner_steps" else value})
