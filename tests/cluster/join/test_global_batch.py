@@ -247,6 +247,7 @@ def test_an_offloaded_optimizer_keeps_its_batch_unless_the_user_insists():
 
     model = nn.Linear(1, 1)
     assert not is_offloaded(model, torch.optim.SGD(model.parameters()))
+    assert is_offloaded(None, CPUOffloadOptimizer(model.parameters()))
     for given, expected in ("auto", 8), ("keep", 4):
         division = BatchDivision(given, 2)
         division.is_offloaded = is_offloaded(model, [CPUOffloadOptimizer(model.parameters())])

@@ -15,14 +15,14 @@ _OFFLOADING_OPTIMIZERS = ("CPUOffloadOptimizer", "DeepSpeedCPUAdam", "DeepSpeedC
 
 def is_offloaded(model: Any, optimizers: Any) -> bool:
     """Return whether a program's optimizer steps in host memory, beside a model on a device."""
-    if model is None:
-        return False
     if is_engine(model):
         return offloads_optimizer(model._config._param_dict)
     given = optimizers if isinstance(optimizers, list | tuple) else [optimizers]
     layers = [layer for optimizer in filter(None, given) for layer in layers_of(optimizer)]
     if any(type(layer).__name__ in _OFFLOADING_OPTIMIZERS for layer in layers):
         return True
+    if model is None:
+        return False
     return any(_is_offloaded_shard(parameter) for parameter in model.parameters())
 
 
