@@ -142,6 +142,15 @@ def test_a_launched_program_stores_its_values(tmp_path: Path) -> None:
     assert outer_values_in(configuration["method"]) == outer_rule(2, 10, 100)
 
 
+def test_a_launched_program_has_values_that_hold_when_it_grows(tmp_path: Path) -> None:
+    given = {"words": ("python",), "method": "gasloc:outer=auto", "workers": 3, "rounds": 1000}
+    plan = program_session.new_run(given, ["cluster.max_workers=8"], tmp_path / "run")
+    _, configuration = plan.asked.resolved()
+    method = gm.GASLoC(outer="auto")
+    assert method.outer_up_to(3, 8, 1000) != method.outer_for(3, 1000)
+    assert outer_values_in(configuration["method"]) == method.outer_up_to(3, 8, 1000)
+
+
 def test_the_rule_runs_from_plain_averaging_to_the_values_of_the_paper() -> None:
     assert outer_rule(2, 1, 100) == (1, 0)
     assert outer_rule(8, 1000, 100) == (0.7, 0.9)

@@ -186,10 +186,12 @@ def _with_values_of(asked: LaunchedProgram, stored: Mapping[str, Any]) -> Launch
     Args:
         stored: the method's settings in the run so far; empty for a new run.
     """
-    method = asked.resolved()[0].method
+    recipe, _ = asked.resolved()
+    method = recipe.method
     pairs = [f"{name}={value}".lower() for name, value in kept_defaults(method, stored).items()]
     if is_auto(method):
-        chosen = asked.rounds and method.outer_for(asked.workers, asked.rounds)
+        most = recipe.cluster.max_workers or asked.workers
+        chosen = asked.rounds and method.outer_up_to(asked.workers, most, asked.rounds)
         if values := outer_values_in(stored) or chosen:
             pairs += ["outer=fixed", str(values).replace(" ", "")]
     comma = "," if "=" in asked.method else ":"  # a later KEY=VALUE replaces an earlier
