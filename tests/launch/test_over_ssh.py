@@ -54,6 +54,12 @@ model.weight.data += 2 + run.worker  # as if it loaded its best epoch
 json.dump([sys.argv[2:], os.environ["MY_TOKEN"][::-1]], open("-my $result.json", "w"))
 open(os.environ["MY_HOST"], "w").close()
 """
+RECIPE = """
+task = { name = "text", model = "llama-nano" }
+train = { workers = 2, rounds = 2, batch_size = 2, sequence_length = 16 }
+method = { name = "recommended", inner_steps = 4 }
+network = { deadline = "10min" }
+"""
 # An agent is a process of its own, whose end closes them.
 LEAVES_FILES_OPEN = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
@@ -618,6 +624,15 @@ def test_each_unfit_host_is_named_before_anything_is_made(hosts: SshHosts) -> No
     assert "gpu2: no SSH connection" in output
     assert "gpu3: --activate has failed" in output
     assert not [*hosts.work.iterdir(), *hosts.root.glob("*/gossamer-runs")]
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+def test_a_recipes_run_replays_on_the_laptop(hosts: SshHosts) -> None:
+    put(hosts.work, {"my.toml": RECIPE})
+    hosts.gossamer("launch", "my.toml", "--hosts=gpu1,gpu2", "--out=run", *ACTIVATE).output()
+    output = hosts.gossamer("replay", "run", "my.toml", "--json").output()
+    assert '"equal": true' in output
 
 
 @pytest.mark.standard

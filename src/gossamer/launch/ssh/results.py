@@ -4,6 +4,7 @@ import json
 import re
 from pathlib import Path
 
+from gossamer.cluster.storage.tape import TAPE
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import code_copy, storage
@@ -17,9 +18,9 @@ FILES = "files"
 
 
 def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None:
-    """Copy a node's log and journals here; from the coordinator also its store and the model."""
+    """Copy a node's log, journals and tapes here; from the coordinator also store and model."""
     transfer.fetch(node, ".", folder / node.name, files=[LOG])
-    wanted = ["/syncer-*/", "/*/metrics*"]
+    wanted = ["/syncer-*/", "/*/metrics*", f"/*/{TAPE}"]
     flags = []
     if node.index is None:
         wanted.append(f"/{STORE_FILE}*")
