@@ -143,12 +143,14 @@ def test_a_launched_program_stores_its_values(tmp_path: Path) -> None:
 
 
 def test_a_launched_program_has_values_that_hold_when_it_grows(tmp_path: Path) -> None:
-    given = {"words": ("python",), "method": "gasloc:outer=auto", "workers": 3, "rounds": 1000}
-    plan = program_session.new_run(given, ["cluster.max_workers=8"], tmp_path / "run")
-    _, configuration = plan.asked.resolved()
-    method = gm.GASLoC(outer="auto")
-    assert method.outer_up_to(3, 8, 1000) != method.outer_for(3, 1000)
-    assert outer_values_in(configuration["method"]) == method.outer_up_to(3, 8, 1000)
+    method = "gasloc:outer=auto,topology=one_peer_exponential"
+    given = {"words": ("python",), "method": method, "workers": 2, "rounds": 1000}
+    fixed, _ = program_session.new_run(given, [], tmp_path / "fixed").asked.resolved()
+    with pytest.raises(ConfigError, match="drift apart"):
+        fixed.method.check_growth(2, 16)
+    plan = program_session.new_run(given, ["cluster.max_workers=16"], tmp_path / "growing")
+    growing, _ = plan.asked.resolved()
+    growing.method.check_growth(2, 16)
 
 
 def test_the_rule_runs_from_plain_averaging_to_the_values_of_the_paper() -> None:

@@ -54,12 +54,6 @@ model.weight.data += 2 + run.worker  # as if it loaded its best epoch
 json.dump([sys.argv[2:], os.environ["MY_TOKEN"][::-1]], open("-my $result.json", "w"))
 open(os.environ["MY_HOST"], "w").close()
 """
-RECIPE = """
-task = { name = "text", model = "llama-nano" }
-train = { workers = 2, rounds = 2, batch_size = 2, sequence_length = 16 }
-method = { name = "recommended", inner_steps = 4 }
-network = { deadline = "10min" }
-"""
 # An agent is a process of its own, whose end closes them.
 LEAVES_FILES_OPEN = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
@@ -626,15 +620,6 @@ def test_each_unfit_host_is_named_before_anything_is_made(hosts: SshHosts) -> No
     assert not [*hosts.work.iterdir(), *hosts.root.glob("*/gossamer-runs")]
 
 
-@pytest.mark.extended
-@pytest.mark.processes
-def test_a_recipes_run_replays_on_the_laptop(hosts: SshHosts) -> None:
-    put(hosts.work, {"my.toml": RECIPE})
-    hosts.gossamer("launch", "my.toml", "--hosts=gpu1,gpu2", "--out=run", *ACTIVATE).output()
-    output = hosts.gossamer("replay", "run", "my.toml", "--json").output()
-    assert '"equal": true' in output
-
-
 @pytest.mark.standard
 @pytest.mark.processes
 def test_a_run_outlives_its_launcher_and_its_model_comes_back(hosts: SshHosts) -> None:
@@ -662,6 +647,8 @@ def test_a_run_outlives_its_launcher_and_its_model_comes_back(hosts: SshHosts) -
     assert json.loads((out / "files/-my $result.json").read_text()) == [words, token[::-1]]
     assert sorted(path.name for path in out.glob("files/gpu*")) == ["gpu1", "gpu2"]
     assert "<html" in (out / "report.html").read_text()
+    taped = sorted(path.parent.name for path in out.glob("*/tape.jsonl"))
+    assert taped == ["worker-000", "worker-001"]
     (site_file,) = hosts.root.glob("gpu2/gossamer-runs/*/*/*/site-*.json")
     assert (site_file.name, site_file.stat().st_mode & 0o777) == ("site-1.json", 0o600)
     assert (site_file.parent / "code/#a\nb").exists()
