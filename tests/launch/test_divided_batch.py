@@ -11,6 +11,7 @@ import pytest
 
 from gossamer import cli
 from gossamer.cluster.storage.folder_settings import configurations_in
+from harnesses.tiers import scheduled
 
 EXAMPLES = 1800
 PROGRAM = f"""
@@ -64,3 +65,59 @@ def test_a_killed_run_resumes_on_more_sites(tmp_path, monkeypatch):
     assert max(Counter(row[0] for row in later).values()) <= 2  # a last step may be filled up
     for _, _, progress, share in first + later:
         assert share == pytest.approx(1 - progress, abs=0.02)
+
+
+BY_EPOCHS = """
+import time, torch, gossamer as gm
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.Adam(model.parameters(), 1e-6)
+run = gm.join(model=model, optimizer=optimizer)
+accumulate = run.accumulation(2)
+loader = run.prepare(torch.utils.data.DataLoader(range(240)))
+seen = open("seen-2", "a", buffering=1)
+for _ in run.epochs({}):
+    for number, example in enumerate(loader, 1):
+        model(example.float()).sum().backward()
+        print([int(example), accumulate], file=seen)
+        if number % accumulate == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+            time.sleep(0.005)
+            run.step(1.0 + run.worker)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("warm_python", "undrawn_figures")
+@pytest.mark.parametrize(
+    "method", ["recommended", *scheduled("gasloc-auto", "factored_gossip-auto")]
+)
+def test_later_rounds_are_refused_and_more_epochs_keep_the_batch(
+    tmp_path, monkeypatch, capsys, method
+):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(BY_EPOCHS.format(1))
+    settings = ["--workers=2", f"--method={method}"]
+    assert cli.run(["launch", *settings, "--out=run", "--", sys.executable, "train.py"]) == 0
+    first = next(configurations_in(Path("run")))
+
+    resume = ["launch", "--resume=run"]
+    by_hand = ["coordinator", *settings, "--store=run/coordinator.sqlite", "--listen=127.0.0.1:0"]
+    for command in resume, by_hand:
+        assert cli.run([*command, "--rounds=12"]) == 2
+        line = capsys.readouterr().err.splitlines()[-1]
+        assert "the program's whole batch" in line
+        assert ("from 60 to 30 steps" in line) == (method == "recommended")
+
+    Path("seen-2").unlink()
+    Path("train.py").write_text(BY_EPOCHS.format(2))
+    assert cli.run(resume) == 0
+    later = next(configurations_in(Path("run")))
+    assert later["method"] == first["method"]
+    assert {tuple(row) for row in seen_by(2)} == {(example, 1) for example in range(240)}
+
+    Path("seen-2").unlink()
+    Path("train.py").write_text(BY_EPOCHS.format(3))
+    completed = later["train"]["rounds"]
+    assert cli.run([*resume, f"--rounds={completed}", "--set=train.global_batch=grow"]) == 0
+    assert not seen_by(2)

@@ -30,6 +30,11 @@ COORDINATOR_PORT = 7700
 USER_TASK = {"name": "own"}
 """The task in the configuration of a run without a recipe."""
 
+_PREPARE_WITHOUT_ROUNDS = (
+    "take --rounds back: remove coordinator.json where you prepared or launched the run, and give "
+    "all its other settings again"
+)
+
 
 def known_rate(rate: float | str | None) -> float | None:
     """Return the rate of a link in bytes/s, or None if it was not given.
@@ -53,6 +58,35 @@ def inner_steps_in(configuration: dict[str, Any]) -> int:
 
 def _batch_divisor_in(method: dict[str, Any]) -> int:
     return max(1, int(method.get("batch_divisor", 1)))
+
+
+def check_given_rounds(saved: dict[str, Any], new: dict[str, Any], *, remedy: str) -> None:
+    """Raise `ConfigError` if --rounds would also change a stored run's batch or round length.
+
+    Args:
+        saved: the state in the coordinator's store.
+        new: the configuration with the given rounds.
+        remedy: how the user takes --rounds back.
+    """
+    old = saved["identity"]["configuration"]
+    if old.get("task") != USER_TASK:
+        return
+    global_batch = new["train"].get("global_batch", "auto")
+    if global_batch != old["train"].get("global_batch", "auto"):
+        return  # the user has asked for another batch
+    agreed = saved.get("declarations", {}).get("agreed", {})
+    is_divided = any(site.get("program_step") for site in agreed.get("sites", ()))
+    effects = []
+    if is_divided and global_batch == "auto":
+        effects.append("give each site the program's whole batch without learning-rate scaling")
+    if _batch_divisor_in(old["method"]) > _batch_divisor_in(new["method"]):
+        effects.append(f"change a round from {inner_steps_in(old)} to {inner_steps_in(new)} steps")
+    if effects:
+        raise ConfigError(
+            f"this run takes its length from its program, and --rounds would also "
+            f"{', and '.join(effects)}. Change the program's epochs or steps instead, and "
+            f"{remedy}. To finish early with --rounds, add --set train.global_batch=grow"
+        )
 
 
 class ClusterSettings(FoundingSettings):
@@ -256,6 +290,9 @@ class CoordinatorSettings(FoundingSettings):
 
         Raises `ConfigError` if it cannot resume with these settings.
         """
+        if self.has_given_rounds:
+            remedy = _PREPARE_WITHOUT_ROUNDS if self.prepared else "leave --rounds out"
+            check_given_rounds(saved, self.configuration, remedy=remedy)
         membership = saved["membership"]
         identity = saved["identity"]
         difference = first_difference(identity, self.identity())

@@ -85,8 +85,9 @@ class _Launch:
             return _Ready(self._resumed, self._former, unstarted=[])
         if state == "finished" and not is_changed and not self._record.was_stopped:
             raise ConfigError(
-                f"the run in {self._resumed} has finished; to train on, give more --rounds, or "
-                f"let it take your current code: {gossamer_command('stop', self._resumed)}"
+                f"the run in {self._resumed} has finished; to train on, give more --rounds if it "
+                f"has a recipe or began with that option; or lengthen the program's loop, and let "
+                f"the run take your current code: {gossamer_command('stop', self._resumed)}"
             )
         if state == "stopped":  # perhaps while no launcher was there
             first.record.was_stopped = True

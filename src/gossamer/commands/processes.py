@@ -330,8 +330,9 @@ def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
         return
     new = "--new-run" if is_supervised() else "another --store, or --begin-again"
     print_note(
-        f"the run has finished after {status.num_rounds} rounds; to train on, set more rounds or "
-        f"a longer loop, and start everything again; a new run needs {new}"
+        f"the run has finished after {status.num_rounds} rounds; to train on, raise its length "
+        f"where you set it (the rounds, or the program's loop), and start everything again; a new "
+        f"run needs {new}"
     )
 
 

@@ -15,6 +15,7 @@ from gossamer.cluster.changes import check_changes
 from gossamer.cluster.coordinator.store import peek_state
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.process.position import ENDLESS
+from gossamer.cluster.settings import check_given_rounds
 from gossamer.cluster.storage.folder_settings import configurations_in
 from gossamer.cluster.storage.results import read_summary
 from gossamer.deployment import coordinator_of
@@ -172,6 +173,8 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     FolderLock(folder).release()  # which refuses before anything is changed
     earlier = read_summary(folder)
     stored = peek_state(folder / STORE)
+    if stored is not None and asked.rounds is not None:
+        check_given_rounds(stored, new, remedy="leave --rounds out")
     clear(folder)
     (folder / SUMMARY).unlink(missing_ok=True)
     _write_settings(folder, asked)
