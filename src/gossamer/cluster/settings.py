@@ -68,13 +68,13 @@ def check_given_rounds(saved: dict[str, Any], new: dict[str, Any], *, remedy: st
         new: the configuration with the given rounds.
         remedy: how the user takes --rounds back.
     """
+    agreed = saved.get("declarations", {}).get("agreed")
+    if not agreed:
+        return  # no program has declared its batch or length
     old = saved["identity"]["configuration"]
-    if old.get("task") != USER_TASK:
-        return
     global_batch = new["train"].get("global_batch", "auto")
     if global_batch != old["train"].get("global_batch", "auto"):
         return  # the user has asked for another batch
-    agreed = saved.get("declarations", {}).get("agreed", {})
     is_divided = any(site.get("program_step") for site in agreed.get("sites", ()))
     effects = []
     if is_divided and global_batch == "auto":
