@@ -25,6 +25,7 @@ from typing import Final
 
 SUMMARY = "summary.json"
 FINAL = "final.safetensors"
+TAPE = "tape.jsonl"
 # A model's subfolders, and prefixes.
 OUTSIDE_MODEL = "outside_model"
 EMA_WEIGHTS = "ema_weights"

@@ -4,14 +4,13 @@ import json
 import re
 from pathlib import Path
 
-from gossamer.cluster.storage.tape import TAPE
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import code_copy, storage
 from gossamer.launch.ssh.host.folders import CODE, LOG
 from gossamer.launch.ssh.node import Node, persistently
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE, ROUND_PREFIX
+from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE, ROUND_PREFIX, TAPE
 
 MODEL = "model"
 FILES = "files"
