@@ -21,6 +21,7 @@ from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError
 from gossamer.methods import Method
 from harnesses.joining import with_syncers
+from harnesses.notices import noticed
 from harnesses.tiers import scheduled
 
 SCHEDULERS: dict[str, Callable[..., Any]] = {
@@ -144,6 +145,36 @@ def test_a_loop_continues_with_other_steps_codec_and_rate(kind: Any, tmp_path: P
     }
     _, changes = session(tmp_path, method, 6, 0.001)
     assert changes == {"train.rounds": (4, 4, 6), "scheduler.T_max": (4, 20, 32)}
+
+
+def counted_steps(folder: Path, *, inner_steps: int, rounds: int) -> list[int]:
+    """Return the steps of an asynchronous program whose own length --rounds overrules."""
+    method = gm.DecoupledDiLoCo(inner_steps=inner_steps)
+    model = torch.nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    steps = []
+    with with_syncers(folder, method, 1, rounds) as (address, _):
+        run = gm.join(address, method=method, model=model, optimizer=optimizer, folder=folder)
+        for step in run.steps(1000):
+            steps.append(step)
+            optimizer.zero_grad()
+            loss = model(torch.ones(2)).square().sum()
+            loss.backward()
+            optimizer.step()
+            run.step(loss)
+    return steps
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("rounds", [4, 6])
+def test_shorter_asynchronous_rounds_end_at_the_announced_step(tmp_path: Path, rounds: int) -> None:
+    assert counted_steps(tmp_path, inner_steps=8, rounds=2) == list(range(16))
+    with noticed() as notices:
+        steps = counted_steps(tmp_path, inner_steps=4, rounds=rounds)
+    assert steps == list(range(16, 4 * rounds))
+    said = " ".join(notices.texts("length_overruled"))
+    assert f"the run has {4 * rounds} steps" in said
+    assert ("to go on, give more than 4" in said) == (not steps)
 
 
 @pytest.mark.extended

@@ -225,7 +225,16 @@ class Registration(Run):
     @property
     def _planned_steps(self) -> int:
         """The run's total steps by the coordinator's plan, before this worker loads any state."""
-        return self.num_rounds * self._method.inner_steps + self._reservation().step_offset
+        reserved = self._reservation()
+        steps = self.num_rounds * self._method.inner_steps
+        if self._has_step_queue and self._method.is_asynchronous(reserved.num_workers):
+            return steps  # these sites share one last step, and their offsets differ
+        return steps + reserved.step_offset
+
+    @property
+    def _has_step_queue(self) -> bool:
+        """Whether the run hands out the steps, as the program has given its length or loader."""
+        return self._wanted is not None or self._loader is not None
 
     @property
     def tokens(self) -> float | None:

@@ -302,7 +302,7 @@ class SiteRun(Registration):
 
     def _declare_start(self) -> None:
         """Describe the program to the coordinator, and set up its data position if it has one."""
-        if self._wanted is not None or self._loader is not None:
+        if self._has_step_queue:
             self._declare_length(self._engine.values.layout.numel)
             if self._loader is not None and self._options.folder is not None:
                 has_cursor = self._loader.cursor or self._has_layout_of_0_5(reads_by_cursor)

@@ -207,6 +207,7 @@ class Position:
         last_step = plan.steps or plan.rounds * plan.inner_steps + offset
         claims.account.claim = replace(claim, inner_steps=plan.inner_steps, last_step=last_step)
         if plan.is_asynchronous:  # the run may have gone on since this state
+            self._check_rounds_left(round_index, claim.step)
             answer = claims.account.answer
             self._done_at_entry |= cursors_in(Ranges(answer.taken))
             replica.steps_completed = max(claim.step, min(answer.step, last_step - 1))
@@ -225,6 +226,18 @@ class Position:
         self._origin = (0, 0) if is_regular else (round_index, claim.step)
         self._entry["origin"] = self._origin
         replica.rounds_passed = self._rounds_passed(replica.steps_completed, last_step)
+
+    def _check_rounds_left(self, round_index: int, step: int) -> None:
+        """Warn if --rounds leaves an asynchronous run rounds but no steps, as H was lowered."""
+        plan = self.data_plan
+        rounds_filled = step // plan.inner_steps
+        if plan.steps is None and round_index < plan.rounds <= rounds_filled:
+            notify(
+                "length_overruled",
+                f"nothing is left to train: the run's {step} steps fill {rounds_filled} rounds of "
+                f"{plan.inner_steps}, and --rounds is {plan.rounds}; to go on, give more than "
+                f"{rounds_filled}",
+            )
 
     def _check_dataset(self, old: Batching, *, has_changed: bool) -> None:
         """Warn if a resumed run reads a shared stream alone now, or has another dataset."""
