@@ -49,6 +49,7 @@ CASES = [
     ("0.3.0", "factored_gossip", "keep", 2, 2),
     ("0.2.2", "diloco", "keep", 2, 1),
 ]
+WEIGHTED_METHOD = "diloco"  # has data weights, and so validates the shared model
 INNER_STEPS, ROUNDS = 4, 12
 STEPS = INNER_STEPS * ROUNDS
 STEP_TOKENS, PEAK_RATE, WARMUP_STEPS = 256, 8e-4, 2
@@ -101,6 +102,8 @@ def train(folder: Path, path: str, method: str, global_batch: str, first_site: l
         f"files --coordinator {address} --set network.keepalive=40s --set network.deadline=10min "
         f"--set train.global_batch={global_batch}"
     )
+    if method == WEIGHTED_METHOD:
+        prepare += " --set train.data_weights=equal"
     subprocess.run([*GOSSAMER, *prepare.split()], cwd=folder, check=True, stdout=subprocess.DEVNULL)
     variables = os.environ | {"PYTHONPATH": path, "HF_HOME": str(folder), "HF_HUB_OFFLINE": "1"}
     variables |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
@@ -189,6 +192,14 @@ def check_model(folder: Path) -> None:
         assert saved[name].equal(expected), f"site {site} has another model"
 
 
+def check_shared_model(folder: Path) -> None:
+    """The sites' validations after step 1, which read the same texts, have the same loss."""
+    first, second = (
+        rows_of(folder / f"site-{site}-rank-0.jsonl", "held_out")[0]["held_out"] for site in (0, 1)
+    )
+    assert first == second, f"the sites have validated their own weights: {first}, {second}"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--packages", type=Path, default=HERE.parents[1] / "build/torchtitan")
@@ -208,6 +219,8 @@ def main() -> None:
         for site in (0, 1):
             check_reports(folder, site, divisor)
         check_model(folder)
+        if method == WEIGHTED_METHOD:
+            check_shared_model(folder)
         print(f"  passed in {time.monotonic() - began:.0f} s: {resumed}", flush=True)
         shutil.rmtree(folder)
 

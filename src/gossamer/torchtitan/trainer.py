@@ -205,7 +205,7 @@ class SiteTrainer:
             return save(last_step=self._run.over)
 
     def _validate(self, validate: partial[Any]) -> None:
-        with self._part.announce("validation"):
+        with self._part.announce("validation"), self._part.shared_model():
             validate()
 
     def _report_validation(self, log: partial[Any]) -> None:
