@@ -37,6 +37,6 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 
 
 @pytest.mark.processes
-def test_help_and_usage_errors_do_not_wait_for_torch() -> None:
-    code = "import sys, gossamer.cli; sys.exit('torch' in sys.modules)"
+def test_help_usage_errors_and_access_to_hosts_do_not_wait_for_torch() -> None:
+    code = "import sys, gossamer.cli, gossamer.launch.ssh.access; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

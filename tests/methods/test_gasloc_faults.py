@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from gossamer.errors import RunFailed
 from gossamer.measure.settings import Measure
-from gossamer.methods import AcceleratedGASLoC, GASLoC, Method
+from gossamer.methods import AcceleratedGASLoC, GASLoC, Method, build_method
 from gossamer.methods.gasloc_first import with_blocking_links
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
@@ -310,8 +310,9 @@ def test_a_slow_worker_does_fewer_steps_and_the_others_do_not_wait_for_it() -> N
     assert both["by_speed"].summary["utilization"] > 0.75 > both["equal"].summary["utilization"]
 
 
+@pytest.mark.parametrize("name", ["gasloc", "async_diloco"])
 def test_a_worker_that_makes_up_for_others_does_not_count_as_slow(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     train = WorkerContext.train
 
@@ -320,7 +321,7 @@ def test_a_worker_that_makes_up_for_others_does_not_count_as_slow(
 
     monkeypatch.setattr(WorkerContext, "train", train_more)
     result = run(
-        gasloc(inner_steps=8, local_steps="by_speed"), workers=2, rounds=4,
+        build_method(name, {"inner_steps": 8, "local_steps": "by_speed"}), workers=2, rounds=4,
         timing=Timing(step_time=1.0), task=TinyMLP(), numerics="none",
     )  # fmt: skip
     assert per_round(result, "local_steps") == [8] * 4

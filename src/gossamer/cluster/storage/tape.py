@@ -43,11 +43,10 @@ from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, GossamerError, Interrupted, UnknownVersion, kind_of
 from gossamer.notices import notify
 from gossamer.runtime.interfaces import Key
-from gossamer.utils import run_files
+from gossamer.utils.run_files import TAPE as TAPE  # noqa: PLC0414
 
 R = TypeVar("R")
 
-TAPE = run_files.TAPE
 TAPE_VERSION = 2
 TAPE_VERSIONS = (1, TAPE_VERSION)  # that are read and continued
 NOW: Key = ("now",)
