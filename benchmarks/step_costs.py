@@ -4,7 +4,7 @@
 
 For half of a step the loop runs Python, as when it launches kernels; then it sleeps, as when it
 waits for a GPU. The systems run in turn, and a figure is the median of the runs. The example's
-steps take about a millisecond.
+steps take a few milliseconds.
 """
 
 from __future__ import annotations
