@@ -134,9 +134,10 @@ def test_a_loop_with_another_method_is_told_its_name(tmp_path: Path) -> None:
         gm.join(address, method=gm.GASLoC(outer="auto"), model=nn.Linear(1, 1)).start()
 
 
-def test_a_launched_program_stores_its_values(tmp_path: Path) -> None:
+@pytest.mark.parametrize("changes", [[], ["cluster.max_workers=16"]], ids=["fixed", "growing"])
+def test_a_launched_program_stores_its_values(tmp_path: Path, changes: list[str]) -> None:
     given = {"words": ("python",), "method": "diloco:outer=auto", "workers": 2, "rounds": 10}
-    program_session.new_run(given, [], tmp_path / "run")
+    program_session.new_run(given, changes, tmp_path / "run")
     kept = json.loads((tmp_path / "run" / program_session.PROGRAM_JSON).read_text())
     _, configuration = program_session.LaunchedProgram(**kept | {"workers": 8}).resolved()
     assert outer_values_in(configuration["method"]) == outer_rule(2, 10, 100)

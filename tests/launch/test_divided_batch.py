@@ -108,6 +108,8 @@ def test_later_rounds_are_refused_and_more_epochs_keep_the_batch(
         line = capsys.readouterr().err.splitlines()[-1]
         assert "the program's whole batch" in line
         assert ("from 60 to 30 steps" in line) == (method == "recommended")
+        assert Path("run/summary.json").is_file()
+        assert len(list(Path("run").glob("worker-*/summary.json"))) == 2
 
     Path("seen-2").unlink()
     Path("train.py").write_text(BY_EPOCHS.format(2))

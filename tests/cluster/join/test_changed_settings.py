@@ -17,7 +17,7 @@ from gossamer.cluster.coordinator.step_offsets import StepOffsets
 from gossamer.cluster.join.schedule.hyperparameters import Hyperparameters
 from gossamer.cluster.join.schedule.schedule_pacing import PacedSchedule
 from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
-from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.cluster.settings import CoordinatorSettings, check_given_rounds
 from gossamer.errors import ConfigError
 from gossamer.methods import Method
 from harnesses.joining import with_syncers
@@ -147,6 +147,13 @@ def test_a_loop_continues_with_other_steps_codec_and_rate(kind: Any, tmp_path: P
     assert changes == {"train.rounds": (4, 4, 6), "scheduler.T_max": (4, 20, 32)}
 
 
+@pytest.mark.extended
+def test_an_asynchronous_loops_schedule_counts_its_longer_former_rounds(tmp_path: Path) -> None:
+    session(tmp_path, gm.DecoupledDiLoCo(inner_steps=8), 2, 0.01)
+    rates, _ = session(tmp_path, gm.DecoupledDiLoCo(inner_steps=4), 4, 0.01)
+    assert rates == pytest.approx(Program(lr.CosineAnnealingLR, 0.01, 24).rates(24)[16:])
+
+
 def counted_steps(folder: Path, *, inner_steps: int, rounds: int) -> list[int]:
     """Return the steps of an asynchronous program whose own length --rounds overrules."""
     method = gm.DecoupledDiLoCo(inner_steps=inner_steps)
@@ -208,6 +215,21 @@ def test_an_impossible_change_is_named(method: Any, name: str, is_finished: bool
     old, new = ({"method": method | {name: value}} for value in (1, 2))
     with pytest.raises(ConfigError, match=f"method.{name} was 1"):
         check_changes(old, new, has_syncers=False, is_finished=is_finished)
+
+
+def test_later_rounds_are_refused_only_if_they_undo_a_divided_batch() -> None:
+    def give_rounds(global_batch: str, program_step: int | None) -> None:
+        configuration = {"method": {"name": "gasloc"}, "train": {"global_batch": global_batch}}
+        saved = {
+            "identity": {"configuration": configuration},
+            "declarations": {"agreed": {"sites": [{"program_step": program_step}]}},
+        }
+        check_given_rounds(saved, configuration, remedy="leave --rounds out")
+
+    give_rounds("keep", program_step=8)  # stays divided
+    give_rounds("auto", program_step=None)  # was never divided
+    with pytest.raises(ConfigError, match="the program's whole batch"):
+        give_rounds("auto", program_step=8)
 
 
 def test_the_steps_of_a_run_are_known_after_a_rollback_across_a_change(tmp_path: Path) -> None:
