@@ -14,6 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.process.position import DataPlan
+from gossamer.comm.syncers.downlink import KEPT_ERROR
+from gossamer.comm.syncers.syncer import SyncerState
 from gossamer.errors import RunFailed, check
 from gossamer.measure.settings import Measure
 from gossamer.methods import RECOMMENDED, find_method
@@ -25,6 +27,7 @@ from gossamer.sim.listener import NullListener
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.syncers import Syncers
+from gossamer.training.layout import gather
 from gossamer.training.settings import Training
 from harnesses.draws import Draw
 from harnesses.notices import noticed
@@ -171,8 +174,10 @@ class Trial(NullListener):
         self.plan, self._task = plan, task
         self.programs = Programs(plan.data_plan(task.batch_size), task.drawn)
         self.after_step: Callable[[], None] = lambda: None
-        # By fragment: the time and the learners of each merge.
-        self.merges: dict[int, list[tuple[float, list[int]]]] = defaultdict(list)
+        # By fragment: the time of each merge, and the steps that it has of each learner.
+        self.merges: dict[int, list[tuple[float, dict[int, int]]]] = defaultdict(list)
+        # The weights whose whole change was in a syncer's rounding error, and was never sent.
+        self.rounded_away: set[int] = set()
 
     def on_steps(self, num_steps: int) -> None:
         self.after_step()
@@ -181,8 +186,10 @@ class Trial(NullListener):
         plan, save = self.plan, Syncers._after_merge
 
         async def note_merge(syncers: Syncers, ctx: Any, state: Any) -> None:
-            learners = (state.merged_in[state.newest] == state.step).nonzero().flatten().tolist()
-            self.merges[state.newest].append((ctx.now(), learners))
+            learners = _indices(state.merged_in[state.newest] == state.step)
+            steps = state.merged_tokens[state.newest].tolist()  # these tasks count batches
+            self.merges[state.newest].append((ctx.now(), {m: steps[m] for m in learners}))
+            self._note_rounding(state)
             await save(syncers, ctx, state)
 
         with self.programs.as_workers(), patch.object(Syncers, "_after_merge", note_merge):
@@ -201,6 +208,16 @@ class Trial(NullListener):
                 listener=self,
                 as_programs=True,
             )
+
+    def _note_rounding(self, state: SyncerState) -> None:
+        """Update `rounded_away` after a merge; `Marks` begin at 1."""
+        error = state.residuals.get(f"{KEPT_ERROR}{state.newest}")
+        if error is None or not isinstance(self._task, Marks):
+            return
+        fragment = self.plan.method.cut(self.programs.run.engine.layout)[state.newest]
+        weights = gather(torch.arange(len(state.point)), fragment.slices)
+        self.rounded_away.update(weights[error.abs() >= _FAINTEST].tolist())
+        self.rounded_away &= set(_indices((state.point - 1).abs() < _FAINTEST))
 
     @property
     def failure(self) -> str:
@@ -240,6 +257,8 @@ class Trial(NullListener):
         """Return the killed process's steps that were done again, in its merge intervals.
 
         The interval is the one that the kill falls into, or the one before if that was longer.
+        The latter counts at least the steps that its merge had: beside a straggler a site answers
+        long before the merge.
         """
         steps, worker, speeds = self.programs.steps, kill.worker, self.plan.speeds
         kills_s = [own.start for own in self.plan.faults.crashes if own.worker == worker]
@@ -258,10 +277,15 @@ class Trial(NullListener):
             before_s, last_s = [0, 0, *had_s][-2:]
             next_s = min((at_s for at_s, _ in merges if at_s > kill.start), default=kill.start)
             intervals += [
+                dict(merges).get(last_s, {}).get(worker, 0),
                 sum(before_s < step.at_s <= last_s for step in own),
                 sum(last_s < step.at_s for step in own) + (next_s - kill.start) / step_s,
             ]
         return repeated / max(1, *intervals)
+
+
+def _indices(mask: Tensor) -> list[int]:
+    return mask.nonzero().flatten().tolist()
 
 
 def marking(method: Method) -> Training:
@@ -273,7 +297,7 @@ def marking(method: Method) -> Training:
 
 def missing_marks(weights: Tensor) -> list[int]:
     """Return the places that have not moved all of their weights [tensors, places]."""
-    return ((weights - 1).abs().amin(0) < _FAINTEST).nonzero().flatten().tolist()
+    return _indices((weights - 1).abs().amin(0) < _FAINTEST)
 
 
 def check_marks(plan: Plan) -> Findings:
@@ -287,7 +311,11 @@ def check_marks(plan: Plan) -> Findings:
             if "has a checkpoint of it" not in str(error):
                 raise
             return Findings(Counter(["fails, as no site has a state left"]))
-    missing = missing_marks(torch.stack([*result.averaged.values()]))
+    weights = torch.stack([*result.averaged.values()])
+    if any(kill.worker in trial.programs.run.syncers for kill in plan.faults.crashes):
+        # These were merged. A killed syncer loses its rounding error, as the manual says.
+        weights.view(-1)[sorted(trial.rounded_away)] -= _MARK
+    missing = missing_marks(weights)
     says_so = "examples_skipped" in notices.codes
     unsaid = [] if says_so else sorted({*missing} - trial.left_out_places(result))
     check(not unsaid, f"{len(unsaid)} marks are lost without a word: {unsaid[:6]}")

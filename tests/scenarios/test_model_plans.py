@@ -128,6 +128,10 @@ def test_slow_sites_tell_a_new_coordinator_what_a_killed_fast_one_had_merged() -
     assert 0 < repeated <= 1.5
 
 
+def test_a_mark_in_a_killed_syncers_rounding_error_is_no_skipped_example() -> None:
+    assert not check_marks(random_plan(RECOMMENDED, 98)).counts[SAYS_SO]
+
+
 def test_a_grant_that_never_arrives_is_trained_without_the_coordinator() -> None:
     assert not check_marks(random_plan(RECOMMENDED, 386)).counts[SAYS_SO]
 

@@ -35,6 +35,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from gossamer.cluster.coordinator.client import Client
 from gossamer.launch.site_file import read_site_file
 from gossamer.membership.protocol import WorkerStatus
+from gossamer.methods import build_method
 from harnesses import fleet_site
 from harnesses.order_scenarios import SYSTEMS
 from harnesses.polling import PATIENCE_S, wait_until
@@ -43,6 +44,9 @@ from harnesses.ports import reserve_address
 # Seconds of a step. Slow ones keep the data from running out while a machine starts.
 SLOW, USUAL, FAST = 1.5, 0.15, 0.02
 WATCHED_ROUNDS, ROUNDS_LOST_MAX, RATE_MIN = 5, 2, 0.7
+# A given `inner_steps` would end the frequent merges. With a codec, a mark that was still in a
+# killed process's rounding error would look like a skipped example.
+DEFAULT = "recommended:merge_every=auto,codec=none,codec_down=none"
 
 
 class Fleet:
@@ -51,6 +55,7 @@ class Fleet:
     def __init__(self, folder: Path, method: str, seed: int) -> None:
         folder.mkdir(parents=True)
         self.folder, self.name = folder, method
+        self.has_syncer = build_method(method.partition(":")[0], {}).num_syncers > 0
         method += f"{',' if ':' in method else ':'}inner_steps={fleet_site.INNER_STEPS}"
         self.settings = ["--method", method, "--set", f"seed={seed}"]
         self.program = ["--", sys.executable, fleet_site.__file__, str(folder), str(seed)]
@@ -158,7 +163,7 @@ class Fleet:
         since_s, sites = time.time(), len(self.sites)
         time.sleep(2 * SLOW)
         self.wait(lambda: len(self.living()) == sites)
-        self.wait(lambda: "decoupled" not in self.name or self.living("syncer"))
+        self.wait(lambda: not self.has_syncer or self.living("syncer"))
         self.pace(USUAL)
         self.wait(lambda: len(self.rounds_since(time.time() - 1)) == sites)
         resumed = self.front()
@@ -206,7 +211,7 @@ def disturbed(fleet: Fleet, url: str, order: random.Random) -> tuple[float, int]
 
 
 def undisturbed(fleet: Fleet) -> tuple[float, int]:
-    fleet.pace(FAST if "decoupled" in fleet.name else 0)
+    fleet.pace(FAST if fleet.has_syncer else 0)
     fleet.gossamer("launch", *fleet.settings, "--workers", "2", "--out", "run", *fleet.program)
     return fleet.exported("run")
 
@@ -244,7 +249,7 @@ def check(folder: Path, method: str, url: str, options: argparse.Namespace) -> N
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("methods", nargs="*", default=SYSTEMS)
+    parser.add_argument("methods", nargs="*", default=[DEFAULT, *SYSTEMS])
     parser.add_argument("--order", type=int, default=0, help="the seed of the machines' order")
     parser.add_argument("--seeds", type=int, default=3, help="undisturbed runs")
     parser.add_argument("--keep", type=Path, help="a new folder for the runs")
