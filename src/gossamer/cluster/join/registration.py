@@ -228,12 +228,12 @@ class Registration(Run):
         reserved = self._reservation()
         steps = self.num_rounds * self._method.inner_steps
         if self._has_step_queue and self._method.is_asynchronous(reserved.num_workers):
-            return steps  # these sites share one last step, and their offsets differ
+            return steps  # as in `Position.enter`: these sites share an end, but no offset
         return steps + reserved.step_offset
 
     @property
     def _has_step_queue(self) -> bool:
-        """Whether the run hands out the steps, as the program has given its length or loader."""
+        """True if the program has given its length or loader, and so gets a `StepQueue`."""
         return self._wanted is not None or self._loader is not None
 
     @property
