@@ -27,6 +27,9 @@ from harnesses.programs import HeldTask, make_job
 PATIENCE_S = 240.0
 """For what happens within a second or two unless the machine is very busy."""
 
+SHORT_DEADLINE_S = 4.0
+"""For tests that wait for the deadline. A busy machine stalls a healthy process for a second."""
+
 PORT = 7000  # on hosts of their own
 
 Event = dict[str, Any]
@@ -104,7 +107,7 @@ class Process:
         """For so long there is no such event."""
         with self._changed:
             came = self._changed.wait_for(lambda: self.find(kind, **fields), seconds)
-        assert not came, (kind, fields)
+        assert not came, f"{self.name}: unexpected {came[0]}"
 
     def wait_until(self, what: str, condition: Callable[[Process], Any]) -> None:
         self._until(lambda: condition(self), what, PATIENCE_S)
@@ -347,6 +350,7 @@ def cluster(forge: Forge, tmp_path: Path) -> Callable[..., Cluster]:
 
 __all__ = [
     "PATIENCE_S",
+    "SHORT_DEADLINE_S",
     "Cluster",
     "Event",
     "Forge",

@@ -27,7 +27,7 @@ from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from harnesses.damage import DAMAGES, FAULTS, damaging, faulty_from, first_attempt_of
 from harnesses.fault_cases import FaultCase, FaultyPeer
-from harnesses.processes import Cluster
+from harnesses.processes import SHORT_DEADLINE_S, Cluster
 from harnesses.programs import make_job
 from harnesses.scenario_runs import ROUND_S, RUN, simulated
 from harnesses.tiers import scheduled
@@ -44,7 +44,7 @@ def test_a_simulated_run_whose_state_nobody_has_kept_says_so() -> None:
 
 @pytest.mark.extended
 def test_processes_whose_state_nobody_has_kept_say_so_and_can_begin_again(cluster: Start) -> None:
-    run = cluster(**{**RUN, "deadline_s": 1.0})
+    run = cluster(**{**RUN, "deadline_s": SHORT_DEADLINE_S})
     run.start_all()
     run.workers[0].wait("boundary", round=2)
     for process in (run.coordinator, *run.workers.values()):
@@ -73,11 +73,11 @@ def test_a_simulated_step_longer_than_the_deadline_costs_nobody_a_place() -> Non
 @pytest.mark.extended
 def test_a_process_that_saves_for_longer_than_the_deadline_keeps_its_place(cluster: Start) -> None:
     """Evaluation, and a first step that compiles: `test_join.py`."""
-    run = cluster(**{**RUN, "deadline_s": 0.8, "saves": True, "checkpoint_every": 1})
+    run = cluster(**{**RUN, "deadline_s": SHORT_DEADLINE_S, "saves": True, "checkpoint_every": 1})
     run.start_all({1: [("saving", 2)]})
     run.workers[1].wait("held")
-    assert run.coordinator.wait("busy")["worker"] == 1
-    run.coordinator.nothing_for("lost", 2.5)
+    run.coordinator.wait("busy", worker=1, reason="saving a checkpoint")
+    run.coordinator.nothing_for("lost", 3 * SHORT_DEADLINE_S)
     run.workers[1].go()
     for process in run.workers.values():
         process.wait("boundary", round=4)
@@ -254,7 +254,7 @@ def test_a_joiner_whose_only_donor_is_faulty_does_not_ask_without_a_pause(
 
 @pytest.mark.extended
 def test_a_process_whose_messages_never_fit_is_left_out(cluster: Start) -> None:
-    run = cluster(**{**RUN, "deadline_s": 2.0})
+    run = cluster(**{**RUN, "deadline_s": SHORT_DEADLINE_S})
     run.start_all(lasting_fault=(1, "an earlier round", 2))
     assert "in vain" in run.coordinator.wait("lost", worker=1, cause="faulty")["reason"]
     for process in run.others(1):
@@ -289,7 +289,7 @@ def test_a_worker_that_comes_back_when_all_others_have_ended_says_what_to_do(
     cluster: Start,
 ) -> None:
     """They may have finished, if the coordinator has lost its store since: it waits for a while."""
-    run = cluster(**{**RUN, "deadline_s": 1.0})
+    run = cluster(**{**RUN, "deadline_s": SHORT_DEADLINE_S})
     run.start_all({1: [("training", 2)]}, away_patience_s=1.0)
     last = run.workers[1]
     last.wait("held")
@@ -360,7 +360,7 @@ def test_a_signal_saves_the_round_without_a_coordinator_although_a_peer_is_slow(
     cluster: Start,
 ) -> None:
     """After a deadline the slow peer was taken for gone, and nothing was saved."""
-    run = cluster(**{**RUN, "workers": 2, "saves": True, "deadline_s": 2.0})
+    run = cluster(**{**RUN, "workers": 2, "saves": True, "deadline_s": SHORT_DEADLINE_S})
     run.start_all({worker: [("training", 1)] for worker in range(2)}, saves_at_signal=True)
     for process in run.workers.values():
         process.wait("held")
@@ -368,7 +368,7 @@ def test_a_signal_saves_the_round_without_a_coordinator_although_a_peer_is_slow(
     for process in run.workers.values():
         os.kill(process.pid, signal.SIGTERM)
     run.workers[0].go()
-    run.workers[0].nothing_for("error", 3.0)
+    run.workers[0].nothing_for("error", 1.5 * SHORT_DEADLINE_S)
     run.workers[1].go()
     for process in run.workers.values():
         assert "without saving" not in process.wait("error")["message"]

@@ -26,6 +26,7 @@ from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from gossamer.utils.host_memory import return_unused_memory, returned_memory
 from harnesses.coordinators import running
+from harnesses.processes import SHORT_DEADLINE_S
 
 PATIENCE_S = 60.0
 
@@ -96,7 +97,7 @@ async def test_a_worker_whose_step_hangs_says_where(
             warned.set()
 
     training = Training(workers=2, rounds=10**6)
-    settings = SharedSettings(deadline_s=1.0)
+    settings = SharedSettings(deadline_s=SHORT_DEADLINE_S)
     job = Job(LocalSGD(inner_steps=2), Hanging(), training, settings=settings, step_time_s=0.05)
     async with coordinator_of(job, tmp_path) as (_, address):
         processes = [

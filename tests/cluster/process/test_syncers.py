@@ -31,7 +31,7 @@ from gossamer.runtime.state_transfer import digest
 from gossamer.sim.simulate import simulate
 from harnesses.launching import rounds_done
 from harnesses.polling import wait_until
-from harnesses.processes import PATIENCE_S, Cluster
+from harnesses.processes import PATIENCE_S, SHORT_DEADLINE_S, Cluster
 from harnesses.scavenging_runs import goes_on, has_merged, newest
 from harnesses.tiers import scheduled
 
@@ -225,7 +225,8 @@ def test_where_syncers_divide_learners_the_other_does_the_work_of_one_that_is_ki
     cluster: Start,
 ) -> None:
     given = {**LOOSE["hyperparameters"], "syncers": 2, "syncers_divide": "learners"}
-    run = cluster(**{**LOOSE, "step_time_s": 0.1, "deadline_s": 2.0, "hyperparameters": given})
+    timing = {"step_time_s": 0.1, "deadline_s": SHORT_DEADLINE_S}
+    run = cluster(**{**LOOSE, **timing, "hyperparameters": given})
     run.start_all()
     killed, other = run.syncers.values()
     has_merged(other, 0, 0)
