@@ -276,8 +276,9 @@ class Trial(NullListener):
             had_s = [at_s for at_s, learners in merges if worker in learners and at_s <= kill.start]
             before_s, last_s = [0, 0, *had_s][-2:]
             next_s = min((at_s for at_s, _ in merges if at_s > kill.start), default=kill.start)
+            steps_in_last_merge = dict(merges).get(last_s, {})
             intervals += [
-                dict(merges).get(last_s, {}).get(worker, 0),
+                steps_in_last_merge.get(worker, 0),
                 sum(before_s < step.at_s <= last_s for step in own),
                 sum(last_s < step.at_s for step in own) + (next_s - kill.start) / step_s,
             ]
