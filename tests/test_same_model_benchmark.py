@@ -69,6 +69,12 @@ def test_the_pages_have_the_tables_for_slow_links() -> None:
     assert alternatives in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
 
 
+def test_a_page_has_the_table_of_the_presets_on_slow_links() -> None:
+    table = output_of(str(FOLDER / "presets.py"), "--show", "--seeds", "0").strip()
+    assert "bert_w128" in table
+    assert table in (ROOT / "docs" / "performance.md").read_text("utf-8")
+
+
 def test_the_picture_and_its_table_come_from_the_stored_curves(tmp_path: Path) -> None:
     table = output_of(str(FOLDER / "curves.py"), "--show", "--out", str(tmp_path / "curves.svg"))
     assert "Gossamer, four sites" in table

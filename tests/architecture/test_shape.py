@@ -168,7 +168,7 @@ def test_a_handler_that_swallows_no_surprise_is_allowed(handler: str) -> None:
 def method_modules() -> list[str]:
     """The files of methods: all of the package and its rivals but the base classes."""
     found = pkgutil.walk_packages(methods.__path__, "gossamer.methods.")
-    bases = ("gossamer.methods.base", "gossamer.methods.auto_outer")
+    bases = [f"gossamer.methods.{name}" for name in ("base", "auto_outer", "fitted_gossip")]
     return [m.name for m in found if not m.ispkg and m.name not in bases]
 
 

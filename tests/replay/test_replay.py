@@ -138,6 +138,16 @@ def test_a_replay_drops_the_updates_that_the_run_dropped(name: str, run: Path) -
     assert torch.equal(stacked(replayed(run, job)), result.parameters)
 
 
+@pytest.mark.extended
+def test_a_replay_averages_the_same_slices_if_all_links_are_slow(run: Path) -> None:
+    method = METHODS["gasloc"](inner_steps=INNER_STEPS, merge_every="auto")
+    job = replace(job_of("gasloc"), method=method)
+    slow = [{"worker": worker, "bandwidth": "1kbit/s"} for worker in range(WORKERS)]
+    parameters = simulated(job, workers=slow)
+    assert all("slice_times" in path.read_text() for path in run.glob(f"*/{tape.TAPE}"))
+    assert torch.equal(stacked(replayed(run, job)), parameters)
+
+
 def test_a_replay_sends_the_same_slices_over_a_slow_link(run: Path) -> None:
     method = METHODS["gasloc"](inner_steps=INNER_STEPS, local_steps="by_time")
     job = replace(job_of("gasloc"), method=method)

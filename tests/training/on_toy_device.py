@@ -210,6 +210,14 @@ def test_merges_in_few_bits_give_what_they_give_on_the_cpu(
     assert_same(run(method, "toy"), run(method, "cpu"))
 
 
+def test_averages_of_slices_give_what_they_give_on_the_cpu() -> None:
+    method = gm.FactoredGossip(inner_steps=2, merge_every="auto")
+    network = gm.Network(bandwidth="1kbit/s")
+    on_toy, on_cpu = (run(method, device, network=network) for device in ("toy", "cpu"))
+    assert on_toy.ledger.total(kind="slice")
+    assert_same(on_toy, on_cpu)
+
+
 def test_slices_over_a_slow_link_give_what_they_give_on_the_cpu() -> None:
     method = gm.GASLoC(inner_steps=2, local_steps="by_time", codec="int8")
     network = gm.Network(bandwidth="1MB/s", workers=[{"worker": 2, "bandwidth": "400bit/s"}])

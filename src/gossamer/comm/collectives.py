@@ -121,6 +121,22 @@ async def all_reduce_until_complete(
     return agreed
 
 
+async def all_reduce_encoded(
+    ctx: Context,
+    round_: Round,
+    kind: str,
+    values: Tensor,
+    coding: Coding,
+    *,
+    again: Callable[[], object],
+    step: int = 0,
+) -> Round:
+    """Do `all_reduce_until_complete` with another codec than the method's."""
+    average = partial(all_reduce_mean, ctx, values=values, coding=coding, again=again)
+    agreed, _ = await _repeated(ctx, round_, kind, average, step=step, what="all-reduce")
+    return agreed
+
+
 async def _methods_coding(
     ctx: Context, name: str, values: Tensor, *, parts: int, feedback: bool = True
 ) -> Coding:
@@ -235,7 +251,14 @@ async def all_reduce_mean(
 
 
 async def all_gather_until_agreed(
-    ctx: Context, round_: Round, kind: str, payload: Tensor, read: Read, *, step: int = 0
+    ctx: Context,
+    round_: Round,
+    kind: str,
+    payload: Tensor,
+    read: Read,
+    *,
+    step: int = 0,
+    traffic: Traffic = PAYLOAD,
 ) -> tuple[Round, dict[int, Tensor]]:
     """Send `payload` to all members, and agree with them on whose payloads count.
 
@@ -250,8 +273,20 @@ async def all_gather_until_agreed(
         The round with the members of the attempt that succeeded, and the payloads that count, by
         worker in order: the same bits on all. This worker's own may be missing.
     """
-    gather = partial(_all_gather, ctx, payload=payload, read=read)
+    gather = partial(_all_gather, ctx, payload=payload, read=read, traffic=traffic)
     return await _repeated(ctx, round_, kind, gather, step=step, what="all-gather")
+
+
+async def gather_numbers(
+    ctx: Context, round_: Round, kind: str, numbers: Sequence[float], *, step: int = 0
+) -> tuple[Round, list[list[float]]]:
+    """Do `all_gather_until_agreed` with a few numbers; return the workers' values of each."""
+    mine = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+    round_, payloads = await all_gather_until_agreed(
+        ctx, round_, kind, mine, AS_IS.of(mine).read, step=step, traffic=CONTROL
+    )
+    rows = [payload.tolist() for payload in payloads.values()]
+    return round_, [list(column) for column in zip(*rows, strict=True)]
 
 
 async def _all_gather(
@@ -261,6 +296,7 @@ async def _all_gather(
     *,
     payload: Tensor,
     read: Read,
+    traffic: Traffic,
     disputes: Disputes,
 ) -> dict[int, Tensor]:
     """Make one attempt: payloads, then each worker's list of those that it has, then the vote."""
@@ -270,7 +306,7 @@ async def _all_gather(
         return {ctx.worker: payload}
     missed = Missed()
     with ctx.averaging(tag, members, needs_all=True):
-        transfers = {peer: ctx.send(peer, tag, payload) for peer in peers}
+        transfers = {peer: ctx.send(peer, tag, payload, traffic) for peer in peers}
         received = await receive_all(ctx, tag, dict.fromkeys(peers[::-1], read), missed=missed)
         received[ctx.worker] = payload
         lists = await _exchange_lists(
@@ -376,6 +412,7 @@ async def average_survivors(
     values: Tensor,
     *,
     group: Sequence[int] | None = None,
+    step: int = 0,
     traffic: Traffic = PAYLOAD,
     out: Tensor | None = None,
     parts: int = 1,
@@ -388,6 +425,7 @@ async def average_survivors(
     Args:
         values: flat, contiguous; same length on all workers of the group.
         group: sorted workers, by default the round's members.
+        step: position in the round, where a round has several.
         traffic, exact: see `traffic_of`.
         out: like `values`; receives the average instead of `values`, which stay unchanged.
         parts, feedback: see `Encoding.coding`.
@@ -408,7 +446,7 @@ async def average_survivors(
             moved = await ctx.compute(torch.sub, values, since)
             plain = replace(coding, since=None)
             survivors = await average_survivors(
-                ctx, round_, kind, moved, group=group, traffic=traffic, coding=plain
+                ctx, round_, kind, moved, group=group, step=step, traffic=traffic, coding=plain
             )
             await ctx.compute(torch.add, moved, since, out=values if out is None else out)
             return survivors
@@ -417,7 +455,8 @@ async def average_survivors(
     else:
         coding = await _methods_coding(ctx, kind, values, parts=parts, feedback=feedback)
     vector = await _with_coding(ctx, values, coding)
-    return await _average_segments(ctx, round_.tag(kind), workers, vector, traffic, out=out)
+    tag = round_.tag(kind, step=step)
+    return await _average_segments(ctx, tag, workers, vector, traffic, out=out)
 
 
 def continue_with(ctx: Context, tag: Tag, group: Sequence[int], survivors: Sequence[int]) -> None:

@@ -12,9 +12,10 @@ from torch import Tensor
 from gossamer.comm import buffer_marks
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.checks import checksum
-from gossamer.comm.collectives import all_reduce_until_complete
-from gossamer.comm.context import Context, Round
+from gossamer.comm.collectives import all_reduce_until_complete, gather_numbers
+from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.segments import TABLE, TALLY
+from gossamer.comm.slice_average import average_unsent, global_weights_of
 from gossamer.errors import RunFailed
 from gossamer.mixing.anchored_average import Anchored, FinalWeights, sample_slices
 from gossamer.mixing.data_weights import shares_among
@@ -37,6 +38,8 @@ async def average_replicas(
     has_drifted: bool,
     num_peers: int | None = None,
     anchored: Anchored | None = None,
+    *,
+    state: MethodState | None = None,
 ) -> tuple[int, ...]:
     """Give all members the mean of their parameters and float buffers, and their largest counters.
 
@@ -47,16 +50,20 @@ async def average_replicas(
         has_drifted: this worker has stopped mixing. Its parameters count only if all have.
         num_peers: the peer count of the run, if workers may have joined that were not planned.
         anchored: of a learner; all then get the model of `gossamer.mixing.anchored_average`.
+        state: the method's. If it has global weights, only the differences to them are sent.
 
     Returns the workers whose parameters are in the mean. Raises as `all_reduce_until_complete`,
     and `RunFailed` if only workers that have drifted are left.
     """
     replica, num_peers = ctx.replica, num_peers or ctx.num_workers
     steps = count(2)  # in tags, where a lower one after a higher one counts as left behind
-    if anchored is None:
-        round_, workers = await _average_parameters(ctx, round_, has_drifted, num_peers)
-    else:
+    if anchored is not None:
         round_, workers = await _agree_on_final_model(ctx, round_, anchored, steps)
+    elif state is not None and await _share_global_weights(ctx, round_, state, has_drifted):
+        round_ = await average_unsent(ctx, round_, KIND, state, step=1)
+        workers = round_.members.workers
+    else:
+        round_, workers = await _average_parameters(ctx, round_, has_drifted, num_peers)
     if replica.ema_shapes:
         round_ = await _average_ema(ctx, round_, num_peers, steps)
     await synchronise_buffers(ctx, round_, round_.members.workers)
@@ -144,6 +151,18 @@ def _ema_tensors(replica: Replica, names: Sequence[str], mean: Tensor) -> dict[s
         new = torch.where(is_mask, old, new) if old.is_floating_point() else new.round()
         found[name] = replica.parameters.new_empty(new.shape, dtype=old.dtype).copy_(new)
     return found
+
+
+async def _share_global_weights(
+    ctx: Context, round_: Round, state: MethodState, has_drifted: bool
+) -> bool:
+    """Return whether all members hold the same global weights, and none has drifted."""
+    weights = global_weights_of(state)
+    if weights is None:
+        return False
+    mark = await ctx.compute(checksum, weights) % _CHECKSUMS
+    round_, (marks, drifted) = await gather_numbers(ctx, round_, "final_marks", (mark, has_drifted))
+    return marks == marks[:1] * len(round_.members.workers) and not any(drifted)
 
 
 async def _average_parameters(

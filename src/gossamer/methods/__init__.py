@@ -88,8 +88,13 @@ RECOMMENDED = "recommended"
 WITHOUT_SYNCER = "diloco:codec=int8,outer=auto"
 """The method to take if no machine can hold that preset's syncer."""
 
-# Rounds cannot adapt to the links here. The default merges about as often on four fast sites.
-_DEFAULTS_RULES = {"inner_steps": 12, "outer": "auto", "step_factor": "always"}
+# The default merges about as often on four fast sites.
+_DEFAULTS_RULES = {
+    "inner_steps": 12,
+    "outer": "auto",
+    "step_factor": "always",
+    "merge_every": "auto",
+}
 
 AUTO_PRESETS = (RECOMMENDED, "factored_gossip-auto", "gasloc-auto")
 """The presets that choose their settings for a run. Later releases may improve them."""

@@ -18,6 +18,11 @@ from gossamer.outer.rule import OuterValues, outer_rule, outer_values_in
 from gossamer.settings import Scope
 
 _FAR = 2.5  # factor between effective rates from which a run is told of the rule's values
+# Settings of a round and its gossip, which `merge_every = "auto"` may overrule.
+_OF_ROUNDS = (
+    "inner_steps", "topology", "local_steps", "mix1", "mix2", "mix1_weight", "mix2_subset",
+    "mix_momentum", "js_threshold",
+)  # fmt: skip
 
 
 class OuterMethod(Method):
@@ -98,7 +103,8 @@ def replaced_by(given: Mapping[str, Any], table: Mapping[str, Any]) -> list[str]
         replaced += [name for name in OuterValues._fields if name in table]
     elif has_values and table.get("outer") == "auto":
         replaced.append("outer")
-    is_by_round = has_values or "inner_steps" in given or given.get("outer") == "fixed"
+    shapes_rounds = not given.keys().isdisjoint(_OF_ROUNDS)
+    is_by_round = has_values or shapes_rounds or given.get("outer") == "fixed"
     if is_by_round and table.get("merge_every") == "auto" and "merge_every" not in given:
         replaced.append("merge_every")
     return replaced

@@ -37,6 +37,8 @@ Departures  Matchings of Mix1 and Mix2 are independent by default, as the paper'
             sample. Buffers are averaged at the outer step, not in Mix1. `mix1_weight` below 1 is a
             lazy Mix1, as NoLoCo's; the paper has none. With `train.data_weights` each mix is
             weighted by the shares of its workers' data, and conserves the weighted mean.
+            The preset has `merge_every` = "auto": on slow links, averages of slices replace both
+            mixes (`comm.link_fit`).
 
 Reduces to  diloco     when mix2 = "global", whatever Mix1 is
             local_sgd  when mix1 = mix2 = "global", lr = 1 and mu = 0
@@ -73,10 +75,12 @@ from gossamer.comm.pairs import average_, average_pair, partners_values
 from gossamer.comm.points import average_points
 from gossamer.comm.predictions import group_js_distance
 from gossamer.comm.reuse import reusing_memory
-from gossamer.methods.auto_outer import OuterMethod
+from gossamer.comm.slice_average import SliceState
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.methods.fitted_gossip import FittedGossip
 from gossamer.mixing.data_weights import shares_among
 from gossamer.mixing.matchings import partner_of, random_matching
+from gossamer.mixing.slice_sizes import all_reduce_vectors
 from gossamer.mixing.subsets import select_subset
 from gossamer.training.layout import ParameterLayout, copy_of, gather, new_like, scatter
 from gossamer.training.replica import Replica
@@ -85,16 +89,15 @@ Mix = Literal["none", "pair", "global"]
 
 
 @dataclass(kw_only=True)
-class FactoredGossipState(MethodState):
+class FactoredGossipState(SliceState):
     """z [P], the parameters after the last outer step, and the local outer momentum v [P]."""
 
     equals_parameters: ClassVar[tuple[str, ...]] = ("point",)
 
     point: Tensor
-    momentum: Tensor
 
 
-class FactoredGossip(OuterMethod):
+class FactoredGossip(FittedGossip):
     """Factored Gossip DiLoCo (arXiv:2606.22768)."""
 
     name: ClassVar[str] = "factored_gossip"
@@ -184,6 +187,10 @@ class FactoredGossip(OuterMethod):
     def temporary_vectors(self, num_workers: int) -> float:
         return 2.25
 
+    def sent_vectors(self, num_members: int) -> float:
+        vectors = {"none": 0.0, "pair": 1.0, "global": all_reduce_vectors(num_members)}
+        return vectors[self.mix1] * (2 if self.mix_momentum else 1) + vectors[self.mix2]
+
     def reaches_all(self, num_members: int) -> bool:
         return self.mix2 == "global" or num_members <= (2 if self.mix2 == "pair" else 1)
 
@@ -193,14 +200,19 @@ class FactoredGossip(OuterMethod):
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(FactoredGossipState, state)
+        fit = self._link_fit(ctx, state)
         with self._reusing_memory(ctx):
             async for round_ in ctx.rounds(state):
-                await self._round(ctx, round_, state)
+                if not await fit.takes_round(round_, state.point):
+                    await self._round(ctx, round_, state, has_trained=fit.has_trained)
 
-    async def _round(self, ctx: Context, round_: Round, state: FactoredGossipState) -> None:
+    async def _round(
+        self, ctx: Context, round_: Round, state: FactoredGossipState, *, has_trained: bool = False
+    ) -> None:
         async with ctx.task_group() as tasks:
             mix1 = tasks.start(self._mix1(ctx, round_, state))
-            await ctx.train(self.inner_steps)
+            if not has_trained:
+                await ctx.train(self.inner_steps)
             delta = await outer_gradient(ctx, state.point, just_trained=True)
         state.point = mix1.result()  # x; the next round's x takes the memory of z
         await self._mix2(ctx, round_, delta)

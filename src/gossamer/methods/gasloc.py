@@ -38,6 +38,9 @@ Departures  On graphs whose workers have different numbers of neighbours, which 
             x_i <- x_i + w (x_j - x_i) on that slice, after the outer step, with the old x. In a
             random ring the straggler's two peers average with each other in its place.
 
+            The preset has `merge_every` = "auto": on slow links, averages of slices among all
+            workers replace the gossip (`comm.link_fit`).
+
 Reduces to  diloco          complete graph
             local_sgd       complete graph, lr = 1, mu = 0
             dsgd            lr = 1, mu = 0, H = 1: adapt-then-combine
@@ -68,8 +71,8 @@ from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.comm.news import News, steps_by_speed
 from gossamer.comm.reuse import reusing_memory
+from gossamer.comm.slice_average import SliceState
 from gossamer.comm.slow_links import TimedMix
-from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import (
     Method,
     Sends,
@@ -79,6 +82,7 @@ from gossamer.methods.base import (
     outer_momentum,
     state_of,
 )
+from gossamer.methods.fitted_gossip import FittedGossip
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.consensus import (
@@ -106,7 +110,7 @@ _SPEED_NOISE = 1.2  # step times within this factor of the fastest count as heal
 
 
 @dataclass(kw_only=True)
-class GASLoCState(MethodState):
+class GASLoCState(SliceState):
     """The worker's own outer momentum [P], and its news of all workers' speeds.
 
     Args:
@@ -116,18 +120,17 @@ class GASLoCState(MethodState):
 
     passes_base: ClassVar[bool] = True
 
-    momentum: Tensor
     news: list[float] = field(default_factory=list)
     next_slice: float = 0.0
 
 
-class GASLoC(OuterMethod):
+class GASLoC(FittedGossip):
     """GASLoC (arXiv:2606.11081)."""
 
     name: ClassVar[str] = "gasloc"
     is_elastic: ClassVar[bool] = True
     sends: ClassVar[Sends | None] = Sends(points=True)
-    since_later: ClassVar[tuple[str, ...]] = (*OuterMethod.since_later, "round_budget")
+    since_later: ClassVar[tuple[str, ...]] = (*FittedGossip.since_later, "round_budget")
 
     topology: TopologySetting = topology_field("random_ring")
     outer_learning_rate: float = outer_learning_rate(0.9)
@@ -161,7 +164,7 @@ class GASLoC(OuterMethod):
         return next(kind for kind in kinds if kind.name == name)(**settings)
 
     @model_validator(mode="after")
-    def _budget_is_used(self) -> GASLoC:
+    def _settings_fit_local_steps(self) -> GASLoC:
         default = type(self).model_fields["round_budget"].default
         if self.local_steps != "by_time" and self.round_budget != default:
             raise ValueError(
@@ -170,6 +173,10 @@ class GASLoC(OuterMethod):
         if self.local_steps != "by_time" and self.overlaps_slow_links is not None:
             raise ValueError(
                 f'overlaps_slow_links: needs local_steps = "by_time", got "{self.local_steps}"'
+            )
+        if self.local_steps != "equal" and self.merge_every == "auto":
+            raise ValueError(
+                f'merge_every: "auto" needs local_steps = "equal", got "{self.local_steps}"'
             )
         return self
 
@@ -223,6 +230,9 @@ class GASLoC(OuterMethod):
     def temporary_vectors(self, num_workers: int) -> float:
         return 1 + self.topology.mean_degree(num_workers)
 
+    def sent_vectors(self, num_members: int) -> float:
+        return self.topology.mean_degree(num_members)
+
     def reaches_all(self, num_members: int) -> bool:
         return num_members <= 2  # among more it depends on the round's graph
 
@@ -233,12 +243,22 @@ class GASLoC(OuterMethod):
         state = state_of(GASLoCState, state)
         point = await ctx.compute(copy_of, ctx.replica.parameters)
         peers = math.ceil(self.topology.mean_degree(ctx.num_workers))
+        fit = self._link_fit(ctx, state)
         with reusing_memory(ctx, "mix", peers=peers):
             async for round_ in ctx.rounds(state):
-                await self._round(ctx, round_, state, point)
+                if not await fit.takes_round(round_, point):
+                    await self._round(ctx, round_, state, point, has_trained=fit.has_trained)
 
-    async def _round(self, ctx: Context, round_: Round, state: GASLoCState, point: Tensor) -> None:
-        """Do one round; `point` is x, which equals the parameters before and after."""
+    async def _round(
+        self,
+        ctx: Context,
+        round_: Round,
+        state: GASLoCState,
+        point: Tensor,
+        *,
+        has_trained: bool = False,
+    ) -> None:
+        """Do one round; `point` is x, which equals the parameters at every boundary."""
         graph = graph_of(ctx, round_, self.topology, round_.index)
         neighbours = graph.neighbours(ctx.worker)
         news = News.of_round(state.news, ctx, round_)
@@ -247,7 +267,8 @@ class GASLoC(OuterMethod):
         async with ctx.task_group() as tasks:
             if timed:
                 state.next_slice = timed.begin(tasks, point, state.next_slice)
-            await self._train(ctx, round_, news, neighbours, point)
+            if not has_trained:
+                await self._train(ctx, round_, news, neighbours, point)
             if row.scale < 1:
                 await ctx.compute(ctx.replica.parameters.lerp_, point, 1 - row.scale)
             await (timed.mix() if timed else self._mix(ctx, round_, news, row.neighbours))

@@ -43,6 +43,8 @@ def former_defaults_in(stored: Mapping[str, Any] | None) -> dict[str, int | str]
     stored = stored or {}
     if (stored.get("name"), stored.get("local_steps")) == ("gasloc", "by_time"):
         stored = {_OVERLAPS: False, **stored}  # see `GASLoC.identity`
+    if stored.get("name") in ("factored_gossip", "gasloc"):  # their presets had none up to 0.8.0
+        stored = {"merge_every": "round", **stored}
     if compresses_weights(stored):
         stored = {DIFFERENCES: False, **stored}
     former: dict[str, int | str] = {**_FORMER, **_UNTIL_0_5_0, DIFFERENCES: False}

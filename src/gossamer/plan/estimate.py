@@ -22,6 +22,8 @@ from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, RECOMMENDED, build_method, find_method
 from gossamer.methods.base import Method
+from gossamer.methods.fitted_gossip import FittedGossip
+from gossamer.mixing import slice_sizes
 from gossamer.plan.evidence import (
     INT4_INCREASE,
     Published,
@@ -37,6 +39,7 @@ from gossamer.plan.needs import (
     replica_bytes,
     site_state,
     syncer_needs,
+    with_slices,
 )
 from gossamer.plan.question import PlannedSite, Question
 from gossamer.plan.rank_costs import METHOD_PAUSE_FACTORS, StateBytes, exchange_s
@@ -44,7 +47,7 @@ from gossamer.plan.scaling import Range
 from gossamer.plan.syncer import merge_cycle, num_fragments, resolved, wanted_interval
 from gossamer.runtime.bottlenecks import PERIODS
 from gossamer.runtime.remedies import EACH_STEP, merges_fragments
-from gossamer.sim.compute import PayloadDtype, Timing
+from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype, Timing
 from gossamer.sim.listener import Listener
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
@@ -254,6 +257,9 @@ def planned_settings(question: Question, name: str) -> dict[str, Any]:
     """Return the settings in which a planned method differs from its defaults or its preset."""
     kind, preset = find_method(name)
     settings = {"inner_steps": question.inner_steps, **_SETTINGS.get(kind.name, {})}
+    may_fit_links = "merge_every" in preset and "local_steps" in settings
+    if may_fit_links and _are_alike(question, question.links(0)):
+        del settings["local_steps"]  # which would keep the preset from fitting the links
     if question.spread_syncers and "syncers_at" in kind.model_fields:
         settings |= {"syncers": question.num_sites, "syncers_at": "sites"}
     if build_method(name, settings).sends is not None:
@@ -309,16 +315,21 @@ def estimate(
     if change is not None:
         network = change(network)
     with_codecs = planned_method(question, name)
+    of_slices = _slices_cost(question, built, network)
     if merges_fragments(built):
         usual, precise = answer_widths(resolved(question, with_codecs).encoding(MethodState()))
         cost = _learners_cost(question, built, network, precise / usual)
     else:
-        cost = _round_cost(question, built, network)
+        cost = of_slices or _round_cost(question, built, network)
     sizes = replica_bytes(question, built)
+    if of_slices:
+        sizes = with_slices(sizes)
     state = site_state(question, built, sizes)
     simulated = _simulated_share(built)
     exchanges_s, copy_s = _pauses_s(question, name, built, state)
     pause_s = exchanges_s / cost.rounds_per_merge
+    if of_slices:  # each round still copies the whole model, as with any overlapped average
+        pause_s = METHOD_PAUSE_FACTORS["GlobalM1"] * exchanges_s
     num_rounds = question.tokens / (cost.tokens * cost.kept)
     saving = checkpoints(question, state, cost.time_s / simulated + pause_s, num_rounds * simulated)
     if saving.every:
@@ -411,8 +422,10 @@ def bottlenecks(question: Question, method: str) -> list[str]:
         return []
     if built.name in EACH_STEP:
         built = _with_steps(built, _FEW_STEPS)
-    advice = _Advice()
     network = question.links(built.num_syncers)
+    if _slices_cost(question, built, network):  # likewise
+        return []
+    advice = _Advice()
     _simulated(question, built, network, question.timing(), rounds=PERIODS + 2, listener=advice)
     return advice.lines
 
@@ -427,6 +440,8 @@ def _simulated(
     listener: Listener | None = None,
 ) -> SimulationResult:
     """Run some rounds without numerics."""
+    if isinstance(method, FittedGossip):  # only its first rounds have probes
+        method = method.model_copy(update={"merge_every": "round"})
     return simulate(
         method=method,
         task=question.model(),
@@ -501,14 +516,37 @@ def _learners_cost(
     )
 
 
+def _slices_cost(question: Question, method: Method, network: Network) -> RoundCost | None:
+    """Return a round of `gossamer.comm.link_fit`; None if the method does its own exchanges."""
+    sites = question.num_sites
+    if not isinstance(method, FittedGossip) or method.merge_every != "auto" or sites == 1:
+        return None
+    training_s = method.inner_steps * max(question.step_times())
+    average_s, _ = _all_reduce(question, network, question.payload_dtype)
+    averages = method.sent_vectors(sites) / slice_sizes.all_reduce_vectors(sites)
+    if not slice_sizes.is_too_slow(averages * average_s, training_s):
+        return None
+    model_s, model_bytes = _all_reduce(question, network, slice_sizes.SLICE_CODEC)
+    share = slice_sizes.fitting_share(model_s=model_s, training_s=training_s)
+    end_s, end_bytes = _all_reduce(question, network, slice_sizes.FINAL_CODEC)
+    return RoundCost(
+        time_s=max(training_s, share * model_s),
+        train_s=method.inner_steps * fmean(question.step_times()),
+        tokens=method.inner_steps * question.step_tokens,
+        num_bytes=share * model_bytes,
+        rounds_per_merge=1 / share,
+        end_s=end_s,
+        end_bytes=end_bytes,
+    )
+
+
 def _round_cost(question: Question, method: Method, network: Network) -> RoundCost:
     """Run a few rounds without numerics, and return what one takes."""
     timing = question.timing()
     model = question.model()
     steps = method.inner_steps
     longer = 1.0
-    are_sites_alike = question.batches == "by_speed" and not _is_unequal(network)
-    if _fits_steps_to_time(method) and are_sites_alike:
+    if _fits_steps_to_time(method) and _are_alike(question, network):
         method = method.model_copy(update={"local_steps": "equal"})  # the same, in fewer rounds
     if method.name in EACH_STEP:
         method = _with_steps(method, min(steps, _FEW_STEPS))
@@ -534,7 +572,7 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
     if num_rounds <= 2 * _ROUNDS and method.num_syncers == 0:
         time_s, num_bytes = _steady_round(result, num_rounds)
     tokens_a_step = question.step_tokens / question.num_sites
-    end_s, end_bytes = (0, 0) if method.workers_agree else _final_average(question, network)
+    end_s, end_bytes = (0, 0) if method.workers_agree else _all_reduce(question, network, "fp32")
     return RoundCost(
         time_s=time_s,
         train_s=summary["train_time_s"] / num_rounds,
@@ -560,14 +598,19 @@ def _fits_steps_to_time(method: Method) -> bool:
     return getattr(method, "local_steps", None) == "by_time"
 
 
-def _final_average(question: Question, network: Network) -> tuple[float, float]:
-    """Return the seconds and a site's bytes of an all-reduce of the weights in fp32."""
+def _all_reduce(question: Question, network: Network, codec: PayloadDtype) -> tuple[float, float]:
+    """Return the seconds and a site's bytes of an all-reduce of the weights."""
     sites = question.num_sites
     paths = SimPaths(network, sites + 1)
-    pair_bytes = 2 * 4 * question.num_trained / sites
+    pair_bytes = 2 * BYTES_PER_VALUE[codec] * question.num_trained / sites
     pairs = Counter(link for pair in permutations(range(sites), 2) for link in paths[pair].links)
     load = max((count / paths.capacity[link] for link, count in pairs.items()), default=0)
     return load * pair_bytes * RATE_PER_BYTE_PER_S, (sites - 1) * pair_bytes
+
+
+def _are_alike(question: Question, network: Network) -> bool:
+    """Return whether the sites' steps take the same time, and their links are equal."""
+    return question.batches == "by_speed" and not _is_unequal(network)
 
 
 def _is_unequal(network: Network) -> bool:

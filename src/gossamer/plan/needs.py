@@ -75,6 +75,11 @@ def replica_bytes(question: Question, method: Method) -> dict[str, float]:
     return sizes | {"frozen parameters": question.frozen_bytes}
 
 
+def with_slices(sizes: Mapping[str, float]) -> dict[str, float]:
+    """Return `replica_bytes` with the global weights and the residual of `comm.slice_average`."""
+    return {**sizes, _STATE: sizes[_STATE] + 2 * sizes["parameters"]}
+
+
 def gpu_bytes(sizes: Mapping[str, float]) -> float:
     """Return the part of `replica_bytes` that cannot move to host memory."""
     return sum(sizes.values()) - sizes[_STATE]

@@ -54,6 +54,8 @@ async def agree_on_model(
     ctx.end_method()
     last = ctx.planned_round(ctx.num_rounds)
     anchored = method.anchored(state, layout, ctx.num_workers)
-    workers = await average_replicas(ctx, last, has_drifted, ctx.spec.num_peers, anchored)
+    workers = await average_replicas(
+        ctx, last, has_drifted, ctx.spec.num_peers, anchored, state=state
+    )
     ctx.record("final_model_s", ctx.now() - began_s)
     return workers

@@ -212,7 +212,7 @@ def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float
             unit = getattr(method, "fragments", None) or 1
         count = math.ceil(_rounded_up(method.inner_steps * factor) / unit) * unit
         # `inner_steps` alone would end frequent merges, and with them the codec of fewest bits.
-        if getattr(method, "merge_every", None) == "auto":
+        if method.num_syncers and getattr(method, "merge_every", None) == "auto":
             return f"inner_steps={count},merge_every=auto"
         return f"inner_steps={count}"
 

@@ -7,6 +7,7 @@ from contextlib import nullcontext, suppress
 from typing import Any
 
 from gossamer.comm.context import MethodState
+from gossamer.comm.slice_average import global_weights_of
 from gossamer.comm.state import check_state, settle
 from gossamer.comm.syncers.learner import LearnerState
 from gossamer.errors import OutOfSync
@@ -274,6 +275,7 @@ class SimWorker(Worker):
                 await super()._run_method(state)
                 stats.finished_ns = run.loop.time_ns()
             agrees = self._uses_syncers_weights or (as_program and not self._method.workers_agree)
+            agrees |= global_weights_of(state) is not None
             # In a checkpoint of an earlier release, learners have finished one by one.
             if agrees and all(peer.phase != "finished" for peer in self._newest_view().peers):
                 await self._run_as_member(self._agree_on_model(ctx, state))

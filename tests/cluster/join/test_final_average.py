@@ -133,7 +133,7 @@ def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
 ) -> None:
     died: list[int] = []
 
-    async def dying(ctx: Context, *more: Any) -> tuple[int, ...]:
+    async def dying(ctx: Context, *more: Any, **named: Any) -> tuple[int, ...]:
         if ctx.worker == 2 and not died:
             died.append(ctx.worker)
             send = ctx.send
@@ -144,7 +144,7 @@ def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
                 return send(dst, tag, *more)
 
             monkeypatch.setattr(ctx, "send", send_until_means)
-        return await average_replicas(ctx, *more)
+        return await average_replicas(ctx, *more, **named)
 
     monkeypatch.setattr(model_agreement, "average_replicas", dying)
     *others, lost = run_all(tmp_path, STREAMING)

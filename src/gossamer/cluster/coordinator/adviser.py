@@ -79,7 +79,7 @@ class Adviser:
         method = self._untold
         size = report.size
         num_merges, merged_steps = report.sums.merges
-        if not (method and size and num_merges):
+        if not (method and method.num_syncers and size and num_merges):
             return
         first = self._first_reports.setdefault(report.worker, report)  # the first merges come late
         merges_before, steps_before = first.sums.merges

@@ -1,0 +1,186 @@
+"""Rounds that fit the links: `merge_every = "auto"` of Factored Gossip and GASLoC.
+
+The first rounds train, and then probe the links (`link_probe`). If these are fast enough, the
+method does its own exchanges, with the same results as without the probe. Otherwise every further
+round averages a slice of the model during its training (`slice_average`). The slices cycle through
+the model, and their size follows the time that the last one took.
+
+Later rounds are not probed: that needs all workers, which gossip must not wait for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from torch import Tensor
+
+from gossamer.codec import PLAIN, codec_of
+from gossamer.comm.buffers import synchronise_buffers
+from gossamer.comm.coding import AS_IS
+from gossamer.comm.collectives import all_reduce_until_complete, gather_numbers
+from gossamer.comm.context import Context, Round
+from gossamer.comm.link_probe import probe_links
+from gossamer.comm.slice_average import SliceAverage, SliceState
+from gossamer.comm.slow_links import slices_of
+from gossamer.metrics import EFFECTIVE_STEPS
+from gossamer.mixing.slice_sizes import SLICE_CODEC, fitting_share
+from gossamer.notices import notify
+from gossamer.outer.interval_rule import IntervalRule
+from gossamer.training.layout import copy_of
+
+PROBED_ROUNDS = 2  # the first one's training may be slow, as when it compiles the model
+_GROWTH_MAX = 1.5  # of a slice over the last: one long round, as with an evaluation, says little
+
+
+class SliceRecord(NamedTuple):
+    """A worker's record of the last slice; for the times see `fitting_share`.
+
+    Args:
+        end, share: where it ended, and its size, as fractions of the model; equal on all workers.
+    """
+
+    end: float
+    share: float
+    model_s: float
+    training_s: float
+    latency_s: float
+
+
+class LinkFit:
+    """Does a worker's rounds in place of its method, if the links are too slow for that.
+
+    Args:
+        vectors: returns how many the method sends in a round of so many members; None: the
+            method does all its rounds itself.
+
+    Attributes:
+        has_trained: the inner steps of the round that `takes_round` has left are done already.
+    """
+
+    def __init__(
+        self,
+        ctx: Context,
+        state: SliceState,
+        inner_steps: int,
+        vectors: Callable[[int], float] | None,
+    ) -> None:
+        self._ctx = ctx
+        self._state = state
+        self._inner_steps = inner_steps
+        self._vectors = vectors
+        self.has_trained = False
+
+    async def takes_round(self, round_: Round, point: Tensor) -> bool:
+        """Do a round and return True, or leave it to the method.
+
+        Args:
+            point: equals the parameters at every boundary.
+        """
+        state = self._state
+        self.has_trained = False
+        if self._vectors is None:
+            if state.global_weights is not None:  # the run was resumed with other settings
+                await self._switch_to(None)
+            return False
+        num_members = len(round_.members.workers)
+        if state.global_weights is not None:
+            await self._slice_round(round_, point)
+        elif state.probed_rounds < PROBED_ROUNDS and num_members > 1:
+            await self._probed_round(round_, point, self._vectors(num_members))
+        if state.global_weights is None:
+            return False
+        await self._ctx.compute(point.copy_, self._ctx.replica.parameters)
+        return True
+
+    async def _train(self, point: Tensor) -> float:
+        """Do the inner steps, and return their seconds."""
+        begun_s = self._ctx.now()
+        await self._ctx.train(self._inner_steps, base=point)
+        self.has_trained = True
+        return self._ctx.now() - begun_s
+
+    async def _probed_round(self, round_: Round, point: Tensor, vectors: float) -> None:
+        ctx = self._ctx
+        training_s = await self._train(point)
+        average_s = await probe_links(ctx, round_, vectors=vectors, training_s=training_s)
+        self._state.probed_rounds += 1
+        if average_s is None:
+            return
+        weights = await ctx.compute(copy_of, point)
+        if round_.index:  # the workers have moved apart
+            again = partial(weights.copy_, point)
+            await all_reduce_until_complete(
+                ctx, round_, "global_weights", weights, coding=AS_IS, again=again
+            )
+        await self._switch_to(weights)
+        model_s = average_s * _num_bytes(SLICE_CODEC, point) / _num_bytes(ctx.encoding.codec, point)
+        self._state.last_slice = [*SliceRecord(0.0, 1.0, model_s, training_s, 0.0)]
+        if ctx.worker == round_.members.workers[0]:
+            self._announce(fitting_share(model_s=model_s, training_s=training_s))
+
+    async def _switch_to(self, global_weights: Tensor | None) -> None:
+        """Begin or end the slices; neither kind of round can use what the other has kept."""
+        state = self._state
+        state.global_weights = global_weights
+        state.residuals.clear()
+        await self._ctx.compute(state.momentum.zero_)
+
+    def _announce(self, share: float) -> None:
+        notify(
+            "slice_averages",
+            f"the links are too slow for this method's exchanges every {self._inner_steps} steps. "
+            f"All workers average a slice of the model during training instead, as {SLICE_CODEC}: "
+            f"each weight about every {self._inner_steps / share:.0f} steps. With merge_every = "
+            f'"round" they would wait for the exchanges',
+            severity="info",
+        )
+
+    async def _slice_round(self, round_: Round, point: Tensor) -> None:
+        ctx = self._ctx
+        last = SliceRecord(*self._state.last_slice)
+        run_steps = ctx.num_rounds * self._inner_steps
+        rule = IntervalRule.of_run(ctx.num_workers, run_steps, share_of_long_run=0, is_divided=True)
+        ctx.replica.inner_share = rule.inner_share(self._inner_steps / last.share)
+        async with ctx.task_group() as tasks:
+            exchange = tasks.start(self._exchange(round_, point, last))
+            training_s = await self._train(point)
+        round_, average, record = exchange.result()
+        interval = self._inner_steps / record.share
+        await ctx.compute(average.apply, rule.outer_values(interval))
+        ctx.record(EFFECTIVE_STEPS, interval)
+        self._state.last_slice = [*record._replace(training_s=training_s)]
+        await synchronise_buffers(ctx, round_, round_.members.workers)
+
+    async def _exchange(
+        self, round_: Round, point: Tensor, last: SliceRecord
+    ) -> tuple[Round, SliceAverage, SliceRecord]:
+        """Agree on the next slice, and average it; return the round with the members left."""
+        ctx = self._ctx
+        begun_s = ctx.now()
+        times = last.model_s, last.training_s, last.latency_s
+        round_, (models_s, trainings_s, latencies_s) = await gather_numbers(
+            ctx, round_, "slice_times", times
+        )
+        agreed_s = ctx.now()
+        # All wait for the slowest worker, whose own latency alone has no such wait in it.
+        fitting = fitting_share(
+            model_s=max(models_s), training_s=max(trainings_s), latency_s=min(latencies_s)
+        )
+        share = min(fitting, _GROWTH_MAX * last.share)
+        average = SliceAverage(ctx, self._state, slices_of(last.end, share, point.numel()))
+        round_ = await average.exchange(round_, point)
+        record = last._replace(
+            end=(last.end + share) % 1,
+            share=share,
+            model_s=(ctx.now() - agreed_s) / share,
+            latency_s=agreed_s - begun_s,
+        )
+        return round_, average, record
+
+
+def _num_bytes(codec: str, vector: Tensor) -> int:
+    if codec == PLAIN:
+        return vector.numel() * vector.dtype.itemsize
+    return codec_of(codec).num_bytes(vector.numel())

@@ -1,0 +1,35 @@
+"""The setting `merge_every` of the gossip methods, with which their presets fit slow links."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from typing import Annotated, ClassVar, Literal
+
+from pydantic import Field
+
+from gossamer.comm.context import Context
+from gossamer.comm.link_fit import LinkFit
+from gossamer.comm.slice_average import SliceState
+from gossamer.methods.auto_outer import OuterMethod
+from gossamer.settings import Scope
+
+
+class FittedGossip(OuterMethod):
+    """A method whose exchanges can give way to those of `gossamer.comm.link_fit`."""
+
+    since_later: ClassVar[tuple[str, ...]] = (*OuterMethod.since_later, "merge_every")
+
+    merge_every: Annotated[Literal["round", "auto"], Scope.CHANGEABLE] = Field(
+        "round",
+        description='"round": the method\'s exchanges in every round; "auto": if the first rounds '
+        "find the links too slow for them, all workers instead average as large a slice of the "
+        "model as fits into a round's training, with a codec and an outer step that suit it",
+    )
+
+    @abstractmethod
+    def sent_vectors(self, num_members: int) -> float:
+        """Return about how many vectors [P] a worker sends in one of the method's own rounds."""
+
+    def _link_fit(self, ctx: Context, state: SliceState) -> LinkFit:
+        vectors = self.sent_vectors if self.merge_every == "auto" else None
+        return LinkFit(ctx, state, self.inner_steps, vectors)

@@ -1,0 +1,41 @@
+"""When links are too slow for whole models, and how much of a model then fits into a round.
+
+Runs (`gossamer.comm.link_fit`) and the planner share these rules.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+SLICE_CODEC: Final = "ternary"
+FINAL_CODEC: Final = "int4"  # no later average makes up for the last one's rounding error
+NOISE_S = 2.0  # a busy machine can delay an exchange by as much
+SHARE_MIN = 1 / 32  # of the model in a round, even if workers must wait: with less, replicas drift
+_SLOW_RATIO = 1.5  # of a round's transfers to its training
+_FILL = 0.9  # of the training's time, as measured times vary
+_LATENCIES = (
+    4  # a slice may take so many times as long as a few numbers; a smaller one is no faster
+)
+
+
+def all_reduce_vectors(num_workers: int) -> float:
+    """Return the vectors that each worker sends in an all-reduce."""
+    return 2 * (num_workers - 1) / num_workers
+
+
+def is_too_slow(transfer_s: float, training_s: float) -> bool:
+    """Return whether a round's transfers take too long for its training."""
+    return transfer_s > _SLOW_RATIO * training_s + NOISE_S
+
+
+def fitting_share(*, model_s: float, training_s: float, latency_s: float = 0.0) -> float:
+    """Return the share of the model that can be averaged during a round's training.
+
+    Args:
+        model_s: the time of an average of the whole model.
+        latency_s: the time in which the workers agree on a few numbers, which they do first.
+    """
+    free_s = max(_FILL * training_s - latency_s, _LATENCIES * latency_s)
+    if model_s <= free_s:
+        return 1.0
+    return max(SHARE_MIN, free_s / model_s)
