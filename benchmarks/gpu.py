@@ -14,6 +14,8 @@ exit status is 1 where something does not hold.
 - commands: each command that takes a recipe ends well with the device in it
 - join: a loop with the default method and `run.prepare` does all its steps
 - waiting: how often that loop waits for the device in a round, and a recipe in 20 steps
+- trainer: an unedited Trainer with LoRA has the loss and the peak memory at one site that it has
+  alone
 - systems: a Hugging Face Llama in such a loop trains on each example once; with each system it
   gives the simulator's parameters, or accounts for all tokens; a worker that is killed returns
 - site: the same for 2 or 4 GPUs with FSDP2 as one worker (with --device cpu, two processes)
@@ -30,6 +32,7 @@ import argparse
 import importlib.util
 import json
 import math
+import os
 import signal
 import socket
 import subprocess
@@ -73,6 +76,7 @@ JOINED_ROUNDS = 4
 ROUNDS_WITH_A_KILL = 30
 PROGRAM_AT_MOST_S = 3600
 MEMORY_TOLERANCE = 0.3  # of the plan, which estimates activations
+TRAINER_TOLERANCE = 0.1  # of the fall of its loss, as the data order differs, and of its memory
 
 HERE = Path(__file__).resolve().parent
 SYSTEMS = ("factored_gossip", "gasloc", "local_mixvr", "decoupled_diloco")
@@ -425,6 +429,34 @@ def _output_of(command: list[str], folder: Path | None = None) -> str:
     return str(output)
 
 
+def trainer(bench: Bench) -> dict[str, Any]:
+    """A Trainer with LoRA, alone and attached to a run of one site."""
+    if bench.device.type not in ("cpu", "cuda"):
+        raise NotRunError(f"a Trainer does not know the device {bench.device}")
+    if importlib.util.find_spec("peft") is None:
+        raise NotRunError("it needs `pip install peft`")
+    width = "32" if bench.quick else "1024"
+    program = [sys.executable, str(HERE / "gpu_trainer.py"), bench.device.type, width]
+    launch = [sys.executable, "-m", "gossamer", "launch", "--workers", "1", "--restarts", "0"]
+    launch += ["--out", "run", "--attach", "--"]
+    # With several GPUs in sight a Trainer would use all, and have a larger batch.
+    first_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
+    on_one_gpu = ["env", f"CUDA_VISIBLE_DEVICES={first_gpu}"] if bench.device.type == "cuda" else []
+
+    def result_of(command: list[str]) -> Any:
+        with tempfile.TemporaryDirectory(prefix="gossamer-") as folder:
+            _output_of([*on_one_gpu, *command, "result.json"], Path(folder))
+            return json.loads(Path(folder, "result.json").read_bytes())
+
+    alone = result_of(program)
+    at_site = result_of([*launch, *program])
+    fall = alone["first_loss"] - alone["loss"]
+    holds = abs(at_site["loss"] - alone["loss"]) < TRAINER_TOLERANCE * fall
+    if bench.device.type == "cuda":
+        holds &= at_site["peak_bytes"] < (1 + TRAINER_TOLERANCE) * alone["peak_bytes"]
+    return {"alone": alone, "site": at_site, "holds": holds}
+
+
 def _trial(bench: Bench, method: str, **more: Any) -> Trial:
     if importlib.util.find_spec("transformers") is None:
         raise NotRunError("the Llama needs `pip install transformers`")
@@ -598,7 +630,7 @@ def host_memory(bench: Bench) -> dict[str, Any]:
 PARTS: dict[str, Callable[[Bench], dict[str, Any]]] = {
     part.__name__: part
     for part in (
-        *(losses, speed, memory, replicas, commands, join, waiting),
+        *(losses, speed, memory, replicas, commands, join, waiting, trainer),
         *(systems, site, deepspeed, copies, pause, host_memory),
     )
 }
