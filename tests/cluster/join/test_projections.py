@@ -37,6 +37,12 @@ def limit_rows(weight: Tensor) -> None:
     weight.data[lengths > 0.1] *= 0.1 / lengths[lengths > 0.1, None]
 
 
+def keep_two_of_each_row(weight: Tensor) -> None:
+    mask = torch.zeros(WIDTH, WIDTH)
+    mask.scatter_(1, weight.data.abs().topk(2).indices, 1.0)
+    weight.data.mul_(mask)
+
+
 PROJECTIONS: dict[str, Change] = {
     "clamp": lambda w: w.data.clamp_(-0.1, 0.1),
     "clamp of a column": lambda w: w.data[:, 2].clamp_(min=0),
@@ -51,6 +57,10 @@ PROJECTIONS: dict[str, Change] = {
     "longest rows": limit_rows,
     "temporary mask": lambda w: replace(w, w.data * MASK.bool()),
     "temporary bound": lambda w: w.data.copy_(w.data.maximum(torch.zeros(WIDTH))),
+    "view of a mask": lambda w: w.data.mul_(MASK[2, :, None]),
+    "inverted mask": lambda w: w.data.masked_fill_(MASK == 0, 0),
+    "filled mask": keep_two_of_each_row,
+    "listed bounds": lambda w: w.data.clamp_(max=torch.tensor([0.1, 0.2] * 3).to(w.dtype)),
     "module": lambda w: replace(w, nn.ReLU()(w.data)),
     "centred": lambda w: w.data.sub_(w.data.mean()),
     "box around a point": lambda w: w.data.copy_(MASK / 3 + (w.data - MASK / 3).clamp(-0.1, 0.1)),
@@ -248,6 +258,7 @@ UNREPEATABLE: dict[str, Change] = {
     "small decay to a point": lambda w: w.data.lerp_(MASK, 1e-6),
     "small L1 shrinkage": lambda w: replace(w, w.data.sign() * (w.data.abs() - 2e-7).relu()),
     "small update": lambda w: w.data.sub_(1e-5 * w.grad),
+    "numpy mask": lambda w: w.data.mul_(torch.from_numpy(np.tri(64))[:WIDTH, :WIDTH]),
     "item": lambda w: w.data.div_(w.norm().item()),
     "numpy in place": lambda w: np.clip(w.data.numpy(), 0, 1, out=w.data.numpy()),
     "numpy copy": lambda w: w.data.copy_(torch.tensor(w.data.numpy().clip(0))),
@@ -266,8 +277,13 @@ def test_a_change_that_cannot_be_repeated_is_named(name: str, loop: Loop, notice
 
 @pytest.mark.parametrize(
     "change",
-    [lambda w: w.data.copy_(MASK), lambda w: w.data.add_(1e-9 * torch.randn_like(w))],
-    ids=["restored copy", "noise"],
+    [
+        lambda w: w.data.copy_(MASK),
+        lambda w: w.data.copy_(MASK.half()),
+        lambda w: replace(w, MASK.clone()),
+        lambda w: w.data.add_(1e-9 * torch.randn_like(w)),
+    ],
+    ids=["restored copy", "converted copy", "new copy", "noise"],
 )
 def test_copies_and_noise_are_no_bounds(change: Change, loop: Loop, notices) -> None:
     loop.train(change)
@@ -322,19 +338,26 @@ def test_an_update_by_hand_keeps_no_gradient_alive(loop: Loop) -> None:
     assert storage.expired()
 
 
-def test_a_late_temporary_mask_is_found_one_step_after_the_search(loop: Loop) -> None:
-    loop.train(lambda _: None, steps=30)
-    loop.train(PROJECTIONS["temporary mask"])
-    loop.merge()
-    loop.train(PROJECTIONS["temporary mask"])
+def test_a_temporary_mask_is_freed_at_once_and_still_repeated(loop: Loop) -> None:
+    def prune(weight: Tensor) -> None:
+        mask = MASK.bool()
+        storage = StorageWeakRef(mask.untyped_storage())
+        weight.data.mul_(mask)
+        del mask
+        assert storage.expired()
+
+    loop.train(prune)
     assert torch.equal(loop.merge() * MASK, loop.model.weight)
 
 
-def test_a_temporary_mask_of_the_last_step_alone_is_named(loop: Loop, notices) -> None:
-    loop.train(PROJECTIONS["temporary mask"])
-    loop.projections.at_end()
-    (text,) = notices.texts("bound_not_kept")
-    assert "'weight'" in text and "project=" in text
+def test_a_mask_that_the_program_drops_is_freed(loop: Loop, notices) -> None:
+    masks = [MASK.clone()]
+    loop.train(lambda w: w.data.mul_(masks[0]))
+    loop.merge()
+    storage = StorageWeakRef(masks.pop().untyped_storage())
+    assert storage.expired()
+    loop.train(lambda _: None)
+    assert torch.equal(loop.merge(), loop.model.weight) and not notices.problems
 
 
 @pytest.mark.parametrize("project", [True, "clamp", 0, lambda model, bound: None])

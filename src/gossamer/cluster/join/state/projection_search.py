@@ -10,7 +10,7 @@ A recorded change counts as a *projection* only while it leaves the site's own w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from threading import get_ident
@@ -60,14 +60,11 @@ class ProjectionSearch(Projections):
         self._step_has_bounds = False  # an optimizer's own step has made a projection
         self._step = 1  # the one under way, of this process's steps
         self._searches = True  # this step is recorded in any case
-        self._follows_search = False  # it is recorded if the step before was incomplete
         self._is_near_end = False
         self._needs_check = False
         self._has_held = False  # some projection has passed a check
         self._recorded: list[Projection] = []
         self._recorded_at: dict[int, int] = {}  # the step, by slot
-        self._needed: set[Hashable] = set()  # operands that a recording must hold
-        self._incomplete: set[int] = set()  # slots whose newest recording has lacked an operand
         self._hidden: set[int] = set()  # slots with a change that cannot be repeated
         self._warned_of: set[int] = set()
         self._merged: set[int] = set()
@@ -80,17 +77,13 @@ class ProjectionSearch(Projections):
         self._hooks.append(register_optimizer_step_post_hook(self._after_step))
 
     def at_end(self) -> None:
-        self._end_search()
-        self._warn_of(self._incomplete - self.slots)
-
-    def _end_search(self) -> None:
         for hook in self._hooks:
             hook.remove()
         self.stop_recording()
 
     def close(self) -> None:
-        """Remove the hooks, and release the program's masks."""
-        self._end_search()
+        """Remove the hooks, and release the master weights."""
+        self.at_end()
         self._recorded = []
         self._masters = {}
 
@@ -165,15 +158,14 @@ class ProjectionSearch(Projections):
         if self._is_recording_step():
             self.stop_recording()
         expects_changes = self._has_held or self._is_near_end or bool(self._recorded)
-        retries = self._follows_search and bool(self._incomplete)
-        is_due = self._searches or retries or (expects_changes and self._ends_turn())
+        is_due = self._searches or (expects_changes and self._ends_turn())
         if is_due and not self._recorders:
             self._record(Recorder)
 
     def _record(self, kind: type[Recorder]) -> None:
-        self._recorders = [kind(self._weights, self._needed)]
+        self._recorders = [kind(self._weights)]
         if self._masters:
-            self._recorders.append(kind(self._masters, self._needed))
+            self._recorders.append(kind(self._masters))
         for recorder in self._recorders:
             recorder.start()
         if not _COMPILES_UNDER_MODES:
@@ -199,38 +191,18 @@ class ProjectionSearch(Projections):
             found += [projection for projection in trace.projections if not projection.is_random]
         if is_of_step and found:
             self._step_has_bounds = True
-        complete = [projection for projection in found if self._complete(projection)]
-        slots = _slots_of(complete)
-        known = self.slots
+        slots = _slots_of(found)
         self._recorded = [old for old in self._recorded if slots.isdisjoint(old.results)]
         self._recorded_at |= dict.fromkeys(slots, self._step)
-        for projection in complete:
-            # An update by hand would keep its gradients alive until the next merge.
-            is_urgent = projection.has_operands and known.isdisjoint(projection.results)
-            if is_urgent and not projection.has_collectives and not self._holds(projection):
-                self._hidden.update(projection.results)
-            else:
-                self._recorded.append(projection)
-
-    def _complete(self, projection: Projection) -> bool:
-        """Give a recording its operands, and return whether the program still has all of them."""
-        freed = projection.hold_operands()
-        self._needed |= freed
-        if freed:
-            self._incomplete.update(projection.results)
-        else:
-            self._incomplete.difference_update(projection.results)
-        return not freed
+        self._recorded += found
 
     def after_step(self, run_step: int, steps_left: float) -> None:
         """End a step's recording, if it has one, and plan the next."""
         self.stop_recording()
         self._thread = get_ident()
         self._stepping = []  # also after a step that has raised an error
-        may_have_recorded = self._searches or self._follows_search  # the same on all ranks
-        if may_have_recorded or self._has_held or self._is_near_end:
+        if self._searches or self._has_held or self._is_near_end:  # the same on all ranks
             self._needs_check = True
-        self._follows_search = self._searches
         self._is_near_end = steps_left < _LAST_STEPS
         self._step += 1
         self._searches = self._step <= _FIRST_STEPS or self._step % _SEARCH_EVERY_STEPS == 0

@@ -5,18 +5,17 @@ cannot call. A dispatch mode therefore records their ATen operations. Tensors ar
 storage, so views and `.data` need no cases of their own. Only the operations that lead to a
 weight's new values are kept: a rerun updates no EMA, and logs nothing.
 
-Passes of a model are not recorded. Other *operands*, the tensors that do not derive from the
-weights, are referenced weakly unless they are seen to go into a weight. If such a one was freed
-before that, the recording is incomplete, and the next one holds it.
+Passes of a model are not recorded, and no tensor of the program is kept alive. *Operands*, the
+tensors from before the recording, are referenced weakly. Temporary ones, such as `mask.float()`,
+are computed from those again in each rerun.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Hashable, Iterator, Mapping
+import weakref
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -31,6 +30,7 @@ from gossamer.cluster.join.state.parameters import sampled
 
 _OPERATIONS_MAX = 20_000  # beyond these, the loop is evaluating or training another model
 _NUMBER_BYTES = 8  # a tensor of this size is held like a Python number
+_LITERAL_BYTES = 1024  # and one of this size that is made of a Python list
 _PLAIN_TYPES: tuple[type, ...] = (Tensor, nn.Parameter)
 _COPIES = ("aten::copy_", "aten::_foreach_copy_")
 _WAIT = "_c10d_functional::wait_tensor"  # completes a collective's result in place
@@ -46,18 +46,41 @@ class _View:
     stride: tuple[int, ...]
     offset: int
 
+    @classmethod
+    def at(cls, tensor: Tensor, storage: int) -> _View:
+        """Return a tensor's place, in a storage with this number."""
+        offset = int(tensor.storage_offset())
+        return cls(storage, tensor.dtype, tuple(tensor.shape), tensor.stride(), offset)
+
     def of(self, base: Tensor) -> Tensor:
         """Return the tensor at this place in the storage of `base`."""
-        view = torch.empty(0, dtype=self.dtype, device=base.device)
-        return view.set_(base.untyped_storage(), self.offset, self.shape, self.stride)
+        return self.within(base.untyped_storage(), base.device)
+
+    def within(self, storage: torch.UntypedStorage, device: torch.device) -> Tensor:
+        """Return the tensor at this place in `storage`."""
+        view = torch.empty(0, dtype=self.dtype, device=device)
+        return view.set_(storage, self.offset, self.shape, self.stride)
 
 
-@dataclass(frozen=True)
 class _WeakOperand:
-    """An operand that the program may free, and a key by which another recording finds its like."""
+    """A weak reference to an operand; to its storage if it has one, as a view may be temporary."""
 
-    reference: TensorWeakRef
-    key: Hashable
+    def __init__(self, tensor: Tensor) -> None:
+        self._device = tensor.device
+        self._view = _View.at(tensor, 0) if is_plain(tensor) else None
+        self._reference: Callable[[], Any]
+        if self._view is None:
+            self._reference = TensorWeakRef(tensor)
+        else:
+            self._reference = weakref.ref(tensor.untyped_storage())
+
+    def tensor(self) -> Tensor:
+        """Return the operand. Raises `RuntimeError` if the program has freed it."""
+        found = self._reference()
+        if found is None:
+            raise RuntimeError("an operand that the program has freed")
+        operand: Tensor = found if self._view is None else self._view.within(found, self._device)
+        return operand
 
 
 class _Operation(NamedTuple):
@@ -110,34 +133,11 @@ class Projection:
         """True if a rerun may need the other ranks."""
         return any(operation.function.namespace != "aten" for operation in self.operations)
 
-    @property
-    def has_operands(self) -> bool:
-        """True if the projection keeps tensors of the program alive, such as a mask."""
-        arguments = [operation.arguments for operation in self.operations]
-        return any(isinstance(leaf, Tensor) for leaf in tree_leaves(arguments))
-
-    def hold_operands(self) -> set[Hashable]:
-        """Hold the operands from now on, and return the keys of those that are already freed."""
-        freed = set()
-
-        def held(operand: _WeakOperand) -> Tensor | None:
-            tensor = operand.reference()
-            if tensor is None:
-                freed.add(operand.key)
-                return None
-            return _without_graph(tensor)
-
-        self.operations = [
-            operation._replace(arguments=tree_map_only(_WeakOperand, held, operation.arguments))
-            for operation in self.operations
-        ]
-        return freed
-
     @torch.no_grad()
     def __call__(self, weights: Mapping[int, Tensor]) -> dict[int, Tensor]:
         """Return new values for this rank's shards of the weights, which stay as they are.
 
-        Raises `RuntimeError` if the operations do not fit these weights.
+        Raises `RuntimeError` if the operations do not fit these weights, or lack an operand.
         """
         bases: dict[int, Tensor] = {}
         for slot, (view, storage_bytes) in self.inputs.items():
@@ -156,7 +156,8 @@ class Projection:
             return whole[view]
 
         for operation in self.operations:
-            positional, named = tree_map_only(_View, tensor_at, operation.arguments)
+            arguments = tree_map_only(_WeakOperand, _WeakOperand.tensor, operation.arguments)
+            positional, named = tree_map_only(_View, tensor_at, arguments)
             outputs = tree_leaves(operation.function(*positional, **named))
             for position, view in operation.outputs.items():
                 bases[view.storage] = outputs[position]
@@ -178,22 +179,17 @@ class Trace(NamedTuple):
 
 
 class Recorder(dispatch.TorchDispatchMode):
-    """Records this thread's operations on `weights`, from `start` until `stop`.
-
-    Args:
-        needed: the keys of operands that earlier recordings have lacked; see `hold_operands`.
-    """
+    """Records this thread's operations on `weights`, from `start` until `stop`."""
 
     supports_higher_order_operators = True
 
-    def __init__(self, weights: Mapping[int, Tensor], needed: Collection[Hashable]) -> None:
+    def __init__(self, weights: Mapping[int, Tensor]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it untyped
         self._parameters = weights
-        self._needed = needed
-        self._num_operands = Counter[Hashable]()  # by function and dtype
         self._passes = ModelPasses()
         self._is_recording = True
-        self._numbers: dict[StorageWeakRef, int] = {}  # of the weights' storages and derived ones
+        self._numbers: dict[StorageWeakRef, int] = {}  # of the weights' storages and of new ones
+        self._derived: set[int] = set()  # the storages whose values depend on the weights
         self._weights: dict[int, _Weight] = {}
         self._slots_in: dict[int, list[int]] = {}  # by storage
         self._samples: dict[int, Tensor] = {}  # of weights that NumPy may write to, by slot
@@ -227,7 +223,7 @@ class Recorder(dispatch.TorchDispatchMode):
                 hidden.append(slot)
                 continue
             view = self._view_of(shard)
-            if view is None or storage in self._restored:
+            if view is None or view.storage not in self._derived or storage in self._restored:
                 continue
             if view.storage in written:
                 results[slot] = view
@@ -245,18 +241,24 @@ class Recorder(dispatch.TorchDispatchMode):
             return NotImplemented  # a `DTensor` then calls the operations on its shards
         if not self._numbers:  # only now, as most loops do nothing while they are recorded
             self._track_weights()
-        if function is torch.ops.aten.lift_fresh.default and is_plain(args[0]):
-            self._imported.add(_key(args[0]))
+        if function is torch.ops.aten.lift_fresh.default:
+            self._note_import(args[0])
         arguments = tree_map_only(Tensor, self._recorded, (args, kwargs))
         reads = _storages_in(arguments)
         if reads and function is torch.ops.aten.detach.default:
             self._sample(reads)
         result = function(*args, **kwargs)
-        if reads:
+        if function is torch.ops.aten._to_copy.default and self._is_imported(args[0]):
+            self._note_import(result)
+        elif reads or self._may_remake(function):
             self._add(function, arguments, reads, result)
-        elif function is torch.ops.aten._to_copy.default and is_plain(args[0]):
-            self._follow_import(args[0], result)
         return result
+
+    def _may_remake(self, function: Any) -> bool:
+        """Return whether to record a call on operands alone, as its result may go into a weight."""
+        is_random = torch.Tag.nondeterministic_seeded in function.tags
+        has_room = len(self._operations) < _OPERATIONS_MAX // 2  # a validation loads many batches
+        return has_room and function.namespace == "aten" and not is_random
 
     def _track_weights(self) -> None:
         for slot, parameter in self._parameters.items():
@@ -265,15 +267,14 @@ class Recorder(dispatch.TorchDispatchMode):
                 view = self._track(shard)
                 self._weights[slot] = _Weight(view, shard.untyped_storage().nbytes())
                 self._slots_in.setdefault(view.storage, []).append(slot)
+                self._derived.add(view.storage)
 
     def _track(self, tensor: Tensor) -> _View:
         storage = self._numbers.setdefault(_key(tensor), len(self._numbers))
-        shape = tuple(tensor.shape)
-        offset = int(tensor.storage_offset())
-        return _View(storage, tensor.dtype, shape, tensor.stride(), offset)
+        return _View.at(tensor, storage)
 
     def _view_of(self, tensor: Tensor) -> _View | None:
-        """Return the place of a tensor that is a weight or derives from one; None for others."""
+        """Return the place of a weight or of a recorded result; None for an operand."""
         is_tracked = is_plain(tensor) and _key(tensor) in self._numbers
         return self._track(tensor) if is_tracked else None
 
@@ -290,9 +291,9 @@ class Recorder(dispatch.TorchDispatchMode):
     def _is_imported(self, tensor: Any) -> bool:
         return is_plain(tensor) and _key(tensor) in self._imported
 
-    def _follow_import(self, source: Tensor, copy: Tensor) -> None:
-        if _key(source) in self._imported and is_plain(copy):
-            self._imported.add(_key(copy))
+    def _note_import(self, tensor: Tensor) -> None:
+        if is_plain(tensor):
+            self._imported.add(_key(tensor))
 
     def _add(self, function: Any, arguments: Any, reads: frozenset[int], result: Any) -> None:
         if torch.Tag.inplace_view in function.tags:  # each use records the tensor's place anew
@@ -306,24 +307,18 @@ class Recorder(dispatch.TorchDispatchMode):
             if not _is_among(output, arguments)
         }
         writes = storages_changed_by(function, arguments) | _storages_in(list(outputs.values()))
+        if reads & self._derived:
+            self._derived |= writes
         if writes:
-            changed = {storage for storage in writes if storage in self._slots_in}
-            changed = changed - self._restored - self._hidden
-            refer = partial(self._reference_to, function, writes_weight=bool(changed))
-            arguments = tree_map_only(Tensor, refer, arguments)
+            arguments = tree_map_only(Tensor, self._reference_to, arguments)
             self._operations.append(_Operation(function, arguments, reads, writes, outputs))
         self._is_recording = len(self._operations) < _OPERATIONS_MAX
 
-    def _reference_to(
-        self, function: Any, operand: Tensor, *, writes_weight: bool
-    ) -> Tensor | _WeakOperand:
-        kind = function, operand.dtype  # not its shape, which may vary, as that of indices does
-        self._num_operands[kind] += 1
-        key = kind, self._num_operands[kind]
-        is_number = is_plain(operand) and operand.untyped_storage().nbytes() <= _NUMBER_BYTES
-        if writes_weight or is_number or key in self._needed:
+    def _reference_to(self, operand: Tensor) -> Tensor | _WeakOperand:
+        held_bytes_max = _LITERAL_BYTES if self._is_imported(operand) else _NUMBER_BYTES
+        if is_plain(operand) and operand.untyped_storage().nbytes() <= held_bytes_max:
             return _without_graph(operand)
-        return _WeakOperand(TensorWeakRef(operand), key)
+        return _WeakOperand(operand)
 
     def _note_overwrites(self, targets: Any, sources: Any) -> None:
         """Note whole weights that are replaced by values which do not derive from the weights.
@@ -331,7 +326,8 @@ class Recorder(dispatch.TorchDispatchMode):
         Rerunning that, as for master weights or Lookahead's, would undo a merge.
         """
         for target, source in zip(tree_leaves(targets), tree_leaves(sources), strict=True):
-            if not isinstance(target, _View) or isinstance(source, _View):
+            is_derived = isinstance(source, _View) and source.storage in self._derived
+            if is_derived or not isinstance(target, _View):
                 continue
             slots = self._slots_in.get(target.storage, ())
             if any(self._weights[slot].view.shape == target.shape for slot in slots):
@@ -366,7 +362,7 @@ class Recorder(dispatch.TorchDispatchMode):
         for slot, view in results.items():
             projection_of(view.storage).results[slot] = view
         for operation in reversed(operations):
-            projection_of(min(operation.reads)).operations.append(operation)
+            projection_of(min(operation.writes & needed)).operations.append(operation)
         for slot, weight in self._weights.items():
             if weight.view.storage in needed:
                 projection_of(weight.view.storage).inputs[slot] = weight

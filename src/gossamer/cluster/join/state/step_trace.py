@@ -6,7 +6,7 @@ not derive from the weights, such as gradients. So only what follows a weight's 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from torch import Tensor
@@ -31,8 +31,8 @@ def has_own_step(optimizer: object) -> bool:
 class StepRecorder(Recorder):  # type: ignore[no-untyped-call]  # torch leaves it untyped
     """A `Recorder` for the inside of `optimizer.step()`."""
 
-    def __init__(self, weights: Mapping[int, Tensor], needed: Collection[Hashable]) -> None:
-        super().__init__(weights, needed)
+    def __init__(self, weights: Mapping[int, Tensor]) -> None:
+        super().__init__(weights)
         self._of_update: set[int] = set()  # storages that an update has changed, but no weights'
 
     def stop(self) -> Trace:
@@ -41,6 +41,9 @@ class StepRecorder(Recorder):  # type: ignore[no-untyped-call]  # torch leaves i
 
     def _sample(self, storages: Collection[int]) -> None:
         """Sample nothing, as a fused kernel changes weights unseen, and is no bound."""
+
+    def _may_remake(self, function: Any) -> bool:
+        return False
 
     def _add(self, function: Any, arguments: Any, reads: frozenset[int], result: Any) -> None:
         others = [leaf for leaf in tree_leaves(arguments) if isinstance(leaf, Tensor)]
