@@ -447,7 +447,7 @@ def test_two_weights_must_undo_several_averages_in_a_row() -> None:
     for second_step in (0.1, 1.0, 0.1, 0.1, 0.1, 0.1):
         check.before(torch.zeros(2))
         check.agreed(torch.ones(2))
-        found.append(any(check.stepped(torch.full((2,), at)) for at in (0.0, second_step)))
+        found.append(any(check.stepped(torch.full((2,), at)) for at in (0.05, second_step)))
     assert found == [False] * 5 + [True]
 
 

@@ -67,6 +67,16 @@ def test_held_weights_are_no_sign_of_an_overwrite(bound: float, overwrites: bool
     assert check.stepped(weights(bound, start + 0.002)) is overwrites
 
 
+@pytest.mark.parametrize("num_leaving", [0, 1])
+def test_weights_that_all_sit_at_a_clamp_are_not_overwritten(num_leaving: int) -> None:
+    check = OverwriteCheck()
+    clamped = torch.full((64,), 0.5)
+    check.before(clamped)
+    check.agreed(clamped + 1)
+    assert not check.stepped(clamped)
+    assert not check.stepped(clamped - 0.01 * (torch.arange(64) < num_leaving))
+
+
 def test_one_pruned_column_of_a_large_matrix_is_found() -> None:
     weights = {0: torch.ones(8), 1: torch.ones(512, 512)}
     masks = ZeroMasks(weights.copy)

@@ -24,7 +24,7 @@ class OverwriteCheck:
     a part of the model.
 
     A constraint, such as pruning or clamping, also undoes the average, but only in the weights that
-    it fixes. So weights that stay zero are no evidence, and those that move must revert too.
+    it fixes. So zeros are no evidence, and weights that move in both steps must revert too.
 
     All tensor arguments are 1-D samples of the same weights.
     """
@@ -72,8 +72,9 @@ class OverwriteCheck:
         one_step = FAR * _distance(weights, first)
         change = _distance(before, agreed)
         rounding = ROUNDING * float(torch.linalg.vector_norm(weights))
-        before, agreed, first, _ = samples * (weights != first)
-        have_moving_returned = FAR / 2 * _distance(first, before) <= _distance(first, agreed)
+        is_moving = (before != first) & (first != weights)
+        before, agreed, first, _ = samples * is_moving
+        have_moving_returned = FAR / 2 * _distance(first, before) < _distance(first, agreed)
         if max(FAR * from_old, one_step, rounding) < from_new and have_moving_returned:
             self._num_returned += weights.numel()
             return self._num_returned >= EVIDENCE
