@@ -24,7 +24,7 @@ from gossamer.cluster.join.engine.handoff import (
 )
 from gossamer.cluster.join.engine.inbox import Inbox
 from gossamer.cluster.join.engine.loop_checks import LoopChecks
-from gossamer.cluster.join.engine.loss_check import LossCheck
+from gossamer.cluster.join.engine.loss_check import LossSpan
 from gossamer.cluster.join.engine.proxy import EngineProxy
 from gossamer.cluster.join.engine.queries import Queries
 from gossamer.cluster.join.engine.sample_counts import SampleCounts
@@ -123,7 +123,7 @@ class UserEngine:
             setup, self._handoff, self.replica, self._weights, self._projections, zeros
         )
         self._loop_checks = LoopChecks(setup)
-        self._loss_check = LossCheck(self.site, self._projections)
+        self._has_all_losses = True  # since the last `LossSpan`
         self._samples = SampleCounts()
         self._steps = TurnSteps(Train(num_steps=0))
         self.state = WorkerState()
@@ -317,7 +317,7 @@ class UserEngine:
             is_on_host = loss.device.type == "cpu"
             loss = float(loss.detach()) if is_on_host else loss.detach().float()
         if loss is None:
-            self._loss_check.note_missing()
+            self._has_all_losses = False
             loss = math.nan
         else:
             self._steps.loss_sum = self._steps.loss_sum + loss
@@ -325,6 +325,12 @@ class UserEngine:
         if is_first_step:
             self.replica.first_loss = float(loss)
         self.replica.note_loss(loss)
+
+    def _end_loss_span(self) -> LossSpan:
+        """Return the steps since the last call, whose losses now go to the network thread."""
+        span = LossSpan(self.replica.steps_completed, self._has_all_losses, self._projections.names)
+        self._has_all_losses = True
+        return span
 
     def _advance(self) -> None:
         """Advance the step count, the data position, the schedule and the observers by one step."""
@@ -533,10 +539,9 @@ class UserEngine:
         if not steps.request.in_parts:
             self._refresh(Refresh(slots=None, to_write=True))
         self.replica.frozen = self.values.slices_of(self.values.frozen())
-        checked = self._loss_check.take(self.replica.steps_completed)
-        mean = checked(loss) / max(1, steps.num_done) / self.site.size
+        mean = loss / max(1, steps.num_done) / self.site.size
         report = TrainReport(steps.num_done, mean, num_samples)
-        trained = Trained(report, num_overwritten > 0, steps.gradients)
+        trained = Trained(report, self._end_loss_span(), num_overwritten > 0, steps.gradients)
         steps.gradients = ()
         self._answer(Stopped() if steps.is_stopped else trained)
 

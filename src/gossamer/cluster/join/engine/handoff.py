@@ -19,6 +19,7 @@ from torch import Tensor
 
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.job import Losses, Queued
+from gossamer.cluster.join.engine.loss_check import LossSpan
 from gossamer.cluster.join.ranks.commands import Request
 from gossamer.cluster.storage.user_state import StateSource
 from gossamer.errors import GossamerError, Interrupted, TooLate
@@ -106,6 +107,7 @@ class Trained(NamedTuple):
     """The result of `Train`; with a closure it has the summed gradients at each point."""
 
     report: TrainReport
+    span: LossSpan
     is_overwritten: bool
     gradients: Sequence[Tensor] = ()
 
@@ -114,6 +116,7 @@ class Findings(NamedTuple):
     """The losses of past turns, and whether the optimizer has overwritten a merge in them."""
 
     losses: Losses
+    span: LossSpan
     is_overwritten: bool
 
 

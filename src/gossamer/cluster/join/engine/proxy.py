@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from gossamer.cluster.join.engine.handoff import (
     Trained,
     WorkerCalls,
 )
+from gossamer.cluster.join.engine.loss_check import LossCheck
 from gossamer.cluster.join.engine.setup import EngineSetup
 from gossamer.cluster.join.ranks.commands import (
     CallEvaluate,
@@ -62,6 +64,7 @@ class EngineProxy:
     def __init__(self, setup: EngineSetup, handoff: Handoff) -> None:
         self._setup = setup
         self._handoff = handoff
+        self._loss_check = LossCheck()
         self._scratch: Tensor | None = None
         moments = None
         if setup.program.optimizer is not None:
@@ -265,4 +268,5 @@ class EngineProxy:
         trained: Trained = self._send(asked).value
         if trained.is_overwritten:
             raise ConfigError(OVERWRITTEN)
-        return trained
+        loss = self._loss_check.checked(trained.report.loss, trained.span)
+        return trained._replace(report=replace(trained.report, loss=loss))

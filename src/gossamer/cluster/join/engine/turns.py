@@ -25,6 +25,7 @@ from gossamer.cluster.job import Losses, Queued
 from gossamer.cluster.join.engine.engine import UserEngine
 from gossamer.cluster.join.engine.exchange import Exchange
 from gossamer.cluster.join.engine.handoff import Answer, EngineRequest, Findings
+from gossamer.cluster.join.engine.loss_check import LossSpan
 from gossamer.cluster.join.engine.proxy import OVERWRITTEN, EngineProxy
 from gossamer.cluster.join.engine.setup import EngineSetup
 from gossamer.cluster.join.ranks.commands import (
@@ -63,7 +64,8 @@ def _ranges_of(slices: Sequence[slice]) -> Ranges:
 class TurnProxy(EngineProxy):
     """The network thread's side of a `TurnEngine`; see `gossamer.cluster.job.TurnTaker`."""
 
-    _findings = Findings(Losses(), is_overwritten=False)
+    _losses = Losses()
+    _is_overwritten = False
 
     def start_turn(
         self, turn: Turn, on_step: Callable[[], None], tell: Callable[[Queued | TrainReport], None]
@@ -88,16 +90,22 @@ class TurnProxy(EngineProxy):
 
         Raises `ConfigError` if the optimizer has overwritten the workers' average.
         """
-        losses, is_overwritten = self._findings
-        if is_overwritten:
+        if self._is_overwritten:
             raise ConfigError(OVERWRITTEN)
-        self._findings = Findings(Losses(), is_overwritten=False)
+        losses = self._losses
+        self._losses = Losses()
         return losses
+
+    def checked(self, losses: Losses, span: LossSpan) -> Losses:
+        """Return losses as they are to be reported; see `LossCheck`."""
+        return losses._replace(total=self._loss_check.checked(losses.total, span))
 
     def _send(self, asked: EngineRequest) -> Answer:
         answer = super()._send(asked)
-        if answer.findings is not None:
-            self._findings = answer.findings
+        findings = answer.findings
+        if findings is not None:
+            self._losses = self.checked(findings.losses, findings.span)
+            self._is_overwritten = findings.is_overwritten
         return answer
 
 
@@ -260,7 +268,7 @@ class TurnEngine(UserEngine):
         That function also returns the losses of the steps before the copies.
         """
         loss, num_steps = self._take_unread()
-        checked = self._loss_check.take(self.replica.steps_completed)
+        span = self._end_loss_span()
 
         def finish_own() -> float:
             exchange.finish()
@@ -270,7 +278,7 @@ class TurnEngine(UserEngine):
         size = self.site.size
 
         def finish() -> Losses:
-            return Losses(checked(finish_all()) / size, num_steps)
+            return self.proxy.checked(Losses(finish_all() / size, num_steps), span)
 
         return Queued(copies, finish, size > 1 or self._device != _HOST, took_s)
 
@@ -311,7 +319,7 @@ class TurnEngine(UserEngine):
         """Wait for the device, and do the deferred work: read losses and buffers, run checks."""
         self._weights.note_ahead(is_ahead=False)
         loss, num_steps = self._take_unread()
-        checked = self._loss_check.take(self.replica.steps_completed)
+        span = self._end_loss_span()
         self._mark_points()
         if command.method_is_new:  # its state replaces these steps
             finish_queued(self._device)
@@ -324,8 +332,8 @@ class TurnEngine(UserEngine):
         waited_s = time.monotonic() - began_s
         take_buffers()
         total, num_overwritten = self.site.sum([float(loss), self._write_checks.judge()])
-        losses = Losses(checked(total) / self.site.size, num_steps, waited_s)
-        self._findings = Findings(losses, is_overwritten=num_overwritten > 0)
+        losses = Losses(total / self.site.size, num_steps, waited_s)
+        self._findings = Findings(losses, span, is_overwritten=num_overwritten > 0)
         self.replica.frozen = self.values.slices_of(self.values.frozen())
 
     # ---------------------------------------------------------------------------------------- steps
