@@ -87,8 +87,8 @@ def test_a_recipe_that_clips_learns_a_rare_class(estimates, probability):
         ("sgd", 0.01, 0.01),
         ("sgd", 4.0, math.log(2) * 4),
         ("sgd", 40.0, 20.0),
-        ("torch.optim:Adagrad", 40.0, 40.0),
-        ("torch.optim:Adadelta", 40.0, 40.0),
+        ("torch.optim:Adagrad", 40.0, 80.0),
+        ("torch.optim:Adadelta", 40.0, 80.0),
     ],
 )
 def test_only_a_rate_of_sgd_above_its_noise_limit_is_lowered(optimizer, rate, used):

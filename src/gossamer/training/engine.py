@@ -39,7 +39,7 @@ from gossamer.training.devices import (
 )
 from gossamer.training.divided_steps import DividedSteps, noise_of
 from gossamer.training.generate import stream
-from gossamer.training.gradient_noise import GradientNoise, is_of_sgd
+from gossamer.training.gradient_noise import GradientNoise, is_of_adagrad, is_of_sgd
 from gossamer.training.layout import ParameterLayout, gather, merge, scatter
 from gossamer.training.micro_batches import check_parts, micro_batch_size, probe_logits
 from gossamer.training.norm_statistics import NormStatistics
@@ -534,6 +534,9 @@ class Engine:
         is_sgd = replica.scaling_rule.is_on and is_of_sgd(self._optimizer_settings)
         return DividedSteps(replica, self._batch_divisor, self.training.clip_norm, is_sgd=is_sgd)
 
+    def _is_adagrad(self, rule: ScalingRule) -> bool:
+        return self._estimates_whole_batch(rule) and is_of_adagrad(self._optimizer_settings)
+
     def _noise_limit(self, rule: ScalingRule, noise: GradientNoise) -> float:
         return noise.limit(self._optimizer_settings) if self._estimates_whole_batch(rule) else 0.0
 
@@ -577,7 +580,10 @@ class Engine:
         safe = self._safe_rates[replica.scaling_rule.caps_adapters]
         highest = rate if step < training.warmup_steps else peak
         limit = self._noise_limit(replica.scaling_rule, noise_of(replica))
-        used = scaling.rate(rate, highest, peak=peak, safe=safe, noise_limit=limit)
+        is_adagrad = self._is_adagrad(replica.scaling_rule)
+        used = scaling.rate(
+            rate, highest, peak=peak, safe=safe, noise_limit=limit, is_adagrad=is_adagrad
+        )
         factor = used / rate if rate else scaling.factor_max
         replica.outer_gain_max = scaling.outer_gain_max(factor, peak=peak, safe=safe)
         return used
@@ -607,7 +613,10 @@ class Engine:
             safe = self._safe_rates[rule.caps_adapters]
             peak = self.training.learning_rate
             limit = self._noise_limit(rule, GradientNoise())
-            parts.append(scaling.describe(peak=peak, safe=safe, noise_limit=limit))
+            is_adagrad = self._is_adagrad(rule)
+            parts.append(
+                scaling.describe(peak=peak, safe=safe, noise_limit=limit, is_adagrad=is_adagrad)
+            )
             if self._could_keep_steps():
                 parts.append('train.global_batch = "keep" would keep the steps of one worker alone')
         elif rule.is_on:

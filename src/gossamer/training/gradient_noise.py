@@ -43,3 +43,9 @@ def is_of_sgd(group: Mapping[str, Any]) -> bool:
     Adaptive optimizers divide by the gradients' size, with an `eps`, or take signs, as Lion does.
     """
     return not any(name in group for name in ("eps", "betas"))
+
+
+def is_of_adagrad(group: Mapping[str, Any]) -> bool:
+    """Return whether a parameter group has the settings of Adagrad, or of its variant Adadelta."""
+    is_of_adadelta = "rho" in group and "betas" not in group
+    return "eps" in group and ("lr_decay" in group or is_of_adadelta)

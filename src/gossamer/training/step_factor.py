@@ -13,6 +13,7 @@ headroom. It gets a factor only with `always`: the formula then delays its decay
 An optimizer without a safe rate keeps the program's rate if the run keeps the program's batch. But
 SGD takes longer steps on noisier gradients, and at its best rate does not bear a smaller batch. Its
 rate is lowered to the *noise limit* of `gossamer.training.gradient_noise`, by at most sqrt(d).
+Adagrad and Adadelta divide by the noise, so they need sqrt(d) times the rate for the same steps.
 
 Where rare merges have outer momentum, the result is multiplied by the *inner share* of
 `gossamer.outer.interval_rule`, but not taken below the safe rate.
@@ -66,7 +67,14 @@ class Scaling:
         return max(1.0, self.speedup / math.sqrt(self.batch_divisor))
 
     def rate(
-        self, rate: Rate, highest: Rate, *, peak: float, safe: float, noise_limit: float = 0.0
+        self,
+        rate: Rate,
+        highest: Rate,
+        *,
+        peak: float,
+        safe: float,
+        noise_limit: float = 0.0,
+        is_adagrad: bool = False,
     ) -> Rate:
         """Return the rate to step with. Tensors are not read, as that would wait for their device.
 
@@ -75,12 +83,15 @@ class Scaling:
             peak: the highest that it has declared; it may go beyond that. 0: `highest` counts.
             safe: the group's safe rate; 0 if its optimizer has none.
             noise_limit: counts without a safe rate; 0 if it is unknown.
+            is_adagrad: see `is_of_adagrad`.
         """
         if not safe:
             for_whole_batch = self._raised(rate, highest, self.speedup, peak=peak, safe=safe)
             lowest = for_whole_batch / math.sqrt(self.batch_divisor)
             step_ratio = self.speedup / self.batch_divisor
             as_alone = self._raised(rate, highest, step_ratio, peak=peak, safe=safe)
+            if is_adagrad:
+                return self.inner_share * as_alone * math.sqrt(self.batch_divisor)
             return self.inner_share * _at_least(_at_most(as_alone, noise_limit), lowest)
         raised = self._raised(rate, highest, self.factor_max, peak=peak, safe=safe)
         if self.inner_share == 1:
@@ -112,7 +123,9 @@ class Scaling:
         """Return whether a group's learning rate may be lowered for the smaller batch."""
         return not safe and self.batch_divisor > 1 and noise_limit < math.inf
 
-    def describe(self, *, peak: float | None, safe: float, noise_limit: float = 0.0) -> str:
+    def describe(
+        self, *, peak: float | None, safe: float, noise_limit: float = 0.0, is_adagrad: bool = False
+    ) -> str:
         """Return the scaling of a group in words.
 
         Args:
@@ -124,6 +137,8 @@ class Scaling:
             how = f"down to x{1 / math.sqrt(self.batch_divisor):.3g} for the smaller batch's noise"
             if self.always:
                 how += f", and {as_it_decays}"
+        elif is_adagrad and self.batch_divisor > 1:
+            how = f"x{math.sqrt(self.batch_divisor):.3g} for the smaller batch's noise"
         elif peak is None and safe:
             how = f"up to x{most:.3g} below lr={safe:g}"
             if self.always:

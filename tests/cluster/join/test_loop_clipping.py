@@ -55,7 +55,8 @@ def test_a_parameter_without_a_gradient_keeps_its_place():
         (torch.optim.SGD, 3.0, 3 / 2**2),
         (torch.optim.SGD, 0.1, 1 / 2),
         (torch.optim.SGD, None, 1 / 2),
-        (torch.optim.Adagrad, None, 1),
+        (torch.optim.Adagrad, None, 2),
+        (torch.optim.Rprop, 100.0, 1),
     ],
 )
 def test_the_rate_falls_to_the_noise_limit_also_after_a_resume(kind, loss, factor):

@@ -18,7 +18,7 @@ from torch.cuda import is_current_stream_capturing, is_initialized
 
 from gossamer.cluster.join.ranks.site import Site
 from gossamer.cluster.join.schedule.loop_noise import LoopNoise
-from gossamer.training.gradient_noise import GradientNoise
+from gossamer.training.gradient_noise import GradientNoise, is_of_adagrad
 from gossamer.training.optimizer_state import layers_of
 from gossamer.training.safe_rates import is_of_adam, safe_rate_in
 from gossamer.training.step_factor import Scaling
@@ -62,6 +62,7 @@ class _Limits(NamedTuple):
     peak: float
     safe: float
     noise_limit: float
+    is_adagrad: bool
 
 
 def _rates_of(group: Mapping[str, Any]) -> _Group:
@@ -105,6 +106,9 @@ class ScaledSteps:
 
     def _noise_limit(self, group: Mapping[str, Any]) -> float:
         return 0.0 if self.meter is None else self.meter.noise.limit(group)
+
+    def _is_adagrad(self, group: Mapping[str, Any]) -> bool:
+        return self.meter is not None and is_of_adagrad(group)
 
     def _show_gradients(self, index: int) -> None:
         if self.meter is not None:
@@ -159,6 +163,7 @@ class ScaledSteps:
                 rates.peak,
                 self._safe_for(index, group),
                 self._noise_limit(group),
+                self._is_adagrad(group),
             )
             for index in range(len(self._optimizers))
             for number, (group, rates) in enumerate(self._paired(index))
@@ -185,9 +190,11 @@ class ScaledSteps:
         limits = self._limits()
         if not limits:
             return "no learning-rate scaling, which needs a PyTorch `optimizer=` with an `lr`"
-        _, peak, safe, limit = max(limits, key=_headroom)
+        _, peak, safe, limit, is_adagrad = max(limits, key=_headroom)
         is_known = all(group.is_scheduled for groups in self._groups for group in groups)
-        text = scaling.describe(peak=peak if is_known else None, safe=safe, noise_limit=limit)
+        text = scaling.describe(
+            peak=peak if is_known else None, safe=safe, noise_limit=limit, is_adagrad=is_adagrad
+        )
         names = [
             f"{group.name} at lr={group.peak:g}"
             for group in limits
@@ -294,6 +301,7 @@ class ScaledSteps:
                 peak=peak,
                 safe=rates.safe,
                 noise_limit=self._noise_limit(group),
+                is_adagrad=self._is_adagrad(group),
             )
             if is_tensor and isinstance(rates.used, Tensor):  # compiled code has its address
                 used = rates.used.copy_(used)
@@ -315,7 +323,7 @@ def _headroom(group: _Limits) -> float:
 def _has_other_peak(scaling: Scaling, group: _Limits) -> bool:
     """Return whether a scaling raises a group's peak learning rate, or lowers it."""
     may_fall = scaling.may_lower(safe=group.safe, noise_limit=group.noise_limit)
-    return group.peak < group.safe or may_fall
+    return group.peak < group.safe or may_fall or group.is_adagrad
 
 
 def _hook(call: Callable[..., Any], *, has_tensors: bool) -> Callable[..., Any]:
