@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import torch
 from torch import Tensor
 
-from gossamer.training.devices import to_device
 from gossamer.training.gradient_noise import MEASURED_EVERY, GradientNoise
 from gossamer.training.replica import Replica
 from gossamer.training.whole_batch import RecentParts, sketch_of, whole_norm
@@ -30,9 +28,7 @@ class DividedSteps:
         self._clip_norm = clip_norm
         self._is_sgd = is_sgd
         self._recent = RecentParts(batch_divisor)
-        if "parts" in replica.recent_steps:
-            rows = torch.tensor(replica.recent_steps["parts"], dtype=torch.float32, device="cpu")
-            self._recent.rows = to_device(rows, replica.parameters.device)
+        self._recent.load(replica.recent_steps.get("parts", ()))
 
     def prepare(self, gradient: Tensor, norm: Tensor, loss: Tensor | float) -> None:
         """Clip the next step's gradient [P] in place, and measure it if that is due."""
@@ -48,6 +44,6 @@ class DividedSteps:
 
     def store(self) -> None:
         """Leave the state with the replica; this waits for its device."""
-        rows = self._recent.rows
-        if rows is not None:
-            self._replica.recent_steps = self._replica.recent_steps | {"parts": rows.tolist()}
+        rows = self._recent.state()
+        if rows:
+            self._replica.recent_steps = self._replica.recent_steps | {"parts": rows}

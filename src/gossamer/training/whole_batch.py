@@ -4,7 +4,7 @@ A site that divided by its own tokens, or clipped by its own norm, would weight 
 otherwise than the program does: short answers would count more, and rare classes less. The other
 sites' parts are not known in time, so this site's previous d - 1 steps stand in for them.
 
-Nothing here waits for a device.
+No step waits for a device.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from functools import cache
 import torch
 from torch import Tensor
 from torch.nn import functional
+
+from gossamer.training.devices import to_device
 
 _SAMPLED = 1 << 13  # values of a gradient, roughly
 _SKETCHED = 128  # values to which the sample is projected; norms are then off by about 6 %
@@ -36,6 +38,14 @@ class RecentParts:
         self.divisor = divisor
         self.rows: Tensor | None = None
 
+    def state(self) -> list[list[float]]:
+        """Return the rows as JSON; this waits for their device."""
+        return [] if self.rows is None else self.rows.tolist()
+
+    def load(self, state: Sequence[Sequence[float]]) -> None:
+        """Restore a result of `state`. The next step drops it if the batch has other parts now."""
+        self.rows = torch.tensor(state, dtype=torch.float32, device="cpu") if state else None
+
     def mean_with(self, figures: Tensor) -> Tensor:
         """Add a step's figures [F], and return their means [F] over a whole batch.
 
@@ -43,8 +53,9 @@ class RecentParts:
         """
         count = math.ceil(self.divisor)
         row = functional.pad(figures.float(), (1, 0), value=1.0)
-        if self.rows is None or len(self.rows) != count:
+        if self.rows is None or self.rows.shape != (count, len(row)):
             self.rows = row.new_zeros(count, len(row))
+        self.rows = to_device(self.rows, row.device)
         rows = torch.cat([row[None], self.rows[:-1]])
         self.rows = torch.where(row.sum().isfinite(), rows, self.rows)
         sums = rows.sum(dim=0) - (count - self.divisor) * rows[-1]

@@ -564,3 +564,22 @@ def test_a_loop_steps_with_the_inner_share_of_its_learner(tmp_path, monkeypatch)
     together(tmp_path, own_loop, sites, method=DEFAULT)
     assert max(step.used_rate for site in sites for step in site.steps) == pytest.approx(0.25)
     assert [sites[0].run.mean_count(count) for count in (3, 5)] == [3, 5]  # after the run
+
+
+@pytest.mark.extended
+def test_a_resumed_loop_counts_and_clips_with_the_steps_before_it(tmp_path):
+    def fit(site, _, size):
+        run = site.run
+        run.use(site, optimizer=torch.optim.SGD(site.parameters(), 0.1))
+        run.accumulation(2)
+        with run:
+            while not run.over:
+                site.weight.grad = torch.zeros_like(site.weight)
+                site.weight.grad.view(-1)[0] = size
+                torch.nn.utils.clip_grad_norm_(site.weight, 1.0)
+                site.steps.append((run.mean_count(size), float(site.weight.grad.sum())))
+                run.step(1.0)
+
+    together(tmp_path, fit, [Site(2), Site(2)], global_batch="keep", rounds=1, size=2)
+    steps = together(tmp_path, fit, [Site(2), Site(2)], global_batch="keep", rounds=2, size=6)
+    assert steps[0] == pytest.approx((4, 6 / 4))

@@ -342,6 +342,7 @@ class SiteRun(Registration):
             position=position,
             plan=plan,
             batch_note=self._division.note(plan, accumulate),
+            counts=self._counts,
             ranks_per_batch=max(site.size // self._data_rank()[1], tensor_parallel),
             own_data=self._own_data(self._state.loaders()),
             tokenizer=self._tokenizer if self._compares_tokenizer else None,

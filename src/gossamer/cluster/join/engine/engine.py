@@ -112,6 +112,7 @@ class UserEngine:
             setup.position,
             setup.plan,
             batch_note=setup.batch_note,
+            counts=setup.counts,
         )
         self._projections = self._build_projections()
         zeros = ZeroMasks(self.values.tensors)

@@ -32,6 +32,7 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import OwnData
 from gossamer.membership.settings import StateOn
 from gossamer.training.step_plan import StepPlan
+from gossamer.training.whole_batch import RecentParts
 
 T = TypeVar("T")
 Predict = Callable[[nn.Module], Tensor]
@@ -101,6 +102,7 @@ class EngineSetup:
             loop's; None unless the program has given its length or loader.
         plan: the run's steps and batch, beside the program's.
         batch_note: the opening line's remark on the batch.
+        counts: those of `run.mean_count`, if the sites divide the batch; the user's thread's.
         ranks_per_batch: the ranks that train on the same batch, as tensor-parallel ones do.
         tokenizer: a Trainer's tokenizer, whose vocabulary the workers compare.
         lacks_outside: the run is from before 0.6.0, and exchanges no parameters outside the model.
@@ -116,6 +118,7 @@ class EngineSetup:
     position: Position | None = None
     plan: StepPlan = field(default_factory=StepPlan)
     batch_note: str = ""
+    counts: RecentParts | None = None
     ranks_per_batch: int = 1
     own_data: OwnData = field(default_factory=OwnData)
     tokenizer: object = None

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -21,6 +22,8 @@ from gossamer.training.dtensors import gathered, local_part, summed_over
 from gossamer.training.whole_batch import RecentParts, sketch_of, whole_norm
 from gossamer.utils.private import set_private
 
+_STORED_MAX = 16  # calls in a step; one for each tensor would add megabytes to a state's header
+
 _clip_by_norm = torch.nn.utils.clip_grads_with_norm_
 _lock = threading.Lock()  # the sites of a process may be threads
 _open: list[LoopClipping] = []
@@ -30,13 +33,23 @@ class LoopClipping:
     """Clips some parameters' gradients as parts of a whole batch's, until `close` is called."""
 
     def __init__(self, parameters: Iterable[Tensor], batch_divisor: float) -> None:
-        self.parameters = set(parameters)
-        self._batch_divisor = batch_divisor
+        self.parameters = {parameter: index for index, parameter in enumerate(parameters)}
         # By the first parameter of a call, as a program may clip each network or layer by itself.
-        self._recent: dict[Tensor, RecentParts] = {}
+        self._recent: dict[int, RecentParts] = defaultdict(lambda: RecentParts(batch_divisor))
         with _lock:
             _install(_clip_by_whole_norm)
             _open.append(self)
+
+    def state(self) -> dict[str, Any]:
+        """Return the recent gradients' figures as JSON; this waits for their device."""
+        stored = sorted(self._recent)[:_STORED_MAX]
+        return {str(first): self._recent[first].state() for first in stored}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Restore a result of `state`."""
+        self._recent.clear()
+        for first, rows in state.items():
+            self._recent[int(first)].load(rows)
 
     def close(self) -> None:
         """Leave the clipping to PyTorch again."""
@@ -56,7 +69,8 @@ class LoopClipping:
             widest = max(meshes, key=lambda mesh: mesh.size())
             # Shards have other values at the same positions, which the shift keeps apart.
             sketch = summed_over(widest, sketch.roll(widest.get_rank()))
-        recent = self._recent.setdefault(parameters[0], RecentParts(self._batch_divisor))
+        first = next(self.parameters[own] for own in parameters if own in self.parameters)
+        recent = self._recent[first]
         return whole_norm(recent, plain_norm.reshape(()), sketch).to(norm.dtype)
 
 
@@ -86,7 +100,7 @@ def _clip_by_whole_norm(
         trained = [parameter for parameter in given if parameter.requires_grad]
         has_gradient = any(parameter.grad is not None for parameter in trained)
         for clipping in tuple(_open):
-            if has_gradient and not clipping.parameters.isdisjoint(trained):
+            if has_gradient and not clipping.parameters.keys().isdisjoint(trained):
                 total_norm = clipping.norm_of_batch(trained, total_norm)
     _clip_by_norm(given, max_norm, total_norm, foreach)
 

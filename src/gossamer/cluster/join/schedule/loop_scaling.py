@@ -24,8 +24,11 @@ from gossamer.notices import notify
 from gossamer.training.safe_rates import safe_rate, safe_rate_of_tables
 from gossamer.training.step_factor import Scaling
 from gossamer.training.step_plan import StepPlan
+from gossamer.training.whole_batch import RecentParts
 
 STORED = "step_factor"  # the key in `Replica.schedule`
+_GRADIENTS = "recent_gradients"  # and those of a divided batch's `RecentParts`
+_COUNTS = "recent_counts"
 _UNSEEN_STEPS_MAX = 30  # a `GradScaler` skips fewer at the start
 
 
@@ -36,6 +39,7 @@ class LoopScaling:
 
     Args:
         batch_note: the opening line's remark on the batch; may be empty.
+        counts: those of `run.mean_count`, which are saved with this state.
     """
 
     def __init__(
@@ -47,12 +51,14 @@ class LoopScaling:
         plan: StepPlan,
         *,
         batch_note: str = "",
+        counts: RecentParts | None = None,
     ) -> None:
         self._model = model
         self._site = site
         self._position = position
         self._plan = plan
         self._batch_note = batch_note
+        self._counts = counts
         self._steps = ScaledSteps(() if optimizer is None else optimizer.stepping())
         has_reason = plan.steps is not None or plan.batch_divisor > 1
         self._may_scale = optimizer is not None and has_reason
@@ -82,8 +88,18 @@ class LoopScaling:
         if state.schedule and STORED in state.schedule:
             self._steps.load(state.schedule[STORED])
             self._knows_safe = True
-        if self._has_begun or not trains:
-            return
+        if trains and not self._has_begun:
+            self._begin(state)
+        if state.schedule is not None:
+            self._load_recent(state.schedule)
+
+    def _load_recent(self, schedule: dict[str, Any]) -> None:
+        if self._clipping is not None:
+            self._clipping.load(schedule.get(_GRADIENTS, {}))
+        if self._counts is not None:
+            self._counts.load(schedule.get(_COUNTS, ()))
+
+    def _begin(self, state: WorkerState) -> None:
         self._has_begun = True
         if self._is_divided:
             self._clipping = LoopClipping(self._model.parameters(), float(self._plan.batch_divisor))
@@ -146,8 +162,15 @@ class LoopScaling:
         return self._steps.factor, self._steps.outer_gain_max
 
     def state(self) -> dict[str, Any]:
-        """Return the learning-rate scaling's state for checkpoints; {} if scaling is not in use."""
-        return {STORED: self._steps.state()} if self._knows_safe else {}
+        """Return what checkpoints and joiners need of the scaling and of a divided batch."""
+        state: dict[str, Any] = {}
+        if self._knows_safe:
+            state[STORED] = self._steps.state()
+        if self._clipping is not None:
+            state[_GRADIENTS] = self._clipping.state()
+        if self._counts is not None:
+            state[_COUNTS] = self._counts.state()
+        return state
 
     def close(self) -> None:
         """Remove the learning-rate scaling hooks from the optimizers, and restore the clipping."""
