@@ -13,7 +13,7 @@ import os
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import gossamer as gm
+from gossamer.cluster.join.engine.setup import UserProgram
+from gossamer.cluster.join.ranks.process_group import site_of
+from gossamer.cluster.join.schedule.loop_noise import LoopNoise
 from harnesses.notices import noticed
 
 RATES = (1e-4, 3e-4)
@@ -232,6 +235,45 @@ def train_divided(
                 engine.step()
                 run.step(1.0 + worker)
     return steps
+
+
+def train_projected(setup: Setup, address: str | None, folder: Path) -> list[float]:
+    """Train with `project=`; return the master weights with which the last step begins."""
+    from deepspeed.utils import safe_get_full_fp32_param
+
+    def project(module: Model) -> None:
+        module.wide.clamp_(-1 / 16, 1 / 16)
+        module.tall.data = module.tall.clamp(max=1 / 16)
+
+    model, optimizer, *_ = build(setup)
+    is_engine = isinstance(setup.stage, int)
+    read = safe_get_full_fp32_param if is_engine else torch.detach
+    given = {"model": model, "optimizer": optimizer, "evaluate": lambda module: module(0)}
+    run = gm.join(address, folder=folder, project=project, **given)
+    for step in run.steps(6):
+        seen = torch.cat([read(weight).flatten() for weight in model.parameters()]).tolist()
+        if is_engine:
+            model.backward(model(step))
+            model.step()
+        else:
+            model(step).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        run.step(1.0)
+    return seen
+
+
+def measured_noise(setup: Setup) -> float:
+    """Return the squared norm of a first step's gradient, as SGD's noise limit gets it."""
+    engine, *_ = build(setup)
+    with closing(site_of(dist.group.WORLD)) as site:
+        (optimizer,) = UserProgram.of(engine, site=site).optimizer.stepping()
+        meter = LoopNoise([optimizer], site, num_values=1)
+        engine.backward(engine(0))
+        meter.see_gradients(optimizer)
+        engine.step()
+        meter.stepped(1.0)
+    return meter.noise.squared_norm
 
 
 def _loss_scale(engine: Any) -> float | None:

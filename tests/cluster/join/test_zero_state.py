@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from concurrent.futures import as_completed
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import cache
 from importlib.metadata import version
@@ -20,13 +20,16 @@ from gossamer.errors import ConfigError
 from harnesses.joining import coordinator
 from harnesses.zero_state import (
     RATES,
+    Model,
     Setup,
     join_with_fsdp1,
     join_with_parts,
+    measured_noise,
     ranks,
     refusal,
     train,
     train_divided,
+    train_projected,
 )
 
 pytestmark = [
@@ -312,3 +315,38 @@ def test_fsdp1_is_refused_also_if_a_trainer_passes_the_inner_model(site, tmp_pat
         for rank in site(2)(join_with_fsdp1, address, keeps_parameters=keeps, passes_inner=inner):
             with pytest.raises(ConfigError, match=r'"version": 2.*ModelParallelStrategy'):
                 rank.result(PATIENCE_S)
+
+
+SMALL_PERSIST = {"stage3_param_persistence_threshold": 100}
+
+
+@pytest.mark.parametrize(
+    ("setup", "is_alone"),
+    [
+        (Setup(2), False),
+        (Setup(3, "bf16", zero=SMALL_PERSIST), False),
+        (Setup(3, zero=SMALL_PERSIST), True),
+    ],
+)
+def test_project_acts_on_an_engine_as_on_a_plain_model(site, tmp_path, setup, is_alone):
+    def trained(size, setup, folder):
+        with nullcontext() if is_alone else serving(folder) as address:
+            return results(site(size)(train_projected, setup, address, folder))[-1]
+
+    expected = torch.tensor(trained(1, PLAIN, tmp_path / "plain"))
+    masters = torch.tensor(trained(2, setup, tmp_path / "zero"))
+    may_be_clamped = torch.nn.utils.parameters_to_vector(Model().parameters()) != 0
+    rounding = 2**-11 if setup.precision == "bf16" else 0  # at the bound
+    assert ((masters - expected).abs() <= 1e-6 + rounding * may_be_clamped).all()
+    saved = load_file(max(tmp_path.glob("zero/**/model.safetensors")))
+    assert saved["wide"].abs().max() <= 1 / 16
+
+
+@pytest.mark.parametrize(("stage", "precision", "clip_norm"), [(2, "fp16", 0), (3, "fp32", 2)])
+def test_sgds_noise_is_measured_under_zero(site, stage, precision, clip_norm):
+    model = Model()
+    model(0).backward()
+    norm = float(torch.nn.utils.get_total_norm([weight.grad for weight in model.parameters()]))
+    setup = Setup(stage, precision, "SGD", config={"gradient_clipping": clip_norm})
+    expected = pytest.approx((clip_norm or norm) ** 2, rel=1e-3)
+    assert results(site(2)(measured_noise, setup)) == [expected] * 2

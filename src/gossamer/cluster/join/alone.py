@@ -41,8 +41,9 @@ from gossamer.cluster.join.state.optimizer import parameters_by_optimizer
 from gossamer.cluster.join.state.parameters import unwrapped
 from gossamer.cluster.join.state.projections import ProjectSetting
 from gossamer.cluster.join.state.user_state import Stateful
-from gossamer.cluster.join.state.zero_engines import optimizer_and_scheduler
+from gossamer.cluster.join.state.zero_engines import is_engine, optimizer_and_scheduler
 from gossamer.cluster.join.trainable_run import TrainableRun
+from gossamer.cluster.join.zero.projection import ZeroFunction
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
@@ -291,6 +292,8 @@ class AloneRun(TrainableRun):
         )
         self._step_queue = StepQueue(settings, lambda _: Grant())
         self._rates = self._schedules.rates_alone(self._optimizers, epochs, self._size)
+        if self._project and is_engine(self._given_model):
+            self._project = ZeroFunction(self._given_model, self._project)
         stop_watching(self._model)
         self._results.begin(is_leader=self._rank == 0)
         if self._rank == 0:

@@ -43,7 +43,7 @@ from gossamer.cluster.join.ranks.commands import (
     WorkerState,
     resumes_loop,
 )
-from gossamer.cluster.join.ranks.site import notify_of_site, raisable
+from gossamer.cluster.join.ranks.site import raisable
 from gossamer.cluster.join.schedule.loop_scaling import LoopScaling
 from gossamer.cluster.join.state.ema import EmaObserver
 from gossamer.cluster.join.state.generators import GlobalGenerators
@@ -54,6 +54,7 @@ from gossamer.cluster.join.state.projections import GivenProjection, Projections
 from gossamer.cluster.join.state.write_checks import AverageChecks
 from gossamer.cluster.join.state.zero_masks import ZeroMasks
 from gossamer.cluster.join.zero.parameters import ZeroParameters
+from gossamer.cluster.join.zero.projection import ZeroProjection
 from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import to_host
 from gossamer.training.replica import TrainReport
@@ -141,11 +142,7 @@ class UserEngine:
         if project is False:
             return Projections(self.values)
         if isinstance(self.values, ZeroParameters):
-            text = (
-                "project=: DeepSpeed's master weights, and with stage 3 all weights, are outside "
-                "the model's parameters; the function must reach them by DeepSpeed's own means"
-            )
-            notify_of_site(self.site, "project_under_zero", text)
+            return ZeroProjection(self.values, project, self.replica)
         return GivenProjection(self.values, project, self.replica)
 
     def _observers(self) -> Sequence[WeightObserver]:

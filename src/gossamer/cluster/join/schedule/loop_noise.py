@@ -41,7 +41,7 @@ class LoopNoise:
     @torch.no_grad()
     def see_gradients(self, optimizer: Any) -> None:
         """Note the norm of the gradients with which an optimizer is about to step."""
-        if not self._is_due:
+        if not self._is_due or _knows_norm(optimizer):
             return
         gradients = [
             _values_of(parameter.grad)
@@ -71,8 +71,16 @@ class LoopNoise:
         of_rank = [math.nan if loss is None else loss, squared_norm, num_held]
         loss_sum, square_sum, held_sum = self._site.sum(of_rank)
         num_copies = max(1.0, held_sum / self._num_values)
-        if square_sum:  # otherwise the step was skipped, or its gradients are hidden
-            self.noise = self.noise.after(loss_sum / self._site.size, square_sum / num_copies)
+        of_site = square_sum / num_copies
+        for optimizer in filter(_knows_norm, self._optimizers):
+            of_site += optimizer.site_gradient_norm() ** 2
+        if of_site:  # otherwise the step was skipped, or its gradients are hidden
+            self.noise = self.noise.after(loss_sum / self._site.size, of_site)
+
+
+def _knows_norm(optimizer: object) -> bool:
+    """Return whether an optimizer shows no gradients, but their norm, as DeepSpeed's does."""
+    return hasattr(optimizer, "site_gradient_norm")
 
 
 def _values_of(gradient: Tensor) -> Tensor:

@@ -118,16 +118,19 @@ class GivenProjection(Projections):
         return range(len(self._values.shapes)) if is_trained else ()
 
     def project(self) -> None:
+        self._project_for_training()
+
+    def _project_for_training(self) -> None:
         with self._values.in_use(by_user=True):
             self._function(self._model)
 
     def after_step(self, run_step: int, steps_left: float) -> None:
         self._has_stepped = True
         self._is_merged = False
-        self.project()
+        self._project_for_training()
 
     def after_merge(self, slots: Collection[int], *, trains_next: bool) -> None:
         if slots:
             self._is_merged = True
         if self._is_merged and trains_next and self.slots:
-            self.project()
+            self._project_for_training()

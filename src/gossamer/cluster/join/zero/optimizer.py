@@ -5,6 +5,7 @@ DeepSpeed keeps moments in flat, partitioned tensors. `ZeroOptimizer` presents t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -34,13 +35,20 @@ class _WholeStep(torch.optim.Optimizer):
     other groups hidden.
     """
 
-    def __init__(self, wrapper: Any) -> None:
+    def __init__(self, wrapper: Any, clip_norm: float) -> None:
         super().__init__([{"params": []}], {})
+        self._wrapper = wrapper
+        self._clip_norm = clip_norm or math.inf
         self._step = wrapper.step
         wrapper.step = self.step
 
     def step(self, closure: Any = None) -> Any:
         return self._step() if closure is None else self._step(closure)
+
+    def site_gradient_norm(self) -> float:
+        """Return the norm of the last step's clipped gradient on all ranks; 0 if it is unknown."""
+        norm = float(self._wrapper._global_grad_norm or 0)
+        return min(norm, self._clip_norm) if math.isfinite(norm) else 0.0
 
 
 class ZeroOptimizer(UserOptimizer):
@@ -75,7 +83,7 @@ class ZeroOptimizer(UserOptimizer):
             return self.optimizers
         whole = getattr(wrapper.step, "__self__", None)
         if not isinstance(whole, _WholeStep):
-            whole = _WholeStep(wrapper)
+            whole = _WholeStep(wrapper, self._engine.gradient_clipping())
         whole.param_groups = self._basic.param_groups
         return [whole]
 

@@ -43,6 +43,7 @@ class ZeroParameters(UserParameters):
         self._is_partitioned = is_partitioned(module)
         self._flats = [*dict.fromkeys(partition.flat for partition in partitions.values())]
         super().__init__(self._outline.updated(), None, site, state_on)
+        self.engine = engine
         self.runnable = module
         named: dict[str, Any] = {plain_name(n): weight for n, weight in module.named_parameters()}
         self._partitions = {

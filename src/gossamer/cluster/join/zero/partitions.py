@@ -18,6 +18,13 @@ from gossamer.errors import ConfigError
 from gossamer.training.layout import plain_name
 
 
+class Rank(NamedTuple):
+    """A process's place in its group, for a program that has no `Site`."""
+
+    rank: int
+    size: int
+
+
 class Partition(NamedTuple):
     """The location of this rank's part of a parameter within one of DeepSpeed's flat tensors.
 
@@ -43,7 +50,7 @@ class Partition(NamedTuple):
         return values if values.shape == self.shape else values[self.place].view(self.shape)
 
 
-def partitions_of(engine: Any, site: Site) -> dict[str, Partition]:
+def partitions_of(engine: Any, site: Site | Rank) -> dict[str, Partition]:
     """Return the location of each parameter's master weights in a DeepSpeed engine, by name.
 
     Tied parameters appear under their first name. In stage 0 with fp32, each `flat` is the
@@ -65,7 +72,7 @@ def partitions_of(engine: Any, site: Site) -> dict[str, Partition]:
     return {plain_name(name): found[weight] for name, weight in named if weight in found}
 
 
-def even_partition(weight: Any, flat: Tensor, offset: int, site: Site) -> Partition:
+def even_partition(weight: Any, flat: Tensor, offset: int, site: Site | Rank) -> Partition:
     """Return this rank's partition of a ZeRO stage 3 parameter, at `offset` in `flat`.
 
     Stage 3 pads each parameter, so that all ranks get parts of equal size.
@@ -74,7 +81,7 @@ def even_partition(weight: Any, flat: Tensor, offset: int, site: Site) -> Partit
     return _partition(weight.ds_shape, ranges, flat, offset, site)
 
 
-def _master_partitions(wrapper: Any, site: Site) -> Iterator[tuple[Tensor, Partition]]:
+def _master_partitions(wrapper: Any, site: Site | Rank) -> Iterator[tuple[Tensor, Partition]]:
     if hasattr(wrapper, "fp32_partitioned_groups_flat"):  # stage 3, by sub-group
         for group, flat in zip(
             wrapper.fp16_groups, wrapper.fp32_partitioned_groups_flat, strict=True
@@ -102,7 +109,7 @@ def _master_partitions(wrapper: Any, site: Site) -> Iterator[tuple[Tensor, Parti
 
 
 def _partitions_of_groups(
-    groups: Sequence[Sequence[Tensor]], flats: Sequence[Tensor], site: Site
+    groups: Sequence[Sequence[Tensor]], flats: Sequence[Tensor], site: Site | Rank
 ) -> Iterator[tuple[Tensor, Partition]]:
     """Yield each parameter with its partition, for groups that DeepSpeed has flattened.
 
@@ -118,7 +125,7 @@ def _partitions_of_groups(
             yield weight, _partition(weight.shape, ranges, flat, offset, site)
 
 
-def _ranges(numel: int, start: int, each: int, site: Site) -> tuple[slice, ...]:
+def _ranges(numel: int, start: int, each: int, site: Site | Rank) -> tuple[slice, ...]:
     """Return each rank's range of a tensor that begins at `start` in an evenly sharded vector.
 
     The tensor has `numel` elements, and each rank holds `each` elements of the vector.
@@ -128,7 +135,7 @@ def _ranges(numel: int, start: int, each: int, site: Site) -> tuple[slice, ...]:
 
 
 def _partition(
-    shape: Sequence[int], ranges: tuple[slice, ...], flat: Tensor, offset: int, site: Site
+    shape: Sequence[int], ranges: tuple[slice, ...], flat: Tensor, offset: int, site: Site | Rank
 ) -> Partition:
     count = ranges[site.rank].stop - ranges[site.rank].start
     return Partition(torch.Size(shape), ranges, flat, slice(offset, offset + count))
