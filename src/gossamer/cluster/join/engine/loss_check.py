@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextvars import copy_context
 from typing import NamedTuple
 
 from gossamer.notices import notify
@@ -32,6 +33,7 @@ class LossCheck:
     """Checks a site's losses as they reach the network thread, which owns it."""
 
     def __init__(self) -> None:
+        self._context = copy_context()  # has the run's notices, which helper threads lack
         self._num_cases = 0
         self._next_warning = 1
 
@@ -48,7 +50,8 @@ class LossCheck:
             return
         self._next_warning *= _REPEAT_FACTOR
         weights = tensors_named(span.bounded) or "a weight"
-        notify(
+        self._context.run(
+            notify,
             "loss_not_finite",
             f"the training loss was {loss} at or shortly before step {step}. Check the data and "
             f"the learning rate; if the loss needs {weights} within bounds, enforce them in "
