@@ -87,6 +87,8 @@ class Scaling:
         """
         if not safe:
             for_whole_batch = self._raised(rate, highest, self.speedup, peak=peak, safe=safe)
+            if self.batch_divisor == 1:
+                return self.inner_share * for_whole_batch
             lowest = for_whole_batch / math.sqrt(self.batch_divisor)
             step_ratio = self.speedup / self.batch_divisor
             as_alone = self._raised(rate, highest, step_ratio, peak=peak, safe=safe)

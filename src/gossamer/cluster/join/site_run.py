@@ -666,21 +666,19 @@ class SiteRun(Registration):
                 stacklevel=3,
             )
         self._options.events.notices.enter()  # the loop may have moved to another thread
-        if not self.over:
+        if self._phase is not _Phase.LEFT and engine.outcome is None:
             engine.check_loop()
         self._pause.close()
-        rounds_before = self.rounds_completed
+        rounds_before = engine.rounds_completed
         if callable(loss):
             assert isinstance(engine, ClosureEngine)
             continues = engine.step_with(loss, num_samples)
         else:
             with engine.values.in_use(by_user=False):
                 continues = engine.step(loss, num_samples)
-        self._is_at_boundary = self.rounds_completed != rounds_before
+        self._is_at_boundary = engine.rounds_completed != rounds_before
         if continues:
-            if self._is_at_boundary and self._options.evaluate is not None:
-                self._renew_held_out()
-            self._note_epoch_end(self._epoch() != self._given_epoch)
+            self._follow_step()
             return True
         self._raise_failure()
         had_ended = self._has_reported_end or self._phase is _Phase.LEFT
@@ -690,6 +688,14 @@ class SiteRun(Registration):
         self._forget_training()  # such a step is undone
         self._watch_weights()
         return False
+
+    def _follow_step(self) -> None:
+        """Do what is due after a step that has ended a round or an epoch."""
+        if self._is_at_boundary and self._options.evaluate is not None:
+            self._renew_held_out()
+        ends_epoch = self._given_epoch is not None and self._epoch() != self._given_epoch
+        if ends_epoch or self._is_at_boundary:
+            self._note_epoch_end(ends_epoch)
 
     def _count_call(self) -> None:
         self._num_step_calls += 1
@@ -873,9 +879,10 @@ class SiteRun(Registration):
         return super()._next_step()
 
     def _queue(self) -> StepQueue | None:
-        if self._phase is not _Phase.INSIDE or self._engine.outcome is not None:
+        engine = self._made_engine
+        if engine is None or self._phase is not _Phase.INSIDE or engine.outcome is not None:
             return None
-        position = self._engine.setup.position
+        position = engine.setup.position
         return None if position is None else position.queue
 
     def _begin_pass(self, epoch: int | None) -> None:

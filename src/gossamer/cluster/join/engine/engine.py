@@ -301,11 +301,11 @@ class UserEngine:
     def _add_rate(self, optimizer: UserOptimizer, loss: Tensor | float | None) -> None:
         """Add a step's learning rate to the round's sum."""
         replica = self.replica
-        # A scheduler has set the next step's rate by now.
-        rate = replica.learning_rate or optimizer.learning_rate
+        next_rate = optimizer.learning_rate  # a scheduler has set it by now
+        rate = replica.learning_rate or next_rate
         replica.step_factor, replica.outer_gain_max = self._scaling.stepped(loss)
         replica.rate_sum += rate * replica.step_factor
-        replica.learning_rate = optimizer.learning_rate
+        replica.learning_rate = next_rate
         optimizer.stepped()
 
     def _add_loss(self, loss: Tensor | float | None) -> None:

@@ -37,6 +37,11 @@ class _Group:
     used: Any = None
     safe: float = 0.0
 
+    def restore(self, group: dict[str, Any]) -> None:
+        """Give the parameter group its unscaled learning rate, if it has the scaled one."""
+        if self.unscaled is not None and group["lr"] is self.used:
+            group["lr"] = self.unscaled
+
     def factor(self, scaling: Scaling) -> float:
         """Return the latest step's scaled learning rate divided by the unscaled one.
 
@@ -254,7 +259,8 @@ class ScaledSteps:
         """Pair the parameter groups of optimizer `index` with their records, adding new ones."""
         groups = self._optimizers[index].param_groups
         known = self._groups[index]
-        known += [_rates_of(added) for added in groups[len(known) :]]
+        if len(known) < len(groups):
+            known += [_rates_of(added) for added in groups[len(known) :]]
         return zip(groups, known, strict=False)
 
     def _before_step(self, index: int, args: Any, named: dict[str, Any]) -> Any:
@@ -282,8 +288,8 @@ class ScaledSteps:
         return result
 
     def _scale(self, index: int) -> None:
-        self._restore(index)  # still scaled after a failed step, or in a base class's `step`
         for group, rates in self._paired(index):
+            rates.restore(group)  # still scaled after a failed step, or in a base class's `step`
             unscaled = group.get("lr")
             if unscaled is None:
                 continue
@@ -311,8 +317,7 @@ class ScaledSteps:
 
     def _restore(self, index: int, *_: object) -> None:
         for group, rates in self._paired(index):
-            if rates.unscaled is not None and group["lr"] is rates.used:
-                group["lr"] = rates.unscaled
+            rates.restore(group)
 
 
 def _headroom(group: _Limits) -> float:
