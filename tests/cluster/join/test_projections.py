@@ -136,6 +136,7 @@ def test_a_critics_clipping_is_found_before_a_compiled_generator_trains(loop: Lo
 
     loop.train(clip_and_train_generator, steps=3)
     assert torch.equal(loop.merge().clamp(-0.1, 0.1), loop.model.weight)
+    compiled(torch.eye(WIDTH))  # an older PyTorch compiles only outside a recording
     assert len(graphs) == 1
 
 

@@ -211,8 +211,9 @@ class ClosureProxy(EngineProxy):
         rate = self._announced_rate
         self._announced_rate = None
         asked = EngineRequest(Train(num_batches), on_step, points=points, learning_rate=rate)
-        report, _, sums = self._train(asked)
-        means = [total.div_(max(1, report.num_steps)) for total in sums]
+        trained = self._train(asked)
+        report = trained.report
+        means = [total.div_(max(1, report.num_steps)) for total in trained.gradients]
         if not report.num_steps:  # a short last round has no batch left, and so takes no step
             replica.learning_rate = 0.0
             return [new_like(point).zero_() for point in points], report
