@@ -134,7 +134,6 @@ class LinkFit:
             f"All workers average a slice of the model during training instead, as {SLICE_CODEC}: "
             f"each weight about every {self._inner_steps / share:.0f} steps. With merge_every = "
             f'"round" they would wait for the exchanges',
-            severity="info",
         )
 
     async def _slice_round(self, round_: Round, point: Tensor) -> None:
