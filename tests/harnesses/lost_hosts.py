@@ -1,4 +1,7 @@
-"""A regression with the default method on `SshHosts`, for runs that lose hosts."""
+"""A regression with the default method on `SshHosts`, for runs that lose hosts.
+
+Each example also lowers a weight of its own, its *mark*, which shows that it is in a model.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,10 @@ from safetensors.torch import load_file
 from harnesses.polling import wait_until
 from harnesses.ssh_hosts import ACTIVATE, NAMES, PATIENCE_S, Command, SshHosts, put
 
-EXAMPLES = 900
+EXAMPLES = 300
 INPUTS = 16
+_CODEC_BLOCK = 320  # with one mark in each, none is rounded away beside a larger value
+_FAINTEST_MARK = 1e-5  # a step moves it by 0.01, and a merge divides that among the sites
 _NAMESPACE = "/proc/self/ns/net"
 _TRAIN = f"""
 import os, sys, time, torch, gossamer as gm
@@ -23,7 +28,8 @@ inputs = torch.randn({EXAMPLES}, {INPUTS}, generator=generator)
 targets = inputs.sum(1) + torch.randn({EXAMPLES}, generator=generator)
 model = torch.nn.Linear({INPUTS}, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
-optimizer = torch.optim.SGD(model.parameters(), lr=0.004)
+model.marks = torch.nn.Parameter(torch.zeros({EXAMPLES}, {_CODEC_BLOCK}))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 run = gm.join(model=model, optimizer=optimizer)
 loader = run.prepare(torch.utils.data.DataLoader(range({EXAMPLES})))
 seen = open(f"{{root}}/seen-{{os.environ['MY_HOST']}}", "a", buffering=1)
@@ -31,11 +37,11 @@ for epoch in run.epochs(1):
     for example in loader:
         optimizer.zero_grad()
         loss = (model(inputs[example]) - targets[example]).square().sum()
-        loss.backward()
+        (loss + model.marks[example, -1].sum()).backward()
         optimizer.step()
         print(example.item(), file=seen)
         run.step(loss)
-        time.sleep(1 if os.path.exists(f"{{root}}/slow") else 0.03)
+        time.sleep(2 if os.path.exists(f"{{root}}/slow") else 0.15)
 torch.save(model.state_dict(), "own.pt")
 """
 
@@ -67,7 +73,7 @@ def train_until(hosts: SshHosts, launcher: Command, examples: int, name: str = "
         launcher.log.read_text,
         running=[launcher.process],
         timeout_s=PATIENCE_S,
-        pause_max_s=0.02,
+        pause_max_s=0.05,
     )
 
 
@@ -75,6 +81,12 @@ def loss_of(model: Path) -> float:
     """Return a model's expected loss on new data: 17 before training, and 1 at best."""
     weight = load_file(model / "model.safetensors")["weight"]
     return 1 + (weight - torch.ones(INPUTS)).square().sum().item()
+
+
+def examples_in(model: Path) -> int:
+    """Return how many examples have left their marks in a model."""
+    marks = load_file(model / "model.safetensors")["marks"]
+    return int((marks < -_FAINTEST_MARK).sum())
 
 
 def keys_on(hosts: SshHosts, name: str) -> list[str]:

@@ -28,6 +28,7 @@ from gossamer.launch.ssh.record import HostsRecord
 from harnesses import lost_hosts
 from harnesses.folder_hosts import FolderHosts
 from harnesses.notices import Notices
+from harnesses.polling import wait_until
 from harnesses.processes import SHORT_DEADLINE_S
 from harnesses.ssh_hosts import NAMES, missing, put, ssh_hosts
 
@@ -240,12 +241,65 @@ def test_the_spread_syncer_of_a_lost_host_moves_to_the_coordinator(hosts: Folder
 
     launch(hosts, "a,b", "--spread-syncers")
     assert (syncers("a", "coordinator"), syncers("b", "site-1")) == ((), (1,))
-    hosts.power_off("b")
+    hosts.hide("b")  # where the syncer runs on
     assert resume() == 0
     hosts.show("b")
     assert resume() == 0
     hosts.wait_for("a/coordinator a/site-0 b/site-1")
     assert (syncers("a", "coordinator"), syncers("b", "site-1")) == ((1,), ())
+    assert starts(hosts, "b", "superseded/site-1")
+
+
+def test_a_site_that_has_missed_a_restart_is_ended_before_it_joins(hosts: FolderHosts) -> None:
+    launch(hosts, "a,b")
+    hosts.hide("b")
+    hosts.power_off("a")
+    hosts.show("a")
+    assert resume() == 0
+    hosts.show("b")
+    assert resume() == 0
+    wait_until(lambda: len(starts(hosts, "b", "site-1")) == 2)
+
+
+def test_a_runs_end_clears_a_replaced_host_and_names_an_absent_one(
+    hosts: FolderHosts, notices: Notices
+) -> None:
+    launch(hosts, "a,b")
+    hosts.hide("b")
+    assert resume("--hosts=a,c") == 0
+    hosts.show("b")
+    put(hosts.run_on("b"), {"site-1/tunnel-key": ""})
+    HostsRecord.update(RUN, {"tunnel": True})
+    hosts.power_off("a")
+    assert cli.run(["stop", "run"]) == 0
+    hosts.wait_for("")
+    assert not (hosts.run_on("b") / "site-1/tunnel-key").exists()
+    assert "key_not_removed" in notices.codes
+
+
+def test_a_refused_resume_leaves_a_finished_run_finished(hosts: FolderHosts) -> None:
+    launch(hosts, "a")
+    hosts.close()
+    HostsRecord.update(RUN, {"is_fetched": True})
+    assert resume("--set=no.such=1") == 2
+    assert resume() == 2
+    assert len(starts(hosts, "a", "coordinator")) == 1
+
+
+@pytest.mark.parametrize(("outcome", "code"), [("finished", 3), ("", 0)])
+def test_a_program_that_crashes_after_its_run_on_one_host_fails_the_launch(
+    outcome: str, code: int, hosts: FolderHosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    launch(hosts, "a,b")
+    hosts.close()
+    put(hosts.run_on("a"), {"coordinator/exit": "0", "site-0/exit": "3"})
+    put(hosts.run_on("a"), {"site-0/run/site-0/worker-0.outcome": outcome})
+    put(hosts.run_on("b"), {"site-1/exit": "0"})
+    written = {}
+    monkeypatch.setattr(launch_hosts, "follow", hosts_ending.follow)
+    monkeypatch.setattr(hosts_ending, "_write_results", lambda _, **how: written.update(how))
+    assert resume() == code
+    assert written["is_finished"]
 
 
 def test_a_run_leaves_a_full_disk_with_its_coordinators_files(
@@ -309,8 +363,8 @@ def test_a_run_finishes_without_its_first_host(tmp_path: Path) -> None:
         hosts.power_off("gpu1")
         output = launcher.output()
         assert "moving the coordinator" in output
-        seen = lost_hosts.seen(hosts)
-        assert len(set(seen)) == lost_hosts.EXAMPLES
+        assert lost_hosts.examples_in(hosts.work / "run/model") == lost_hosts.EXAMPLES
+        assert f"key may still be on {lost_hosts.address_of(hosts, 'gpu1')};" in output
         assert "the run begins again" not in output
         assert lost_hosts.loss_of(hosts.work / "run/model") < 2
         assert [bool(lost_hosts.keys_on(hosts, name)) for name in NAMES] == [True, False, False]

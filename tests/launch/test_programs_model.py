@@ -122,9 +122,14 @@ def test_sharded_bf16_weights_keep_their_bounds_and_their_best_state(
     assert not list(Path("run").glob("worker-*/.after-loop*"))
 
 
-def test_a_second_fold_fails_the_launch_and_leaves_the_first_model(gossamer: Any) -> None:
-    Path("train.py").write_text(PROGRAM.replace("sys.exit(main())", "main(); main()"))
+@pytest.mark.parametrize(
+    ("ending", "said"), [("main()", "was then refused: gm.join"), ("1 / 0", "ZeroDivisionError")]
+)
+def test_a_second_fold_or_a_crash_fails_the_launch_and_leaves_the_model(
+    gossamer: Any, ending: str, said: str
+) -> None:
+    Path("train.py").write_text(PROGRAM.replace("sys.exit(main())", f"main(); {ending}"))
     run = "--method=diloco:inner_steps=4", "--workers=1", "--out=run"
     outcome = gossamer("launch", *run, "--", sys.executable, "train.py", "0")
-    assert outcome.code == 3 and "was then refused: gm.join" in outcome.err
+    assert outcome.code == 3 and said in outcome.err
     assert load_file("run/worker-000/model/model.safetensors")["weight"].shape == (2, 2)

@@ -4,16 +4,16 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Callable
-from contextlib import ExitStack, closing, redirect_stdout
+from contextlib import ExitStack, closing, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
 
 from gossamer.commands.options import print_json
 from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, GossamerError, RunFailed
-from gossamer.launch.ssh import fencing, results, startup, tunnels
+from gossamer.launch.ssh import fencing, results, startup
 from gossamer.launch.ssh.access import answering_hosts
-from gossamer.launch.ssh.host import processes
+from gossamer.launch.ssh.host import holdings, processes
 from gossamer.launch.ssh.host.folders import LOG
 from gossamer.launch.ssh.host.processes import FAILED
 from gossamer.launch.ssh.host_watch import Change, HostWatch
@@ -90,6 +90,15 @@ def _fetch_finished(folder: Path, monitor: Monitor) -> None:
     _write_results(folder, is_finished=True, has_files=has_files)
     if not finished:  # the program may have failed on all hosts after its training
         monitor.raise_failure(nodes)
+    monitor.raise_failure([site for site in failed if _has_crashed_after_run(site)])
+
+
+def _has_crashed_after_run(site: Node) -> bool:
+    """Return whether a program has failed after its training, unless for its host's full disk."""
+    with suppress(RunFailed):  # the run outlives a lost host too
+        has_failed = site.state() in FAILED and site.call(processes.outcome) == "finished"
+        return has_failed and not site.call_host(holdings.is_disk_full)
+    return False
 
 
 def fetch_without_coordinator(folder: Path, nodes: list[Node]) -> None:
@@ -99,9 +108,11 @@ def fetch_without_coordinator(folder: Path, nodes: list[Node]) -> None:
     states = [site.state() for site in sites]
     _wind_up(folder, sites, was_stopped=False)
     _fetch_ended(folder, sites)
-    if sites and all(state in FAILED for state in states):
-        log = folder / sites[0].name / LOG
-        raise RunFailed(f"the program has failed on all hosts after its training; see {log}")
+    have_all_failed = all(state in FAILED for state in states)
+    for site in sites:
+        if have_all_failed or _has_crashed_after_run(site):
+            log = folder / site.name / LOG
+            raise RunFailed(f"{site.label}: the program has failed after its training; see {log}")
 
 
 def stop_on_hosts(folder: Path, *, json: bool) -> None:
@@ -159,9 +170,7 @@ def _wind_up(folder: Path, nodes: list[Node], *, was_stopped: bool) -> None:
     """Record a run's end, remove its key from all hosts that answer, and fetch the logs."""
     if was_stopped and nodes:
         HostsRecord.update(folder, {"was_stopped": True})
-    for failure in failures_of(tunnels.revoke, nodes):
-        notify("key_not_removed", f"the tunnel's key may still be there: {failure}")
-    fencing.fence_former_hosts(HostsRecord.read(folder))
+    fencing.clear_hosts(folder, nodes)
     known = [node for node in nodes if node.about]
     for failure in failures_of(partial(results.fetch_records, folder), known):
         notify("download_failed", f"logs are missing in {folder}: {failure}")

@@ -83,7 +83,7 @@ class Start:
             kept.was_stopped = True
         if state in ("killed", "failed") and _may_have_trained(census):
             growth.keep_plan(folder, record, kept)
-        return self._restart(folder, census, record)
+        return self._restart(folder, census, record, state)
 
     def _changes_more_than_hosts(self, kept: HostsRecord) -> bool:
         others = {k: v for k, v in self._given.items() if k not in ("hosts", "workers")}
@@ -91,7 +91,7 @@ class Start:
         has_new_settings = bool(self._settings or self._changes) or spreads_anew
         return has_new_settings or record_of(others, kept) != kept
 
-    def _restart(self, folder: Path, census: Census, record: HostsRecord) -> Ready:
+    def _restart(self, folder: Path, census: Census, record: HostsRecord, state: State) -> Ready:
         kept = census.record
         has_named_hosts = "hosts" in self._given
         if not has_named_hosts:
@@ -99,14 +99,15 @@ class Start:
         source = _donor(folder, census, record) or supplies.current_of(record)
         self._nodes = nodes_of(record)
         startup.check_hosts(self._nodes)
-        startup.take_over(folder, self._nodes, census)
+        startup.take_over(folder, self._nodes, census, has_crashed=state == "killed")
         if has_named_hosts or record.first_host == kept.first_host:
             address = startup.find_address(self._nodes)
         else:
             record.forget_first_host(self._given)
             address = startup.choose_first_host(self._nodes)
-        if record.first_host != kept.first_host:
+        if _is_move(census, record):
             record.moves += 1
+        if record.first_host != kept.first_host:
             way = f"from {kept.first_host} to {record.first_host}"
             key = ", and the tunnel's key with them" if record.route else ""
             notify("coordinator_moves", f"moving the coordinator and any syncer {way}{key}")
@@ -172,6 +173,14 @@ def _state_of(folder: Path, census: Census, wanted: HostsRecord) -> State:
     if results.has_finished(census.connected):
         return "finished"
     return "killed"
+
+
+def _is_move(census: Census, record: HostsRecord) -> bool:
+    """Return whether a restart leaves a coordinator or a syncer behind, which may still run."""
+    kept = census.record
+    hosts = {None: record.first_host} | {index: host.name for index, host in record.sites.items()}
+    servers = [node for node in census.nodes if node.index in (None, *kept.spread_sites)]
+    return any(not node.is_connected or hosts.get(node.index) != node.host for node in servers)
 
 
 def _may_have_trained(census: Census) -> bool:

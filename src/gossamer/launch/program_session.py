@@ -252,6 +252,7 @@ class ProgramSession(Session):
     """A session whose workers are programs that join by themselves."""
 
     stopping = "stopping the programs (Ctrl-C again stops at once)"
+    _runs_programs = True
     too_late = "killed, as they did not end in time"
 
     def __init__(self, plan: ProgramPlan, resources: Resources, view: ClusterView) -> None:

@@ -65,6 +65,7 @@ class Session(ABC):
 
     stopping = "stopping after the step that each worker is in (Ctrl-C again stops at once)"
     _saves_at_stop = False  # of a recipe; a user's program reports this itself
+    _runs_programs = False  # which have work of their own after the run
     too_late = "killed, as their step took too long"
 
     def __init__(
@@ -83,7 +84,7 @@ class Session(ABC):
         self._restarts = restarts
         self._finished: set[int] = set()
         self._killed: set[int] = set()
-        self._late_refusal = ""  # of a program that had finished the run
+        self._late_failure = ""  # of a program that had finished the run
         self._losses: list[dict[str, Any]] = []
         self._stop = asyncio.Event()
         self._fold = RunFold(settings.workers, earlier, num_syncers=settings.syncers, keeps=False)
@@ -153,8 +154,8 @@ class Session(ABC):
             await self._coordinator.close(0.2)
         if failure := summary["failure"]:
             raise RunFailed(f"{SPOILT}: {failure}")
-        if self._late_refusal:
-            raise RunFailed(self._late_refusal)
+        if self._late_failure:
+            raise RunFailed(self._late_failure)
         return summary
 
     async def _supervise(self) -> None:
@@ -208,17 +209,21 @@ class Session(ABC):
                 self._supervisor.release(peer_id)
                 notify("process_died", f"{name} is refused, and is not restarted: {message}")
             case ("finished", _) if code and not self._is_stopped:
-                self._note_late_failure(name, code, process.last_words())
+                self._note_late_failure(peer_id, code, process.last_words())
         return False
 
-    def _note_late_failure(self, name: str, code: int, last_words: str) -> None:
-        """Warn of a failure after the run; if Gossamer has refused a call, the launch fails."""
+    def _note_late_failure(self, peer_id: int, code: int, last_words: str) -> None:
+        """Tell of a failure after the run. A program's fails the launch, as it would fail alone."""
         _, _, refusal = last_words.partition(f"{ConfigError.__module__}.ConfigError: ")
+        how = f"then failed ({describe_exit(code)}): {last_words}"
         if refusal:
-            self._late_refusal = f"{name} has finished the run, and was then refused: {refusal}"
+            how = f"was then refused: {refusal}"
+        text = f"{self._name(peer_id)} has finished the run, and {how}"
+        is_program = self._runs_programs and peer_id in self._workers
+        if is_program and not self._late_failure:
+            self._late_failure = text
         else:
-            how = f"({describe_exit(code)}): {last_words}"
-            notify("process_died", f"{name} has finished the run, and then failed {how}")
+            notify("process_died", text)
 
     def _is_saving(self) -> bool:
         """Return whether a stopped worker may be completing its round, to save it."""

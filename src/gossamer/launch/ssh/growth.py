@@ -10,7 +10,7 @@ from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.site_file import COORDINATOR_FILE, read_site_file
 from gossamer.launch.ssh import address, fencing, gpu_use, startup, supplies, tunnels
 from gossamer.launch.ssh.census import Census
-from gossamer.launch.ssh.host import code_copy
+from gossamer.launch.ssh.host import code_copy, holdings
 from gossamer.launch.ssh.host_list import Host
 from gossamer.launch.ssh.host_watch import active_status
 from gossamer.launch.ssh.node import Node, failures_of, on_all, persistently
@@ -175,6 +175,7 @@ def _check(folder: Path, first: Node, new: list[Node]) -> None:
     on_all(startup.check_host, new)
     for node in new:
         fencing.fence(first.record, node)
+        node.call(holdings.vacate)
     others = [node for node in new if node.host != first.host]
     if first.record.tunnel:
         tunnels.find_route(first, others)

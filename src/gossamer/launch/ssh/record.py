@@ -25,7 +25,7 @@ class HostsRecord(BaseModel):
     workers: int = 0  # for which the run is planned; sites that join while it trains come on top
     former_hosts: list[str] = []  # that have left the run, and still have files of it
     away: dict[int, Host] = {}  # former hosts that join again when they answer, by their sites
-    moves: int = 0  # how often the coordinator has changed its host; see `host.holdings`
+    moves: int = 0  # how often the coordinator or a syncer has moved; see `host.holdings`
     words: tuple[str, ...] = ()
     recipe: str | None = None
     attach: bool = False

@@ -21,16 +21,19 @@ def check_hosts(nodes: list[Node]) -> None:
     gpu_use.report(nodes[1:])
 
 
-def take_over(folder: Path, nodes: list[Node], census: Census) -> None:
+def take_over(folder: Path, nodes: list[Node], census: Census, *, has_crashed: bool) -> None:
     """End what is left of a run, so that it can start again on these connected nodes."""
     _check_state_remains(nodes, census)
-    census.record.is_restarting = True
+    # Ended survivors must not look like a user's stop. Any other run keeps its state for now, as
+    # the resume may yet be refused.
+    census.record.is_restarting = has_crashed
     census.record.write(folder)
     for node in nodes:  # in turn, as they may share a host or a home
         fencing.fence(census.record, node)
     on_all(_end_leftover, census.nodes[1:])  # first, as they need the syncer until they have saved
     on_all(_end_leftover, census.nodes[:1])
     on_all(tunnels.revoke, census.nodes)
+    on_all(lambda node: node.call(holdings.vacate), nodes)
     has_lost_nodes = census.connected != census.nodes
     if has_lost_nodes and not census.record.bucket:
         _tell_newest_round(census.connected)
@@ -91,6 +94,7 @@ def supply(
     tunnels.make_key(folder, record)
     # After an interrupted copy, `--resume` must find the hosts that have the checkpoints.
     stored = former[0].record if former else record
+    stored.is_restarting = bool(former)
     stored.write(folder)
     on_all(partial(persistently, partial(settle, folder, former)), nodes)
     sites = nodes[1:]

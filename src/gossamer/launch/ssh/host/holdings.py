@@ -1,6 +1,6 @@
 """What a host holds of one run, and the fencing of nodes that the run has moved on from.
 
-Each node's folder records how often the coordinator had changed its host when the node was
+Each node's folder records how often the coordinator or a syncer had moved when the node was
 supplied. A folder with a lower count than the run's has missed a move, and is *superseded*: its
 processes may have trained on by themselves, so nothing in it may enter the run again.
 """
@@ -57,13 +57,30 @@ def fence(remote: str, moves: int, public_key: str | None) -> list[str]:
     """
     superseded = [folder for folder in _nodes_of(remote) if _moves_of(folder) < moves]
     for folder in superseded:
-        processes.kill(folder)  # a gentler end would save, and upload to the run's bucket
-        tunnel.remove_key(folder)
+        _dismiss(folder)
     if superseded:
         authorized_keys.revoke(remote, public_key)
     for folder in superseded:
         _set_aside(folder)
     return [folder.name for folder in superseded]
+
+
+def vacate(folder: Path) -> None:
+    """Kill a node that has run on while its host was away, so that it can be supplied anew."""
+    _dismiss(folder)
+    _await_end(folder)
+
+
+def leave(remote: str) -> None:
+    """Kill this host's nodes of a run that has ended, and remove its keys."""
+    for folder in _nodes_of(remote):
+        _dismiss(folder)
+    authorized_keys.revoke(remote)
+
+
+def _dismiss(folder: Path) -> None:
+    processes.kill(folder)  # a gentler end would save, and upload to the run's bucket
+    tunnel.remove_key(folder)
 
 
 def _nodes_of(remote: str) -> list[Path]:
@@ -78,12 +95,16 @@ def _moves_of(folder: Path) -> int:
         return 0
 
 
-def _set_aside(folder: Path) -> None:
+def _await_end(folder: Path) -> None:
     due_s = time.monotonic() + _KILL_S
     while is_running(folder):
         if time.monotonic() > due_s:
-            raise OSError(f"{folder} is in use, though the run has moved; end its `gossamer start`")
+            raise OSError(f"{folder} is in use; end its `gossamer start`")
         time.sleep(_POLL_S)
+
+
+def _set_aside(folder: Path) -> None:
+    _await_end(folder)
     target = folder.parent / SUPERSEDED / folder.name
     target.parent.mkdir(exist_ok=True)
     remove_tree(target)
