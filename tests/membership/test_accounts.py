@@ -76,3 +76,12 @@ def test_a_rollback_takes_no_more_time_than_the_lost_rounds_had() -> None:
     note(SYNCERS[0], -32.0, 0, 0.0)  # a quarter is discarded
     accounts.go_back(8)
     assert [accounts.of(peer_id).useful_s for peer_id in (0, 3, SYNCERS[0])] == [8, 0, -2]
+
+
+def test_a_sites_journal_counts_once_and_only_for_unknown_processes() -> None:
+    accounts = after_25_s()
+    report(accounts, 1, 25, 1050, "b")
+    for worker in (0, 0, 1):
+        accounts.restore(worker, SiteTime(useful_s=15, time_s=75))
+    assert accounts.of(0) == SiteTime(useful_s=40, time_s=100)
+    assert accounts.of(1) == SiteTime(useful_s=50, time_s=50)

@@ -281,6 +281,15 @@ def test_a_site_with_an_older_state_enters_at_the_runs_step_and_epoch():
     assert added.seen == [(85, 1)]
 
 
+def test_discarded_steps_on_own_data_are_named_and_made_up_for(notices):
+    run = Run(cursor=Cursor(1))
+    run.train(83)
+    run.sites[1].settle(are_lost=True)
+    run.train()
+    assert run.model == run.each_once and run.repeated_steps == 3
+    assert notices.codes == ["own_data_discarded"]
+
+
 def test_own_data_goes_on_after_its_last_merged_step():
     run = Run(cursor=Cursor(1))
     run.train(83)

@@ -91,6 +91,15 @@ def test_a_site_that_has_ended_without_the_first_host_trains_the_rest(
     assert counts["has all examples"] and not counts["exits with 3"]
 
 
+def test_the_last_steps_of_a_lost_site_are_trained_without_waiting_for_it() -> None:
+    pause = {"worker": 1, "start": 5.7, "duration": 4}  # so that the other site ends first
+    plan = written_plan(RECOMMENDED, (1, 1), hangs=[pause], crashes=[{"worker": 1, "start": 9}])
+    trial = Trial(plan, Marks(2 * plan.data_plan(Marks.batch_size).batching.examples))
+    result = trial.run(marking(plan.method))
+    assert not missing_marks(torch.stack([*result.averaged.values()]))
+    assert trial.resumes_s()[0] < 40
+
+
 def test_a_merge_that_is_lost_with_a_syncers_disk_is_trained_again() -> None:
     assert not check_marks(random_plan(RECOMMENDED, 928)).counts[SAYS_SO]
 

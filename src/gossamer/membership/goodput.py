@@ -53,6 +53,7 @@ class Accounts:
     def __init__(self, syncers: range) -> None:
         self._syncers = syncers
         self._accounts: dict[int, _Account] = {}
+        self._without_past: set[int] = set()  # peers of which only one process is known
         self._time_s = 0.0
         self._heard_at_s: float | None = None  # the coordinator's time at `_time_s`
 
@@ -64,7 +65,10 @@ class Accounts:
             began_s = max(0.0, self._time_s + passed_s - effort.time_s)
             fresh = _Account(effort, began_s, 0.0 if is_founder else began_s)
             fresh.first_round = 0 if is_founder else effort.rounds
-            if account is not None:
+            if account is None:
+                self._without_past.add(peer_id)
+            else:
+                self._without_past.discard(peer_id)
                 fresh.first_round = account.first_round
                 away_s = began_s - account.heard_s if account.state == "drained" else 0.0
                 fresh.since_s = account.since_s + away_s
@@ -74,6 +78,13 @@ class Accounts:
         account.state = "running"
         if peer_id not in self._syncers and account.heard_s >= self._time_s:
             self._time_s, self._heard_at_s = account.heard_s, now_s
+
+    def restore(self, peer_id: int, earlier: SiteTime) -> None:
+        """Add a site's own record of its earlier processes, if these accounts lack them."""
+        if peer_id in self._without_past:
+            self._without_past.remove(peer_id)
+            self._accounts[peer_id].earlier_s += earlier.useful_s
+            self._accounts[peer_id].since_s -= earlier.time_s
 
     def end(self, peer_id: int, cause: str) -> None:
         """Note that a process has left, or is lost."""

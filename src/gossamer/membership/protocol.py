@@ -737,6 +737,7 @@ class ProgressReport(Figures):
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_REPORTED)] = ()  # to this process
     pairs_left_out: Index = 0
     effort: Effort | None = None  # None: before its first round
+    earlier: SiteTime | None = None  # of its site's former processes, by their journal
     arithmetic: ArithmeticTime = ArithmeticTime()
     sums: RoundSums = RoundSums(rounds=0)
     size: ModelSize | None = None  # of a worker

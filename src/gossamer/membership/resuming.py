@@ -24,6 +24,8 @@ from gossamer.membership.spec import RunSpec
 ROUNDS_BACK_MAX = 2  # workers save a round or two apart
 LISTING_FRESH_S = 5.0
 LOANS_MAX = 3  # of one checkpoint, which may be damaged
+REOPENS = "a lost site has left examples untrained, so the run resumes to train them"
+"""The reason with which a worker leaves a run's end, to join its last round again."""
 
 
 @dataclass
@@ -80,6 +82,14 @@ class ResumePoint(NamedTuple):
     rounds: dict[int, int]
     lenders: dict[int, int]
     generation: int
+
+
+def lost_before_reopening(workers: Sequence[MemberRecord]) -> set[int]:
+    """Return the workers whose examples the others have gone back for, and need not await."""
+    reopening = {record.worker for record in workers if record.reason == REOPENS}
+    if not reopening:
+        return set()
+    return {record.worker for record in workers if not record.alive} - reopening
 
 
 def newest_state(

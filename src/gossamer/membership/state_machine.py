@@ -89,6 +89,7 @@ from gossamer.membership.resuming import (
     ResumePoint,
     SavedRounds,
     Setback,
+    lost_before_reopening,
     newest_state,
 )
 from gossamer.membership.retirement import overstayed, retire_syncers
@@ -774,7 +775,7 @@ class Membership:
             self._start_run(now_s)
         if self.phase == "running":
             self._drop_departed()
-            self._serve_joiners()
+            self._serve_joiners(now_s)
 
     def _retire_overstayed(self, now_s: float) -> None:
         for record in overstayed(self.seats, self.plan, now_s, self.declaring):
@@ -806,6 +807,7 @@ class Membership:
         else:
             self.phase = "gathering"
             self._gathering_since_s = None
+            self.absent = lost_before_reopening(workers)
 
     def _check_mixing(self) -> None:
         """Mark the result as spoilt if the workers ended in groups, which none of them can see."""
@@ -948,7 +950,7 @@ class Membership:
         rounds = [s.round_started for s in workers if s.phase == "running"]
         self.log.forget(max(0, min(rounds, default=0) - 1))
 
-    def _serve_joiners(self) -> None:
+    def _serve_joiners(self, now_s: float) -> None:
         """Assign donors to joiners, as far as there are any."""
         for record in sorted(self.seats, key=lambda own: own.saving.borrows):  # after the syncers
             is_ready = record.phase == "waiting" and record.attached
@@ -956,6 +958,7 @@ class Membership:
                 continue
             if record.role == "syncer":
                 record.phase = "running"
+                record.last_progress_s = now_s  # a lease begins, however long it has waited
                 if record.checkpoint_rounds:
                     self.enter(record, "checkpoint", max(record.checkpoint_rounds))
                 else:

@@ -15,11 +15,11 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE, read_outcome
-from gossamer.cluster.process import last_round
+from gossamer.cluster.process import last_round, stranding
 from gossamer.comm.syncers.token_budget import ROUND_UNITS
 from gossamer.errors import RunFailed
 from gossamer.training.settings import Training
-from harnesses.joining import PATIENCE_S, with_syncers
+from harnesses.joining import PATIENCE_S, coordinator, with_syncers
 from harnesses.processes import SHORT_DEADLINE_S
 
 EXAMPLES, STEPS_BEFORE_LOSS = 120, 12
@@ -67,8 +67,8 @@ def train(address: str, worker: int, folder: Path, after_step: Any) -> Tensor:
 def test_a_survivor_gives_up_and_its_resume_trains_only_what_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(last_round, "STRANDED_LEAST_S", 0.5)
-    monkeypatch.setattr(last_round, "STRANDED_DEADLINES", 0)
+    monkeypatch.setattr(stranding, "STRANDED_LEAST_S", 0.5)
+    monkeypatch.setattr(stranding, "STRANDED_DEADLINES", 0)
     monkeypatch.setenv(LAUNCHED_VARIABLE, str(tmp_path / "outcome"))
     rates: list[dict[int, float]] = [{}, {}]  # by worker and example
     meeting = threading.Barrier(3, timeout=PATIENCE_S)
@@ -111,3 +111,31 @@ def test_a_survivor_gives_up_and_its_resume_trains_only_what_is_missing(
     assert torch.equal(*models) and (models[1] < 1 - 1e-4).all()
     assert resumed.keys().isdisjoint(rates[1])
     assert max(resumed.values()) > 2 * min(rates[1].values())  # the schedule has gone back too
+
+
+@pytest.mark.extended
+def test_a_site_gives_up_an_all_reduce_that_no_coordinator_can_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stranding, "STRANDED_LEAST_S", 0.5)
+    monkeypatch.setattr(stranding, "STRANDED_DEADLINES", 0)
+    steps = [0, 0]
+    meeting = threading.Barrier(3, timeout=PATIENCE_S)
+
+    def lose_host(run: Any, *_: object) -> None:
+        steps[run.worker] += 1
+        if steps[run.worker] == STEPS_BEFORE_LOSS:
+            meeting.wait()
+            meeting.wait()  # the coordinator has ended
+            if run.worker == 0:
+                run.__exit__(HostLost, HostLost(), None)
+                raise HostLost
+
+    plan = {"workers": 2, "rounds": None, "deadline_s": SHORT_DEADLINE_S}
+    with ThreadPoolExecutor(2) as pool:
+        with coordinator(tmp_path, gm.DiLoCo(inner_steps=10), **plan) as address:
+            sites = [pool.submit(train, address, worker, tmp_path, lose_host) for worker in (0, 1)]
+            meeting.wait()
+        meeting.wait()
+        with pytest.raises(RunFailed, match=r"not finished.*Round 1 is saved"):
+            sites[1].result(PATIENCE_S)

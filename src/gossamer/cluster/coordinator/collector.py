@@ -167,6 +167,8 @@ class ModelCollector:
             while True:
                 await context.write(await site.frames.get())
 
+        # Else the first write sends them, and gRPC fails if the site hangs up during that.
+        await context.send_initial_metadata(())
         site = _SiteStream(SiteHello(need_bytes=0))
         worker = None
         writing = asyncio.create_task(write())

@@ -1103,6 +1103,9 @@ class Coordinator:
         if decided := early_end.note_report(self.membership, request):
             self._commit()
             self._emit("ended_early", decided)
+        # A launcher names the run that it resumes, and continues its goodput by itself.
+        if request.earlier is not None and self.settings.run_id is None:
+            self.membership.accounts.restore(request.worker, request.earlier)
         earlier = self.membership.accounts.before(request.worker)
         return Accepted(
             revision=self.membership.revision,

@@ -10,7 +10,7 @@ updates). A *program* is a user's own training loop under `gossamer.join`, as op
 - `state_source`, `shutdown`, `run_end`: a worker's initial state, exit at a signal, and results;
   `member` is their input.
 - `program_hooks`, `state_copies`, `final_exchanges`: further parts of a program's worker.
-- `last_round`: a run's end without a coordinator, and the resume after it.
+- `stranding`, `last_round`: a run's end without a coordinator, and the resume after it.
 - `continuing`: the settings that have changed since a checkpoint.
 - `trainer`: training in a thread, outside the event loop.
 - `rate_log`: the bandwidth measured from peers, for reports and events.

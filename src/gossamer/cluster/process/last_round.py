@@ -10,22 +10,17 @@ beginning, and loses nothing. A synchronous site offers its earlier checkpoints.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.cluster.outcome import resuming_command
-from gossamer.cluster.process.member import Member
+from gossamer.cluster.process.position import DataPlan
 from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.comm.syncers.token_budget import ROUND_UNITS
+from gossamer.membership.protocol import View
 from gossamer.membership.records import Offer
 from gossamer.methods.base import Method
-from gossamer.notices import notify
 from gossamer.order.account import undone_in
 from gossamer.training.settings import Training
-
-STRANDED_DEADLINES = 5
-STRANDED_LEAST_S = 60.0  # a supervisor needs so long to restart a coordinator
 
 
 def reopening_offer(
@@ -59,37 +54,14 @@ def _may_lack_data(label: Mapping[str, Any], training: Training) -> bool:
     return bool(0 < counted < training.workers * training.rounds * ROUND_UNITS)
 
 
-async def expire_if_stranded(timeout: asyncio.Timeout, member: Member) -> None:
-    """Keep `timeout` running while this site reaches neither another site nor the coordinator.
+def tolerated_examples(plan: DataPlan, view: View) -> int:
+    """Return how many missing examples get only a warning, and do not reopen the last round.
 
-    Only the coordinator could end the wait for that site. Runs until cancelled.
+    Asynchronous sites repeat nothing for a lost site's examples. Going back by a checkpoint, or
+    waiting for a lost syncer, pays only if the run would fail otherwise.
     """
-    patience_s = max(STRANDED_LEAST_S, STRANDED_DEADLINES * member.job.settings.deadline_s)
-    while not timeout.expired():
-        if not _is_stranded(member):
-            timeout.reschedule(None)
-        elif timeout.when() is None:
-            timeout.reschedule(asyncio.get_running_loop().time() + patience_s)
-            notify(
-                "stranded",
-                f"this site has nothing left to do, and reaches neither the coordinator nor all "
-                f"other sites; it waits for {patience_s:g} s, and then exits",
-            )
-        await asyncio.sleep(member.report_every_s)
-
-
-def _is_stranded(member: Member) -> bool:
-    if member.client.connected:
-        return False
-    others = {*member.view().running_workers()} - {member.worker}
-    return not all(
-        route.is_connected() for route in member.transport.routes if route.worker in others
-    )
-
-
-def stranded_failure(saved_round: int) -> str:
-    """Return the last line of a stranded site, whose newest checkpoint is of that round, or 0."""
-    remedy = "This site has no checkpoint, so its work is lost"
-    if saved_round:
-        remedy = f"Round {saved_round} is saved; with a coordinator, {resuming_command()} goes on"
-    return f"the run is not finished: the coordinator and another site are out of reach. {remedy}"
+    away = {peer.role for peer in view.peers if peer.phase != "running"}
+    lacks_site = "worker" in away or len(view.running_workers()) < len(plan.batching.sizes)
+    if plan.is_asynchronous and lacks_site and "syncer" not in away:
+        return 0
+    return plan.round_examples

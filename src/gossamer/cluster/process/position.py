@@ -358,10 +358,16 @@ class Position:
         """
         account = self.claims.account
         shares_data = self.data_plan.shares_data
-        are_lost &= shares_data  # a cursor cannot go back
+        are_lost &= self.data_plan.has_loader  # another loop may have no further batches
         account.claim = replace(account.claim, versions=tuple(versions) if shares_data else ())
         if not account.settle(num_steps, are_lost=are_lost):
             return
+        if are_lost and not shares_data:  # a cursor cannot go back
+            notify(
+                "own_data_discarded",
+                "some steps of this site were too old to be merged. The run makes up for them, but "
+                "their examples return only in this site's next pass over its data",
+            )
         self.claims.has_news.set()
         may_have_more = are_lost or account.has_run_out
         if may_have_more and self.queue is not None and self.queue.is_over:
@@ -429,12 +435,12 @@ class Position:
         """Mark the data of this site's unmerged steps as untrained: the final model lacks them."""
         self.claims.account.settle(self.claims.account.num_steps, are_lost=True)
 
-    async def lacks_over_a_round(self) -> bool:
-        """At the run's end, return whether the coordinator misses more than a round's examples."""
+    async def lacks_more_than(self, examples: int) -> bool:
+        """At the run's end, return whether the coordinator misses more than so many examples."""
         if not (self.data_plan.shares_data and self.claims.account.claim.has_ended):
             return False
         answer = await self.claims.send(until=lambda answer: answer.has_all)
-        return answer is not None and answer.overdue > self.data_plan.round_examples
+        return answer is not None and answer.overdue > examples
 
     async def check_coverage(self) -> str | None:
         """At the run's end, warn about examples that no site has trained on.

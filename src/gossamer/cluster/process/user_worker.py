@@ -23,21 +23,22 @@ from gossamer.cluster.process.delivery import LateDelivery
 from gossamer.cluster.process.evaluation import EVALUATION_S
 from gossamer.cluster.process.final_exchanges import FinalExchanges
 from gossamer.cluster.process.idling import warn_of_idling
-from gossamer.cluster.process.last_round import expire_if_stranded, stranded_failure
+from gossamer.cluster.process.last_round import tolerated_examples
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.run_end import finished_workers
 from gossamer.cluster.process.state_copies import StateCopySender
+from gossamer.cluster.process.stranding import unless_stranded
 from gossamer.cluster.process.worker import CLOSE_GRACE_S, WorkerProcess
 from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_final, read_summary, write_final, write_summary
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS
 from gossamer.comm.context import MethodState
-from gossamer.comm.tasks import in_background
-from gossamer.errors import OutOfSync, RunFailed, TooLate
+from gossamer.errors import OutOfSync, TooLate
 from gossamer.events import cause_of_end
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import HeldOutLoss, View
+from gossamer.membership.resuming import REOPENS
 from gossamer.notices import notify, notify_once
 from gossamer.runtime.context import WorkerContext
 from gossamer.utils.run_files import worker_name
@@ -176,31 +177,23 @@ class UserWorkerProcess(WorkerProcess):
 
     async def _run_final_exchange(self, exchange: Coroutine[Any, Any, None]) -> None:
         """Run work after the last round that needs all sites. Raises `RunFailed` if it is stuck."""
-        saved_round = 0 if self._saver is None else self._saver.saved_round
-        try:
-            async with asyncio.timeout(None) as timeout:
-                with in_background(expire_if_stranded(timeout, self._member)):
-                    await self._run_as_member(exchange)
-        except TimeoutError:
-            if not timeout.expired():
-                raise
-            failure = stranded_failure(saved_round)
-            report_outcome("stranded", failure)
-            raise RunFailed(failure) from None
+        async with unless_stranded(self._member, self._saver):
+            await self._run_as_member(exchange)
 
     async def _check_data(self, position: Position) -> None:
         """At the run's end, report the examples that the model lacks.
 
-        If they would fail the run, raises `OutOfSync` instead, so that the sites join again and
+        If they can still be trained, raises `OutOfSync` instead, so that the sites join again and
         reopen the last round. That is tried once.
         """
-        is_running = self._newest_view().phase == "running"  # else it could not join again
-        can_go_back = self._may_go_back and is_running and self._reopening_offer() is not None
-        if can_go_back and await position.lacks_over_a_round():
+        view = self._newest_view()
+        can_join_again = view.phase == "running" and not finished_workers(view)
+        can_go_back = self._may_go_back and can_join_again and self._reopening_offer() is not None
+        tolerated = tolerated_examples(position.data_plan, view)
+        if can_go_back and await position.lacks_more_than(tolerated):
             self._may_go_back = False
-            text = "a lost site has left examples untrained, so the run resumes to train them"
-            notify("last_round_reopened", text)
-            raise OutOfSync(text)
+            notify("last_round_reopened", REOPENS)
+            raise OutOfSync(REOPENS)
         failure = await position.check_coverage()
         self.drift = self.drift or failure
 

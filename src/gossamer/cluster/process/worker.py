@@ -44,6 +44,7 @@ from gossamer.cluster.process.shutdown import (
 )
 from gossamer.cluster.process.state_copies import CopiesAtCoordinator, CopiesAtSite, CopyStore
 from gossamer.cluster.process.state_source import SavedStates, StateFetcher, pack_for_joiner
+from gossamer.cluster.process.stranding import unless_stranded
 from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
@@ -502,6 +503,7 @@ class WorkerProcess(Process, Worker):
             hidden_s=progress.hidden_s(),
             sent_to=progress.last_sent_to[:PEERS_SHOWN],
             effort=progress.effort(),
+            earlier=None if self._journal is None else self._journal.earlier_time,
             sums=progress.sums,
             arithmetic=progress.arithmetic(),
             update_norms=progress.update_norms,
@@ -602,8 +604,11 @@ class WorkerProcess(Process, Worker):
             guards_updates=is_guarded(self._method, self._replica),
         ):
             self._running_state = state
+            progress = self.progress
             try:
-                await super()._run_method(state)
+                # An all-reduce is repeated until the coordinator leaves a lost site out.
+                async with unless_stranded(self._member, self._saver, lambda: progress.repeats):
+                    await super()._run_method(state)
             finally:
                 self._running_state = None
                 if self._saver is not None:

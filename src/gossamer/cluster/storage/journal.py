@@ -11,6 +11,8 @@ from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.totals import RunClock
 from gossamer.errors import CheckpointError, UnknownVersion
 from gossamer.events import ENDINGS, INCIDENTS, NOTICES
+from gossamer.membership.goodput import DISCARDED
+from gossamer.membership.protocol import SiteTime
 from gossamer.notices import notify
 from gossamer.utils.metrics_file import MetricsFile
 
@@ -41,6 +43,8 @@ class Journal:
         self.generation = 0
         self.earlier_loss: float | None = None
         """The loss of the last round that earlier processes of this worker did."""
+        self.earlier_time: SiteTime | None = None
+        """Their times, for the goodput of a coordinator that has lost its store."""
 
     def set_clock(self, clock_s: float) -> None:
         """Take the coordinator's present time, as the clocks of machines differ."""
@@ -72,6 +76,8 @@ class Journal:
                 earlier = event
                 if event.get("train_loss") is not None:
                     self.earlier_loss = event["train_loss"]
+        if earlier is not None:
+            self.earlier_time = _site_time(earlier["totals"])
         self._file.prepare()
         self._clock = RunClock(earlier)
         self._write("start", self._about)
@@ -113,3 +119,10 @@ class Journal:
         }
         self._file.append(kind, carried | fields)
         self._has_failed = False
+
+
+def _site_time(totals: dict[str, Any]) -> SiteTime:
+    useful_s = totals.get("train_time_s", 0.0)
+    if discarded := totals.get("records", {}).get(DISCARDED):
+        useful_s -= discarded["count"] * discarded["mean"]
+    return SiteTime(useful_s=useful_s, time_s=totals.get("time_s", 0.0))
