@@ -166,6 +166,7 @@ class SshHosts:
         variables = f"HOME={self.root / (home or name)} OMP_NUM_THREADS=1 {self._path}"
         options += (f"SetEnv={variables}", f"HostKey={self.root}/host_key")
         options += ("Port=2222", "PermitUserRC=no", "PasswordAuthentication=no")
+        options += ("KexAlgorithms=curve25519-sha256",)  # the default costs 0.3 s for each login
         log.write_text("")
         words = [SSHD, "-D", "-f", os.devnull, "-E", str(log), *(f"-o{each}" for each in options)]
         if (self.root / "passwd").exists():  # `ip netns exec` keeps this mount to that process

@@ -3,31 +3,44 @@
     python tests/stress/lost_hosts.py [CASE ...]    # as root, with openssh-server and rsync
 
 A case of the matrix is HOST-MOMENT-WHO, such as gpu1-late-watched; `--list` prints all cases. A
-watched run gets no command, and an unwatched one a single `--resume`. Each must train all examples,
-and leave no key on a host that answers. Its loss must not exceed that of the worst undisturbed
-run, of five seeds of the data. The files of a failed case are kept.
+watched run gets no command, and an unwatched one a single `--resume`. Each must have all examples
+in its model, and leave no key on a host that answers. Its loss must not exceed that of the worst
+undisturbed run, of five seeds of the data. The files of a failed case are kept.
 """
 
 from __future__ import annotations
 
+import argparse
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
+import traceback
 from collections.abc import Callable
 from functools import partial
 from itertools import product
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from harnesses import warm_python
-from harnesses.lost_hosts import EXAMPLES, address_of, keys_on, launch, loss_of, seen, train_until
+from harnesses.lost_hosts import (
+    EXAMPLES,
+    address_of,
+    examples_in,
+    keys_on,
+    launch,
+    loss_of,
+    seen,
+    train_until,
+)
 from harnesses.polling import wait_until
 from harnesses.ssh_hosts import NAMES, PATIENCE_S, SSHD, SshHosts, missing, ssh_hosts
 
 DEADLINE = "--set=network.deadline=20s"
 MOMENTS = {"early": EXAMPLES // 10, "late": EXAMPLES * 8 // 10, "last_merge": EXAMPLES}
+OF_REPORTS = ("bokeh.embed", "bokeh.plotting")  # which each launcher would import
 SEEDS = range(5)
 
 
@@ -55,7 +68,7 @@ def spread_syncers(hosts: SshHosts) -> None:
     """A host is lost with its part of the syncer."""
     launcher = launch(hosts, NAMES, DEADLINE, "--spread-syncers", "--rate=100Mbit/s")
     train_until(hosts, launcher, EXAMPLES // 5)
-    (hosts.root / "slow").touch()  # a run that ends before the launcher acts is spoilt
+    (hosts.root / "slow").touch()  # a run that does most of its steps without a syncer is spoilt
     remove(hosts, "gpu3")
     launcher.wait_for("Ctrl-C stops it", times=2)
     (hosts.root / "slow").unlink()
@@ -73,7 +86,7 @@ def returning(hosts: SshHosts) -> None:
     first.wait_for("Ctrl-C stops it", times=2)
     hosts.network.restore(0)
     wait_until(lambda: any(hosts.root.glob("gpu1/*/*/*/superseded/site-0")), timeout_s=PATIENCE_S)
-    train_until(hosts, first, len(set(seen(hosts, "gpu1"))) + 10, "gpu1")
+    train_until(hosts, first, len(set(seen(hosts, "gpu1"))) + 3, "gpu1")
     assert not hosts.authorized_keys("gpu1").read_text()
     (hosts.root / "slow").unlink()
     assert (first.output() + second.output()).count("moving the coordinator") == 1
@@ -150,10 +163,10 @@ def run_case(name: str) -> float:
         hosts.rent(Path(sys.executable).parent)
         all_cases()[name](hosts)
         loss = loss_of(hosts.work / "run/model")
-        steps = seen(hosts)
-        counts = f"{len(set(steps))} examples in {len(steps)} steps"
+        examples = examples_in(hosts.work / "run/model")
+        counts = f"{examples} examples in the model, after {len(seen(hosts))} steps"
         print(f"{name}: loss {loss:.3f}, {counts}", flush=True)
-        assert len(set(steps)) == EXAMPLES
+        assert examples == EXAMPLES
         assert (hosts.work / "run/files/own.pt").exists()
         for host in NAMES:
             left = str(hosts.processes(host))
@@ -163,15 +176,33 @@ def run_case(name: str) -> float:
     return loss
 
 
+def try_case(name: str) -> float | None:
+    """Return a case's loss; None if it fails, which must not hide the other cases."""
+    try:
+        return run_case(name)
+    except AssertionError:
+        print(f"{name}: FAILED\n{traceback.format_exc()}", flush=True)
+        return None
+
+
 def main() -> None:
-    if "--list" in sys.argv:
+    parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
+    parser.add_argument("cases", nargs="*", default=list(all_cases()))
+    parser.add_argument("--list", action="store_true", help="print the cases")
+    parser.add_argument("--jobs", type=int, default=3, help="cases at a time; they mostly wait")
+    given = parser.parse_args()
+    if given.list:
         print(*all_cases(), sep="\n")
         return
+    if unknown := set(given.cases) - set(all_cases()):
+        parser.error(f"no case is named {min(unknown)}; see --list")
     if reason := missing():
         sys.exit(reason)
-    with warm_python.also_importing() as python:
+    with warm_python.also_importing(*OF_REPORTS) as python, ThreadPool(given.jobs) as pool:
         sys.executable = python
-        losses = {name: run_case(name) for name in sys.argv[1:] or all_cases()}
+        losses = dict(zip(given.cases, pool.imap(try_case, given.cases), strict=True))
+    if failed := [name for name, loss in losses.items() if loss is None]:
+        sys.exit(f"failed: {', '.join(failed)}")
     usual = [loss for name, loss in losses.items() if name.startswith("undisturbed")]
     if len(usual) < len(SEEDS):
         print("the losses were not judged, as that needs all undisturbed cases")
