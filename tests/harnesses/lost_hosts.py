@@ -26,7 +26,8 @@ root, seed = sys.argv[1], int(sys.argv[2])
 generator = torch.Generator().manual_seed(seed)
 inputs = torch.randn({EXAMPLES}, {INPUTS}, generator=generator)
 targets = inputs.sum(1) + torch.randn({EXAMPLES}, generator=generator)
-model = torch.nn.Linear({INPUTS}, 1, bias=False)
+inputs = torch.nn.functional.pad(inputs, (0, {_CODEC_BLOCK - INPUTS}))  # a block without marks
+model = torch.nn.Linear({_CODEC_BLOCK}, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 model.marks = torch.nn.Parameter(torch.zeros({EXAMPLES}, {_CODEC_BLOCK}))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -40,8 +41,8 @@ for epoch in run.epochs(1):
         (loss + model.marks[example, -1].sum()).backward()
         optimizer.step()
         print(example.item(), file=seen)
-        run.step(loss)
-        time.sleep(2 if os.path.exists(f"{{root}}/slow") else 0.15)
+        run.step(loss + 1)  # after a first loss near 0, any other would count as diverged
+        time.sleep(4 if os.path.exists(f"{{root}}/slow") else 0.15)
 torch.save(model.state_dict(), "own.pt")
 """
 
@@ -79,7 +80,7 @@ def train_until(hosts: SshHosts, launcher: Command, examples: int, name: str = "
 
 def loss_of(model: Path) -> float:
     """Return a model's expected loss on new data: 17 before training, and 1 at best."""
-    weight = load_file(model / "model.safetensors")["weight"]
+    weight = load_file(model / "model.safetensors")["weight"][0, :INPUTS]
     return 1 + (weight - torch.ones(INPUTS)).square().sum().item()
 
 

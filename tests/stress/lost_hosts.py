@@ -78,7 +78,7 @@ def spread_syncers(hosts: SshHosts) -> None:
 def returning(hosts: SshHosts) -> None:
     """Two launchers watch while the first host is cut off, trains on by itself, and returns."""
     first = launch(hosts, NAMES, DEADLINE)
-    train_until(hosts, first, EXAMPLES // 5)
+    train_until(hosts, first, EXAMPLES // 10)
     (hosts.root / "slow").touch()
     second = hosts.gossamer("launch", "--resume=run")
     second.wait_for("Ctrl-C stops it")
