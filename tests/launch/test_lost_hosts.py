@@ -19,8 +19,9 @@ from gossamer.cluster.coordinator.collector import not_delivered
 from gossamer.commands import hosts_ending, launch_hosts
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.site_file import read_site_file
-from gossamer.launch.ssh import address, node, startup
-from gossamer.launch.ssh.host import holdings, ports
+from gossamer.launch.ssh import address, host_watch, node, startup
+from gossamer.launch.ssh.host import folders, holdings, ports
+from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.host_watch import Change, HostWatch
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
@@ -106,6 +107,34 @@ def test_an_offline_laptop_does_not_move_the_run_to_its_own_site() -> None:
     census.silent.append("b")
     with pytest.raises(ConfigError, match="may be offline"):
         launch_hosts._refuse_move_while_offline(RUN, census)
+
+
+@pytest.mark.parametrize(("other", "change"), [("b", "lost"), ("localhost", None)])
+def test_only_another_machine_witnesses_the_first_hosts_loss(
+    other: str, change: Change | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reached_by_none(_: Path, witnesses: list[Node]) -> bool | None:
+        return False if witnesses else None
+
+    monkeypatch.setattr(Node, "connect", lambda _: None)
+    monkeypatch.setattr(host_watch, "is_coordinator_reached", reached_by_none)
+    nodes = nodes_of(HostsRecord(directory=Path(), hosts=parse_hosts(f"a,{other}"), indices=[0, 1]))
+    watch = HostWatch(RUN, nodes)
+    states = dict.fromkeys(nodes, "unreachable") | {nodes[-1]: "running"}
+    assert [watch.look(states, at_s) for at_s in (0, 1000)] == [None, change]
+
+
+@pytest.mark.parametrize(("key", "stays"), [("FORMER", False), ("PRESENT", True)])
+def test_fencing_removes_a_former_key_but_not_the_present_one_in_a_shared_home(
+    key: str, stays: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    users_line = "ssh-ed25519 OWN me@laptop\n"
+    both_lines = f"{users_line}ssh-ed25519 {key} gossamer:work/run\n"
+    put(tmp_path, {".ssh/authorized_keys": both_lines})
+    put(tmp_path / folders.ROOT, {"work/run/coordinator/moves": "0"})
+    assert holdings.fence("work/run", 1, "ssh-ed25519 PRESENT") == ["coordinator"]
+    assert (tmp_path / ".ssh/authorized_keys").read_text() == (both_lines if stays else users_line)
 
 
 def test_a_new_host_gets_the_site_of_the_survivor_that_it_replaces(hosts: FolderHosts) -> None:
