@@ -277,6 +277,19 @@ def test_the_watch_neither_holds_a_model_nor_enters_its_copies(
     assert "modules have changed" in notices.problems[0]
 
 
+def test_a_step_behind_a_new_head_is_further_training(
+    tmp_path: Path, exits: Exits, notices: Any
+) -> None:
+    model, head = layer(0), layer(1)
+    _, last = train(model, tmp_path)
+    groups = [{"params": head.parameters()}, {"params": model.parameters()}]
+    descend(torch.optim.SGD(groups, 0.1), head(model(torch.eye(3))))
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), last)
+    (warning,) = notices.problems
+    assert "trained them further" in warning
+
+
 def test_the_loops_own_last_steps_are_no_further_training(tmp_path: Path, exits: Exits) -> None:
     model = layer(0)
     run = gm.join(model=model, folder=tmp_path)

@@ -88,6 +88,19 @@ def test_ranks_count_each_value_of_the_gradient_once(num_values, squared_norm):
     assert meter.noise == (5, squared_norm)
 
 
+@pytest.mark.parametrize("is_fused", [False, True])
+def test_a_grad_scalers_factor_is_no_noise(is_fused):
+    parameter = nn.Parameter(torch.ones(1))
+    optimizer = torch.optim.SGD([parameter], fused=is_fused)
+    meter = LoopNoise([optimizer], ALONE, 1)
+    optimizer.register_step_pre_hook(lambda *_: meter.see_gradients(optimizer))
+    scaler = torch.amp.GradScaler("cpu")
+    scaler.scale(3 * parameter).backward()
+    scaler.step(optimizer)
+    meter.stepped(5.0)
+    assert meter.noise == (5, 3**2)
+
+
 RANK = """
 import sys, torch, torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
