@@ -1,6 +1,6 @@
 """A Hugging Face Trainer with LoRA that knows nothing of Gossamer; `gpu.py trainer` runs it.
 
-python benchmarks/gpu_trainer.py DEVICE WIDTH RESULT.json
+Its arguments are the device, the model's width, and the file for its result.
 """
 
 from __future__ import annotations

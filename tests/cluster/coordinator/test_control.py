@@ -98,7 +98,7 @@ def test_no_field_takes_just_anything(field: str) -> None:
     for nonsense in ([], {}, [[]], "x" * 4000):
         if nonsense == [] and Report.model_fields[field].default == ():
             continue  # none
-        if nonsense == {} and field in ("update_norms", "ages", "saving", "arithmetic"):
+        if nonsense == {} and field in ("update_norms", "ages", "saving", "arithmetic", "earlier"):
             continue  # all unknown
         if isinstance(nonsense, str) and field == "asks_to_end":  # a user's text is cut
             assert decode(changed(REPORT, asks_to_end=nonsense), Report).asks_to_end == "x" * 2048
