@@ -10,7 +10,8 @@ objects belongs to one thread:
   and `queries` answers those that need no step. Clamps, zeros, EMAs and the checks of writes are
   its `WeightObserver`s (`state.observer`).
 - Both use the `Handoff` (`handoff`), which carries requests and answers. The `Replica` changes
-  hands with them: it is the user's thread's from a request until its answer.
+  hands with them: it is the user's thread's from a request until its answer. Both also write
+  the `Turn` under way, whose limit the method lowers, and the site's `Position` in the data.
 
 `turns` extends both sides for methods that communicate during training, and `closure` for methods
 that replace `optimizer.step()`.
