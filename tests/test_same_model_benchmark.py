@@ -64,7 +64,7 @@ def test_the_pages_have_the_tables_of_the_stored_runs() -> None:
 
 def test_the_pages_have_the_tables_for_slow_links() -> None:
     printed = output_of(str(FOLDER / "slow_links.py"), "--show", "--seeds", "0")
-    default, alternatives = printed.strip().split("\n\n")
+    default, alternatives = printed.strip().split("\n\n", 1)
     assert default in (ROOT / "docs" / "performance.md").read_text("utf-8")
     assert alternatives in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
 

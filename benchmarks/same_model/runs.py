@@ -18,7 +18,6 @@ DDP = "ddp"
 DEFAULT = "default"
 GROW = "grow"  # the default, with the program's whole batch at each site
 FORMER = "0.8.0"  # the default, with the rules of that release
-FACTORS = "factors"  # see `factor_trial.py`
 BF16_BYTES = 2
 REAL_STEP_S = 1.0  # for a whole batch, so that real sites which share cores are equally fast
 
@@ -34,9 +33,11 @@ class Run:
         method: one of the constants above, or the name of a preset.
         rate, epochs: multiples of the task's learning rate and length.
         case: the job whose links time the run: "A", "C", "D", "F", or "job" for the task's. The
-            others have the links of A: "constant on A" has a constant learning rate, and in "slow
-            site" one site has half the speed. "real" runs between processes, whose links carry as
-            many bits for each value and step, and "true size" simulates those.
+            others have the links of A, or end as in "on F". "constant" has a constant learning
+            rate, and in "slow site" one site has half the speed. A "killed site" or "killed syncer"
+            ends at 70 % of the run; the syncer returns. In "own data" each site has other classes.
+            "real" runs between processes, whose links carry as many bits for each value and step,
+            and "true size" simulates those.
     """
 
     task: str
@@ -54,6 +55,11 @@ class Run:
         return replace(task, decays=not self.case.startswith("constant"))
 
     @property
+    def condition(self) -> str:
+        """The `case` without its links."""
+        return self.case.split(" on ")[0]
+
+    @property
     def batch_divisor(self) -> int:
         """The steps that a site takes on one of the program's batches."""
         if self.method == GROW:
@@ -64,7 +70,7 @@ class Run:
     @property
     def job(self) -> Job:
         """The job as which the run is timed."""
-        name = TASKS[self.task].job if self.case == "job" else self.case
+        name = TASKS[self.task].job if self.case == "job" else self.case.split(" on ")[-1]
         return replace(JOBS.get(name, JOBS["A"]), sites=self.sites)
 
     @property

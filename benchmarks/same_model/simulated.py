@@ -7,19 +7,20 @@ optimizer differs from the program's in one way: only matrices have weight decay
 from __future__ import annotations
 
 import math
-from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from factor_trial import sending_factors
-from runs import DEFAULT, FACTORS, FORMER, GROW, REAL_STEP_S, Run, Score
+from runs import DEFAULT, FORMER, GROW, REAL_STEP_S, Run, Score
 from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.errors import NonFiniteError
 from gossamer.metrics import EFFECTIVE_STEPS
+from gossamer.sim.faults.settings import CrashAt
 from tasks import SGD, WARM_UP
+
+RESTART_S = 15
 
 
 class Program:
@@ -35,6 +36,7 @@ class Program:
         self.queue = self.task.batches(run.seed).view(-1, self.task.batch_size // self.divisor)
         self.count = len(self.queue)
         self.newest = -1  # the place in the queue of the batch that was taken last
+        self.owners = run.sites if run.condition == "own data" else 0
 
     def build(self) -> nn.Module:
         return self.task.model(self.seed)
@@ -45,7 +47,16 @@ class Program:
     def train_batch(self, worker: int, step: int) -> tuple[Tensor, ...]:
         self.newest += 1
         rows = self.queue[self.newest % self.count]
+        if self.owners:
+            rows = self._own_rows(worker, step)
         return self.task.data().train[rows.repeat(self.divisor)]  # the step takes one of the parts
+
+    def _own_rows(self, worker: int, step: int) -> Tensor:
+        """Return a batch of a site's own classes, in the queue's order."""
+        _, classes = self.task.data().train.tensors
+        own = self.queue[classes[self.queue] % self.owners == worker]
+        size = self.queue.shape[1]
+        return own.roll(-step * size)[:size]
 
     def eval_batches(self) -> list[tuple[Tensor, ...]]:
         return [self.task.data().held_out[:1]]  # only the final model is judged
@@ -60,7 +71,7 @@ class Program:
 
 
 def _method_of(run: Run) -> gm.Method:
-    if run.method not in (DEFAULT, GROW, FORMER, FACTORS):
+    if run.method not in (DEFAULT, GROW, FORMER):
         return gm.build_method(run.method, {})
     method = run.job.method()
     if run.method == FORMER:
@@ -74,8 +85,17 @@ def _links_and_timing(run: Run) -> tuple[gm.Network, gm.Timing]:
         return network, gm.Timing(step_time=REAL_STEP_S)
     job = run.job
     further_s = (run.batch_divisor - 1) * job.optimizer_s
-    speeds = (1.0,) * (run.sites - 1) + (0.5,) if run.case == "slow site" else None
+    speeds = (1.0,) * (run.sites - 1) + (0.5,) if run.condition == "slow site" else None
     return job.network(), replace(job, step_s=job.step_s + further_s).timing(speeds)
+
+
+def _faults(run: Run) -> gm.Faults:
+    start = 0.7 * run.program.steps * run.job.step_s / run.sites
+    crashes = {
+        "killed site": [CrashAt(worker=run.sites - 1, start=start)],
+        "killed syncer": [CrashAt(worker=run.sites, start=start, return_after=RESTART_S)],
+    }
+    return gm.Faults(crashes=crashes.get(run.condition, []))
 
 
 def run_sites(run: Run) -> gm.SimulationResult:
@@ -91,6 +111,8 @@ def run_sites(run: Run) -> gm.SimulationResult:
     settings |= {"optimizer": "sgd"} if task.optimizer_type is SGD else {"beta2": 0.999}
     if run.batch_divisor > 1:
         settings |= {"global_batch": "keep", "batch_size": run.batch_divisor}
+    if program.owners:
+        settings["data_weights"] = (1,) * run.sites
     training = gm.Training(
         workers=run.sites,
         rounds=math.ceil(steps / method.inner_steps),
@@ -110,6 +132,7 @@ def run_sites(run: Run) -> gm.SimulationResult:
             training=training,
             network=network,
             timing=timing,
+            faults=_faults(run),
             measure=gm.Measure(every=0),
         )
 
@@ -117,8 +140,7 @@ def run_sites(run: Run) -> gm.SimulationResult:
 def simulate(run: Run) -> Score:
     """Return the final model's score, the run's time, a site's bytes and the merge interval."""
     try:
-        with sending_factors() if run.method == FACTORS else nullcontext():
-            result = run_sites(run)
+        result = run_sites(run)
     except NonFiniteError:
         return {"loss": math.inf}
     model, summary = run.program.model(run.seed), result.summary

@@ -3,20 +3,22 @@
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/slow_links.py [TASK ...]
 
 The options and the *share* are those of `table.py`. The first table has the default method. The
-second compares it with the rules of release 0.8.0, and with `factor_trial.py`.
+second compares it with the rules of release 0.8.0. The third has harder cases, at 200 Mbit/s.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from runs import DEFAULT, FACTORS, FORMER, Run
+from runs import DEFAULT, FORMER, Run
 from table import Cells, parse_options, print_head, print_row
 
 from tasks import WIDE
 
 LINKS = {"C": "1 Gbit/s", "F": "200 Mbit/s"}
+HARD_TASK = "bert_w128"
+HARD = "slow site", "own data", "killed site", "killed syncer"
 
 
 def _runs(cells: Cells, names: Sequence[str]) -> Iterator[Run]:
@@ -38,18 +40,20 @@ def print_default(cells: Cells, names: Sequence[str]) -> None:
         print_row(run.task, LINKS[run.case], interval, speed, *losses, share, *ratios)
 
 
-def print_alternatives(cells: Cells, names: Sequence[str]) -> None:
-    columns = "**default**", "speed", f'`began_with = "{FORMER}"`', "speed", "factors", "speed"
-    print_head("task", "link", *columns)
-    for run in _runs(cells, names):
+def _print_comparison(cells: Cells, heading: str, runs: Iterable[tuple[str, Run]]) -> None:
+    print_head("task", heading, "**default**", "speed", f'`began_with = "{FORMER}"`', "speed")
+    for label, run in runs:
         row = []
-        for method in DEFAULT, FORMER, FACTORS:
-            other = replace(run, method=method)
-            if method == FACTORS and run.case != "F":
-                row += "", ""
-            else:
-                row += cells.text(cells.share, other), cells.text(cells.speed, other, 1)
-        print_row(run.task, LINKS[run.case], *row)
+        for other in run, replace(run, method=FORMER):
+            row += cells.text(cells.share, other), cells.text(cells.speed, other, 1)
+        if any(row):
+            print_row(run.task, label, *row)
+
+
+def print_alternatives(cells: Cells, names: Sequence[str]) -> None:
+    _print_comparison(cells, "link", ((LINKS[run.case], run) for run in _runs(cells, names)))
+    hard = [(case, Run(HARD_TASK, 4, DEFAULT, rate=1.0, case=f"{case} on F")) for case in HARD]
+    _print_comparison(cells, "case at 200 Mbit/s", hard if HARD_TASK in names else [])
 
 
 def main() -> None:

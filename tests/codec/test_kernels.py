@@ -44,7 +44,16 @@ from harnesses.tiers import by_tier
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]  # the first use compiles
 
-NAMES = ["ternary", "int4", "int8", "ternary:10", "ternary:70", "int4:8", "int8:24"]
+NAMES = [
+    "ternary",
+    "int4",
+    "int8",
+    "ternary:10",
+    "ternary:70",
+    "int4:8",
+    "int8:24",
+    "ternary:unshortened",
+]
 RARE = OuterValues(0.7, 0.9)
 OUTER_STEPS = [
     partial(FixedOuterStep, portable=True),

@@ -102,7 +102,9 @@ def test_a_rate_is_not_lowered_below_the_safe_one(kind, safe: float, used: float
 )
 def test_a_slow_link_shows_before_an_interval_is_complete(steps, merged, gaps, interval) -> None:
     versions = (torch.arange(24) < merged).long()
-    state = SimpleNamespace(steps=torch.tensor([1, steps]), versions=versions, merge_gaps=gaps)
+    state = SimpleNamespace(
+        steps=torch.tensor([1, steps]), versions=versions, merge_gaps=gaps, form=None
+    )
     assert observed_interval(state) == pytest.approx(interval)
 
 

@@ -21,7 +21,8 @@ from gossamer.comm.rules import Rules
 from gossamer.commands.replay import _changed, _simulate
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.membership.spec import SharedSettings
-from gossamer.methods import METHODS, LocalSGD
+from gossamer.methods import METHODS, LocalSGD, build_method
+from gossamer.methods.auto_outer import resolve_outer
 from gossamer.migrations.tapes import rules_of
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import Prepared
@@ -108,6 +109,18 @@ def test_a_replay_has_the_bits_of_a_run_that_only_newcomers_finish(name: str, ru
     parameters = simulated(job, faults)
     outcomes = [outcome for outcome in replayed(run, job) if outcome.has_finished]
     assert torch.equal(stacked(outcomes), parameters[1:])
+
+
+@pytest.mark.extended
+def test_a_replay_has_the_bits_of_partial_merges(run: Path) -> None:
+    method = resolve_outer(build_method("recommended", {}), 2, 2)
+    given = {"task": TinyMLP(512, 512), "training": Training(workers=2, rounds=2)}
+    slow = {"network": Network(bandwidth="10kbit/s"), "timing": Timing(step_time=2.0)}
+    method = method.model_copy(update={"fragments": 1})
+    result = simulate(method=method, **given, **slow)
+    job = Job(method=method, settings=SharedSettings(), **given)
+    assert "stopwatch" in "".join(path.read_text() for path in run.glob("place-0/*"))
+    assert torch.equal(stacked(replayed(run, job)), result.parameters)
 
 
 @pytest.mark.extended

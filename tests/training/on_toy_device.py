@@ -41,13 +41,16 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.transport.copier import Copier, Copy
+from gossamer.codec.partial import PartialFormat
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
+from gossamer.comm.syncers import partial_merge
 from gossamer.comm.tags import Tag
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.launch.recipe_session import LaunchPlan, Measurer
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, Method
+from gossamer.mixing.fragments import equal_fragments
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.compute import Timing
@@ -61,6 +64,7 @@ from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training import devices
 from gossamer.training.batches import each_tensor, moved
 from gossamer.training.engine import Engine
+from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
 from gossamer.training.watch import StateWatch
 from gossamer.utils.seeding import torch_stream
@@ -976,3 +980,16 @@ def test_frozen_parameters_need_no_wait_each() -> None:
             sanitizer.waits.clear()
             assert [each.name for each in watch.changes()] == [str(index)]
             assert len(sanitizer.waits) == 1
+
+
+def test_a_learner_computes_factors_on_its_device() -> None:
+    (part,) = equal_fragments(ParameterLayout.of(nn.Linear(90, 70)), 1)
+
+    def merge(anchor: Tensor, weights: Tensor) -> Tensor:
+        answer = partial_merge.encode_answer(anchor, part, weights, PartialFormat(32, 3))
+        merged, _ = partial_merge.merged_weights(anchor, part, answer.cpu())
+        change = partial_merge.advance_anchor(anchor, part, merged, answer)
+        return torch.cat([anchor, change]).cpu()
+
+    vectors = torch.randn(2, part.numel)
+    assert torch.equal(merge(*vectors.to("toy")), merge(*vectors))

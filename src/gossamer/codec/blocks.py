@@ -203,9 +203,13 @@ class BlockCodec:
     def decode(self, payload: Tensor, out: Tensor) -> None:
         """See `Codec`."""
         check_payload(payload, out.numel(), self)
-        if not out.is_meta and out.numel():
-            for _ in self.decode_pieces(payload, out, writes=True):
-                pass
+        if out.is_meta or not out.numel():
+            return
+        if kernels := self._kernels_for(out, payload):
+            kernels.decode(self.sections(payload, out.numel()), out)
+            return
+        for _ in self.decode_pieces(payload, out, writes=True):
+            pass
 
     def decode_pieces(
         self,

@@ -52,6 +52,7 @@ class Sections(NamedTuple):
     numel: int
     block: int
     values_per_byte: int
+    is_unshortened: bool = False
 
 
 def load_kernels(num_values: int) -> str | None:
@@ -211,11 +212,11 @@ class Kernels:
         return float(sum(self._run("squared_distance", numel, _DISTANCE_BLOCK, given)))
 
     def _payload(self, sections: Sections) -> Any:
-        scales, codes, numel, block, values_per_byte = sections
+        scales, codes, numel, block, values_per_byte, is_unshortened = sections
         _check_bytes(scales, -(-numel // block) * torch.bfloat16.itemsize)
         _check_bytes(codes, -(-numel // values_per_byte))
         addresses = scales.data_ptr(), codes.data_ptr()
-        return self._module.Payload(*addresses, numel, block, values_per_byte)
+        return self._module.Payload(*addresses, numel, block, values_per_byte, int(is_unshortened))
 
     def _run(self, name: str, numel: int, block: int, given: Sequence[Any]) -> list[Any]:
         """Run a loop on all blocks of a vector, and return the result of each call."""

@@ -54,6 +54,7 @@ class Payload(NamedTuple):
     numel: int
     block: int
     values_per_byte: int
+    is_unshortened: int
 
 
 class Coefficients(NamedTuple):
@@ -261,6 +262,20 @@ def _encode_ternary(values, count, largest, codes, room):
 
 
 @_inlined
+def _unshortened_scale(values, count, largest):
+    """Return a block's scale in `gossamer.codec.ternary.UnshortenedTernary`."""
+    bin_width = max(largest * _BIN_SHARE, _SMALLEST)
+    squares = int32(0)
+    total = int32(0)
+    for i in range(count):
+        own_bin = int32(abs(values[i]) / bin_width)
+        squares = int32(squares + own_bin * own_bin)
+        total = int32(total + own_bin * int32(own_bin >= _FIRST_SENT_BIN))
+    bins = min(float32(squares) / max(float32(total), float32(1)), float32(100))
+    return _to_bf16(bin_width * (bins + float32(0.5)))
+
+
+@_inlined
 def _encode_integers(values, count, largest, codes, values_per_byte, room):
     """Write a block's codes of 4 or 8 bits, and return its scale."""
     top_level = float32(7) if values_per_byte == _INT4 else float32(127)
@@ -293,6 +308,8 @@ def _encode_block(address, payload, index, room):
     codes = _codes_of(payload, index)
     if payload.values_per_byte == _TERNARY:
         scale = _encode_ternary(values, count, largest, codes, room)
+        if payload.is_unshortened:
+            scale = _unshortened_scale(values, count, largest)
     else:
         scale = _encode_integers(values, count, largest, codes, payload.values_per_byte, room)
     _pointer(payload.scales, uint16)[index] = scale
@@ -425,7 +442,9 @@ def _average_block(answers, shares, like, index, mean, room):
     for site in range(len(answers)):
         scales = answers[site, 0]
         codes = answers[site, 1]
-        answer = Payload(scales, codes, like.numel, like.block, like.values_per_byte)
+        answer = Payload(
+            scales, codes, like.numel, like.block, like.values_per_byte, like.is_unshortened
+        )
         _decode_block(answer, index, shares[site], room if site else mean)
         if site:
             for i in range(_count_in(like, index)):

@@ -10,7 +10,7 @@ from gossamer.codec.base import Codec
 from gossamer.codec.blocks import E3M0Codec, IntegerCodec
 from gossamer.codec.floats import FloatCodec
 from gossamer.codec.sparse import TopKCodec
-from gossamer.codec.ternary import DIGITS, TernaryCodec
+from gossamer.codec.ternary import DIGITS, TernaryCodec, UnshortenedTernary
 from gossamer.errors import ConfigError, nearest
 
 _FLOATS = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
@@ -18,6 +18,7 @@ _INTEGERS = {"int8": 8, "int4": 4, "int2": 2, "int1": 1}
 _BLOCK = 1024
 _BLOCK_E3M0 = 256
 _BLOCK_TERNARY = 320
+_UNSHORTENED = "ternary:unshortened"
 
 CODECS = (*_FLOATS, *_INTEGERS, "e3m0", "ternary", "topk")
 
@@ -28,6 +29,8 @@ def codec_of(text: str) -> Codec:
 
     Raises `ConfigError` naming what is allowed.
     """
+    if text == _UNSHORTENED:
+        return UnshortenedTernary(text, _BLOCK_TERNARY, torch.bfloat16)
     name, colon, argument = text.partition(":")
     if name not in CODECS:
         raise ConfigError(f"unknown codec {text!r}; {nearest(name, CODECS)}")
@@ -45,6 +48,11 @@ def codec_of(text: str) -> Codec:
     if name == "e3m0":
         return E3M0Codec(text, block, torch.float32, 4)
     return IntegerCodec(text, block, torch.bfloat16, _INTEGERS[name])
+
+
+def unshortened(name: str) -> str:
+    """Return the codec for a payload that no later one corrects; `name` decodes it."""
+    return _UNSHORTENED if name == "ternary" else name
 
 
 def _share(text: str, argument: str) -> float:

@@ -21,7 +21,7 @@ from torch import Tensor
 
 from gossamer.codec.base import SMALLEST
 from gossamer.codec.blocks import BlockCodec, Scratch
-from gossamer.codec.kernels import BLOCK_MAX
+from gossamer.codec.kernels import BLOCK_MAX, Sections
 
 DIGITS = 5
 """The values in a byte: 3^5 = 243."""
@@ -60,11 +60,14 @@ class TernaryCodec(BlockCodec):
         levels = _signs_from(bins, _FIRST_SENT_BIN)
         for digits, codes in self._groups(levels, out):
             codes.copy_(_packed(digits))
+        scales = (widths * self._scales_in_bins(bins, levels, scratch)).to(self.scale_dtype)
+        return scales.float(), levels
+
+    def _scales_in_bins(self, bins: Tensor, levels: Tensor, scratch: Scratch) -> Tensor:
+        """Return the mean magnitude [blocks, 1] of the values that are sent; overwrites `bins`."""
         total = self._row_sums(bins.mul_(levels), scratch)
         count = self._row_sums(levels.abs(), scratch)
-        mean_bins = (total + count * 0.5) / count.clamp(min=1)
-        scales = (widths * mean_bins).to(self.scale_dtype)
-        return scales.float(), levels
+        return (total + count * 0.5) / count.clamp(min=1)
 
     def _row_sums(self, numbers: Tensor, scratch: Scratch) -> Tensor:
         """Return the sums [blocks, 1] of bins or levels as fp32, whatever the order of terms."""
@@ -92,6 +95,21 @@ class TernaryCodec(BlockCodec):
     def _bound(self, rows: Tensor, largest: Tensor) -> Tensor:
         # A sent magnitude and its scale both lie between a fifth of the largest and the largest.
         return (0.81 * largest + _FIRST_SENT_BIN * SMALLEST).expand_as(rows)
+
+
+class UnshortenedTernary(TernaryCodec):
+    """The same levels and layout, with a scale at which a block goes as far in its own direction.
+
+    With the least error it goes a fifth less far, so a merge lacks a third until the next one.
+    """
+
+    def _for_kernels(self, scales: Tensor, codes: Tensor, numel: int) -> Sections:
+        return super()._for_kernels(scales, codes, numel)._replace(is_unshortened=True)
+
+    def _scales_in_bins(self, bins: Tensor, levels: Tensor, scratch: Scratch) -> Tensor:
+        squares = scratch.floats.copy_(bins).square_().sum(1, keepdim=True)
+        total = self._row_sums(bins.mul_(levels), scratch)
+        return (squares / total.clamp(min=1)).clamp_(max=_TOP_BIN) + 0.5
 
 
 def _packed(digits: Tensor) -> Tensor:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
 import numpy as np
 import torch
@@ -50,6 +51,12 @@ def checksum_from_sums(parts: Sequence[Tensor], sums: Sequence[int | None]) -> i
     if len(known) < len(sums) or sum(part.numel() for part in parts) <= _FEW:
         return checksum(in_one_piece(parts))
     return sum(known) % 2**64
+
+
+def checksum_of_runs(parts: Sequence[Tensor]) -> int:
+    """Return the `checksum` of a vector in parts, without copying them."""
+    offsets = accumulate((part.nbytes for part in parts), initial=0)
+    return checksum_from_sums(parts, list(map(_sum_of_words, parts, offsets)))
 
 
 class Digest:

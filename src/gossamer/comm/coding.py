@@ -116,6 +116,7 @@ class Encoding:
             parameters. None without a codec.
         keeps_error: a learner leaves the rounding error of an answer in its weights.
         keeps_error_down: a syncer adds the rounding error of an update to its next outer step.
+        has_partial_merges: slow links get the payloads of `gossamer.codec.partial`.
     """
 
     codec: str = PLAIN
@@ -128,6 +129,7 @@ class Encoding:
     origin: Tensor | None = None
     keeps_error: bool = False
     keeps_error_down: bool = False
+    has_partial_merges: bool = False
 
     @property
     def is_exact(self) -> bool:

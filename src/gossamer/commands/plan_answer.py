@@ -16,6 +16,7 @@ from gossamer.plan.question import PlannedSite, Question
 from gossamer.plan.scaling import Range, token_factors
 from gossamer.plan.start import Start
 from gossamer.report.tables import plain_table
+from gossamer.utils.cores import THREADS_MAX
 from gossamer.utils.shell import printable
 from gossamer.utils.units import format_bytes, format_count, format_duration, write_rate
 
@@ -153,7 +154,10 @@ def tables(
         remarks.append(f"{len(choices) - len(shown)} more with --all.")
     if any(row[4] == "?" for row in rows):
         remarks.append("?: no published loss supports an estimate for this method and settings.")
-    if preset.effective_steps > _NOTICEABLE * preset.inner_steps:
+    if preset.merge_size < 1:
+        steps = preset.merge_size * preset.effective_steps
+        remarks.append(f"The preset merges low-rank factors, every {steps:,.0f} steps.")
+    elif preset.effective_steps > _NOTICEABLE * preset.inner_steps:
         remarks.append(
             f"The preset's syncer can merge only every {preset.effective_steps:,.0f} steps."
         )
@@ -334,7 +338,7 @@ def _traffic_lines(question: Question, shown: RunEstimate) -> list[str]:
     steps = "steps" if shown.effective_steps > 1 else "step"
     lines = [
         f"Traffic: a site sends {format_bytes(shown.num_bytes)} on average, in an exchange every "
-        f"{shown.effective_steps:,.0f} {steps}."
+        f"{shown.merge_size * shown.effective_steps:,.0f} {steps}."
     ]
     if shown.traffic_cost is not None:
         price = f"{shown.traffic_cost:,.2f} for all sites, at {question.fee:g} for each GB"
@@ -373,7 +377,12 @@ def _syncer_lines(question: Question, shown: RunEstimate, syncer: SyncerNeeds) -
         *_spread_lines(question, shown, syncer),
     ]
     limit = _limit_of_merges(shown, syncer)
-    if limit:
+    if shown.merge_size < 1:
+        lines.append(
+            f"A dense merge would take {shown.effective_steps:,.0f} steps, so merges send low-rank "
+            f"factors, which can use {THREADS_MAX} cores. The extra tokens are for dense merges."
+        )
+    elif limit:
         lines.append(
             f"The syncer merges only every {shown.effective_steps:,.0f} steps, as {limit} "
             f"allow no more. The extra tokens include that."

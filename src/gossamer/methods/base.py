@@ -14,6 +14,7 @@ from pydantic import ConfigDict, Field, model_validator
 from torch import Tensor
 
 from gossamer.codec import PLAIN, check_codec, codec_of, is_lossy, is_sparse
+from gossamer.codec.partial import has_partial_form
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.manifest import Writing
@@ -60,6 +61,7 @@ class Sends:
         differences: the method's mixes of parameters have an `origin`, so it needs no warning.
         keeps_error: workers add each payload's rounding error to their later ones themselves.
         keeps_error_down: syncers do the same.
+        fits_links: payloads may shrink to fit slow links, if the codec has a partial form.
     """
 
     points: bool = False
@@ -69,6 +71,7 @@ class Sends:
     differences: bool = False
     keeps_error: bool = False
     keeps_error_down: bool = False
+    fits_links: bool = False
 
 
 class Method(Settings):
@@ -251,7 +254,13 @@ class Method(Settings):
             needs_origin=self.compresses and self.gossips_points,
             keeps_error=sends.keeps_error,
             keeps_error_down=sends.keeps_error_down,
+            has_partial_merges=self.has_partial_merges,
         )
+
+    @property
+    def has_partial_merges(self) -> bool:
+        """True if slow links get low-rank factors; see `gossamer.comm.syncers.message_size`."""
+        return (self.sends or Sends()).fits_links and has_partial_form(self.codec_in_use)
 
     @property
     def _compresses_points(self) -> bool:

@@ -23,6 +23,7 @@ Update      The default rule, without `due_steps` (`gossamer.comm.syncers.merge_
             learners divide a fixed amount of data (`gossamer.training.step_factor`).
             Its codecs are "auto": three levels, or int4 with one merge in a round. Learners and
             syncers keep their rounding errors for the next merge; where they cannot, it is int8.
+            Slow links get low-rank factors (`gossamer.comm.syncers.message_size`).
 
             The paper's rule, with `due_steps`, has the same merge and Nesterov step:
             syncer:               wait for K reports, then for a grace window; pull from those M_t
@@ -269,6 +270,7 @@ class DecoupledDiLoCo(OuterMethod):
             averages=True,
             keeps_error=self._may_keep_error(self.codec) and self.codec_in_use != "int8",
             keeps_error_down=self._may_keep_error(self.codec_down) and codec_down != "int8",
+            fits_links=self.codec == self.codec_down == "auto" and not self.began_before("0.9.0"),
         )
 
     @property

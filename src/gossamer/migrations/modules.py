@@ -86,6 +86,7 @@ MOVED = {
     "cluster.tape": "cluster.storage.tape",
     "cluster.tensor_file": "cluster.storage.tensor_file",
     "cluster.trainer": "cluster.process.trainer",
+    "cluster.transport.throughput": "utils.throughput",
     "cluster.turns": "cluster.join.engine.handoff",
     "cluster.url_copy": "cluster.storage.remote",
     "cluster.wait_notes": "cluster.process.wait_log",

@@ -127,7 +127,9 @@ class FinalWeights:
         if not (working := [m for m, weight in enumerate(weights) if weight]):
             return weights
         steps, scale = max(records[m].steps[p] for m in working), 1.0
-        if steps <= records[0].round_steps:  # the others' steps of that time are merged already
+        has_missed_merge = not set(working) & set(self.newest[p])
+        # In both cases the others' steps of that time are merged already.
+        if steps <= records[0].round_steps or has_missed_merge:
             sizes = shares or [1.0] * len(records)
             recent = sum(size for m, size in enumerate(sizes) if is_recent[m])
             scale = sum(sizes[m] for m in working) / recent

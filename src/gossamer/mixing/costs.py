@@ -30,6 +30,7 @@ class MergeWork(Enum):
     STEP = auto()  # the syncer takes the outer step, and encodes it
     APPLY = auto()  # a learner decodes and checks the update
     WRITE = auto()  # the loop adds it to the parameters
+    FACTORS = auto()  # any process works on factors; counted in `factor_products`
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +59,39 @@ NOT_COMPILED = MergeCosts(encode_s=9.5e-9, decode_s=3.5e-9, step_s=16e-9, apply_
 
 UNCOMPRESSED = MergeCosts(encode_s=1.5e-9, decode_s=8.5e-9, step_s=7e-9, apply_s=2e-9)
 """Without a codec."""
+
+
+PRODUCT_S = 0.035e-9
+"""One core's time for a matrix product with a thin factor, for each value and rank."""
+
+# A pass over memory takes as long as a product of rank 16.
+_PRODUCTS_AND_PASSES = {
+    MergeWork.ENCODE: (4, 3),
+    MergeWork.DECODE: (1, 0),
+    MergeWork.STEP: (5, 5),
+    MergeWork.APPLY: (2, 5),
+}
+_PASS_RANK = 16
+
+
+def factor_products(work: MergeWork, rank: int) -> int:
+    """Return the cost of this work with factors, in `PRODUCT_S` for each value."""
+    products, passes = _PRODUCTS_AND_PASSES[work]
+    return products * rank + passes * _PASS_RANK
+
+
+def partial_costs(dense: MergeCosts, rank: int, num_slices: int) -> MergeCosts:
+    """Return the costs of a partial merge, whose slice has those of a `dense` one."""
+
+    def cost(work: MergeWork, dense_s: float) -> float:
+        return PRODUCT_S * factor_products(work, rank) + dense_s / num_slices
+
+    return MergeCosts(
+        encode_s=cost(MergeWork.ENCODE, dense.encode_s),
+        decode_s=cost(MergeWork.DECODE, dense.decode_s),
+        step_s=cost(MergeWork.STEP, dense.step_s),
+        apply_s=cost(MergeWork.APPLY, dense.apply_s),
+    )
 
 
 def loop_s(num_values: float, num_fragments: int, ranks: int) -> float:

@@ -25,6 +25,7 @@ _TINY_VALUES = 2**18  # above, two fragments pay off: one goes up a link while t
 _SMALL_VALUES = 2**23  # the fixed cost of a merge is small beside the arithmetic on so many
 _LARGE_VALUES = 2**29  # 2 GiB, of which a merge holds several copies
 _SPREAD_MAX = 1.1  # the largest fragment over the smallest, up to which no tensor is split
+_KERNEL_MAX = 64  # the width of a convolution's kernel
 _ALIGNMENT_MAX = 4096  # values; a codec's block that spans two ranks has to be sent between them
 
 
@@ -38,6 +39,7 @@ class Fragment:
         slices: its ranges of the flat vector [P]; `gather` and `scatter` read and write them.
         tensors: where each tensor lies in the fragment's own vector [numel].
         rows: the row count of each tensor; a vector is one row.
+        sections: the rows and columns of each whole tensor, and the range of its values here.
     """
 
     index: int
@@ -45,6 +47,7 @@ class Fragment:
     slices: tuple[slice, ...]
     tensors: tuple[slice, ...]
     rows: tuple[int, ...]
+    sections: tuple[tuple[int, int, int, int], ...] = ()
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -89,7 +92,7 @@ def fragments_of(
         groups = [[] for _ in range(count)]
         for position, layer in enumerate(layers):
             groups[position % count if scheme == "strided" else position * count // units] += layer
-    return tuple(_fragment(index, group) for index, group in enumerate(groups))
+    return tuple(_fragment(index, group, layout) for index, group in enumerate(groups))
 
 
 @lru_cache(maxsize=4)  # a learner asks in each round
@@ -104,7 +107,7 @@ def equal_fragments(layout: ParameterLayout, count: int) -> tuple[Fragment, ...]
     sizes = [sum(slot.numel for slot in group) for group in groups]
     if max(sizes) > _SPREAD_MAX * min(sizes):
         groups = _filled(layout, count)
-    return tuple(_fragment(index, group) for index, group in enumerate(groups))
+    return tuple(_fragment(index, group, layout) for index, group in enumerate(groups))
 
 
 def count_for_size(num_values: float, syncers: int = 1) -> int:
@@ -170,7 +173,8 @@ def _filled(layout: ParameterLayout, count: int) -> list[list[Slot]]:
     return groups
 
 
-def _fragment(index: int, slots: Sequence[Slot]) -> Fragment:
+def _fragment(index: int, slots: Sequence[Slot], layout: ParameterLayout) -> Fragment:
+    wholes = {slot.name: slot for slot in layout.slots}
     ordered = sorted(slots, key=lambda s: s.offset)
     starts = [0]
     for slot in ordered:
@@ -180,5 +184,17 @@ def _fragment(index: int, slots: Sequence[Slot]) -> Fragment:
         slots=tuple(ordered),
         slices=merge(slice(slot.offset, slot.end) for slot in ordered),
         tensors=tuple(slice(a, b) for a, b in itertools.pairwise(starts)),
-        rows=tuple(max(1, slot.shape[0]) if len(slot.shape) > 1 else 1 for slot in ordered),
+        rows=tuple(map(_rows, ordered)),
+        sections=tuple(_section(slot, wholes[slot.name]) for slot in ordered),
     )
+
+
+def _rows(slot: Slot) -> int:
+    return max(1, slot.shape[0]) if len(slot.shape) > 1 else 1
+
+
+def _section(slot: Slot, whole: Slot) -> tuple[int, int, int, int]:
+    rows = _rows(whole)
+    if len(whole.shape) > 2 and whole.shape[-1] > _KERNEL_MAX:  # matrices in a stack, as of experts
+        rows = max(1, math.prod(whole.shape[:-1]))
+    return rows, whole.numel // rows, slot.offset - whole.offset, slot.end - whole.offset

@@ -16,8 +16,8 @@ from statistics import fmean, harmonic_mean
 from typing import Any
 
 from gossamer.codec import PLAIN
+from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState
-from gossamer.comm.syncers.precision import answer_widths
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, RECOMMENDED, build_method, find_method
@@ -93,6 +93,7 @@ class RoundCost:
         kept: the share of the training whose work reaches the model.
         rounds_per_merge: below 1 with frequent merges; above 1 where a syncer falls behind.
         fewest_steps: the smallest H with which it does not.
+        merge_size: see `RunEstimate`.
         end_s, end_bytes: the time and a site's bytes, once, from the last step to the final model.
     """
 
@@ -105,6 +106,7 @@ class RoundCost:
     fewest_steps: float = 1.0
     end_s: float = 0.0
     end_bytes: float = 0.0
+    merge_size: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +142,8 @@ class RunEstimate:
         traffic_cost: the price of the traffic between all sites; None without a fee.
         round_factor: by which the run has multiplied the setting `inner_steps`, for the shorter
             steps of a divided batch.
+        merge_size: below 1, partial merges of this size come more often than `effective_steps`.
+            No published loss covers them, so `loss_increase` is that of dense ones.
     """
 
     method: str
@@ -166,6 +170,7 @@ class RunEstimate:
     end_s: float = 0.0
     traffic_cost: float | None = None
     round_factor: int = 1
+    merge_size: float = 1.0
 
     @property
     def token_factors(self) -> Range | None:
@@ -317,8 +322,8 @@ def estimate(
     with_codecs = planned_method(question, name)
     of_slices = _slices_cost(question, built, network)
     if merges_fragments(built):
-        usual, precise = answer_widths(resolved(question, with_codecs).encoding(MethodState()))
-        cost = _learners_cost(question, built, network, precise / usual)
+        encoding = resolved(question, with_codecs).encoding(MethodState())
+        cost = _learners_cost(question, built, network, encoding)
     else:
         cost = of_slices or _round_cost(question, built, network)
     sizes = replica_bytes(question, built)
@@ -327,7 +332,7 @@ def estimate(
     state = site_state(question, built, sizes)
     simulated = _simulated_share(built)
     exchanges_s, copy_s = _pauses_s(question, name, built, state)
-    pause_s = exchanges_s / cost.rounds_per_merge
+    pause_s = exchanges_s / (cost.rounds_per_merge * cost.merge_size)
     if of_slices:  # each round still copies the whole model, as with any overlapped average
         pause_s = METHOD_PAUSE_FACTORS["GlobalM1"] * exchanges_s
     num_rounds = question.tokens / (cost.tokens * cost.kept)
@@ -365,6 +370,7 @@ def estimate(
         checkpoints=saving,
         end_s=cost.end_s,
         round_factor=built.inner_steps // question.inner_steps,
+        merge_size=cost.merge_size,
     )
 
 
@@ -493,12 +499,12 @@ def _traffic_price(question: Question, method: Method, site_bytes: float) -> flo
 
 
 def _learners_cost(
-    question: Question, method: Method, network: Network, precise_size: float
+    question: Question, method: Method, network: Network, encoding: Encoding
 ) -> RoundCost:
     """Return a round of learners that never wait: the links decide how often they are merged."""
     step_s = harmonic_mean(question.step_times())
     time_s = method.inner_steps * step_s
-    cycle = merge_cycle(question, method, network, time_s, precise_size)
+    cycle = merge_cycle(question, method, network, time_s, encoding)
     wanted = wanted_interval(question, method, step_s) / method.inner_steps
     rounds_per_merge = max(wanted, cycle.time_s / time_s)
     remote_share = 1 - 1 / question.num_sites if method.spreads_syncers else 1.0
@@ -513,6 +519,7 @@ def _learners_cost(
         fewest_steps=cycle.time_s / step_s,
         end_s=cycle.last_s,
         end_bytes=merge_bytes * cycle.last_size,
+        merge_size=cycle.size,
     )
 
 

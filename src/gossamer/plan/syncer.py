@@ -13,12 +13,15 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import NamedTuple
 
+from gossamer.codec.partial import RANK_MAX, SIZE_MAX, SLICES_MAX
+from gossamer.comm.coding import Encoding
 from gossamer.comm.syncers.merge_policy import OPEN_SHARE, open_values_max
-from gossamer.comm.syncers.precision import deserves_precision, is_worth_waiting
+from gossamer.comm.syncers.message_size import budget_for, time_of_a_rank
+from gossamer.comm.syncers.precision import answer_widths, deserves_precision, is_worth_waiting
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
-from gossamer.mixing.costs import syncer_threads
+from gossamer.mixing.costs import MergeCosts, partial_costs, syncer_threads
 from gossamer.mixing.interval import merge_interval
 from gossamer.plan.question import Question
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
@@ -37,12 +40,14 @@ class MergeCycle:
         kept: the share of the tokens from learners whose answers come in time.
         last_s: the duration of the last merge, for which the sites wait.
         last_size: the size of its payloads, as a multiple of the usual one.
+        size: that of a partial merge, if such share the cycle's time and bytes; else 1.
     """
 
     time_s: float
     kept: float
     last_s: float
     last_size: float
+    size: float = 1.0
 
 
 def num_fragments(question: Question, method: Method) -> int:
@@ -97,9 +102,9 @@ class CpuTimes(NamedTuple):
     site_s: float
 
 
-def cpu_times(question: Question, method: Method) -> CpuTimes:
+def cpu_times(question: Question, method: Method, costs: MergeCosts | None = None) -> CpuTimes:
     """Return the durations of a merge's arithmetic, on the cores that it really uses."""
-    costs = question.merge_costs()
+    costs = costs or question.merge_costs()
     largest_share = max(syncer_shares(question, method)) * question.num_trained
     syncer_cpu_s = costs.syncer_s(largest_share, question.num_sites)
     fewest_ranks = min(site.num_gpus for site in question.sites)
@@ -155,14 +160,30 @@ def _pulls_s(transfer_s: float, step_s: float, opened: float) -> float:
     return steps_of_pull * step_s / opened
 
 
+def _partial_size(question: Question, method: Method, transfer_s: float, step_s: float) -> float:
+    """Return a merge's size as a share of a dense one, as `gossamer.comm.syncers.message_size`."""
+    if question.is_partly_frozen:  # adapters stay dense
+        return 1.0
+    costs = partial_costs(question.merge_costs(), RANK_MAX, SLICES_MAX)
+    size, _ = budget_for(
+        wanted_steps=wanted_interval(question, method, step_s),
+        step_s=step_s,
+        dense_s=transfer_s,
+        rank_s=time_of_a_rank(max(cpu_times(question, method, costs)), RANK_MAX),
+    )
+    return size if size <= SIZE_MAX else 1.0
+
+
 def merge_cycle(
-    question: Question, method: Method, network: Network, round_s: float, precise_size: float
+    question: Question, method: Method, network: Network, round_s: float, encoding: Encoding
 ) -> MergeCycle:
     """Return the cycle of syncers that share the links of their sites, or of the coordinator's.
 
     Args:
-        precise_size: the size of a precise merge's payloads, as a multiple of the usual one.
+        encoding: that of the planned run, as `method` has no codec.
     """
+    usual_width, precise_width = answer_widths(encoding)
+    precise_size = precise_width / usual_width
     merges = num_fragments(question, method) / len(_syncer_hosts(question, method))
     times = _transfer_times(question, method, network, merges)
     awaited_s = median_low(times.values()) + _AWAITED_ROUNDS * round_s
@@ -184,10 +205,14 @@ def merge_cycle(
         steps, step_s=step_s, transfer_s=transfer_s, size_ratio=precise_size
     )
     last_size = precise_size if is_precise and is_quick else 1.0
+    size = 1.0
+    if encoding.has_partial_merges:
+        size = _partial_size(question, method, transfer_s, step_s)
     return MergeCycle(
         time_s=cycle_s,
         kept=1 - sum(shares[site] for site, time_s in times.items() if time_s > awaited_s),
         # The last open fragments come down after all have gone up.
         last_s=max(arithmetic_s, last_size * transfer_s) * (1 + opened),
         last_size=last_size,
+        size=size,
     )

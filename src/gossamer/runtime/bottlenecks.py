@@ -263,6 +263,9 @@ class BottleneckWatch:
             due_bytes: what a learner sends in a round if no merge is late.
         """
         method = self._method
+        are_frequent = all(0 < own.merged_steps <= method.inner_steps for own in rounds.values())
+        if method.has_partial_merges and are_frequent:  # smaller messages have made up for the link
+            return None
         answered = min(own.sent_bytes for own in rounds.values()) / due_bytes
         if load > 1 - _WASTED and answered < 1 - _WASTED:
             return "merges fall behind"

@@ -141,6 +141,7 @@ class WorkerContext(Outlet, Mail):
         rules: see `gossamer.comm.context.Context`.
         needed_ahead: returns the answer of `bytes_ahead`; None: 0, or in a replay the tape's.
         measured_stall_s: likewise, the answer of `stall_s`.
+        measured_rate: likewise, the answer of `link_rate`.
         modelled_work: takes the time of `spend`; None: the work takes its own time, or none.
         is_replayable: false for a user's loop, whose tape needs no checksums.
         hands_on: returns whether the state at this boundary is saved, donated or the result.
@@ -155,6 +156,7 @@ class WorkerContext(Outlet, Mail):
     rules: Rules = Rules()
     needed_ahead: Callable[[], int] | None = None
     measured_stall_s: Callable[[int], float] | None = None
+    measured_rate: Callable[[int], float | None] | None = None
     modelled_work: Callable[[MergeWork, int], Awaitable[None]] | None = None
     is_replayable = True
     hands_on: Callable[[MethodState], bool] | None = None
@@ -315,6 +317,16 @@ class WorkerContext(Outlet, Mail):
         measured = self.measured_stall_s
         seconds = 0.0 if measured is None else measured(peer)
         return self._taped("stall", seconds)
+
+    def link_rate(self, peer: int) -> int:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        measured = self.measured_rate
+        rate = None if measured is None else measured(peer)
+        return self._taped("rate", round(rate or 0))
+
+    def stopwatch_s(self) -> float:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        return self._taped("stopwatch", asyncio.get_running_loop().time())
 
     def overhead_s(self) -> float:
         """See `gossamer.comm.syncers.letters.LetterContext`."""

@@ -78,7 +78,10 @@ def with_remainder(content: Tensor, replica: Replica, blank: MethodState) -> Met
     set_progress(replica, document)
     replica.schedule = document["schedule"] or replica.schedule
     replica.kept = kept_from(tensors, replica)
-    return with_tensors(type(blank), shared_tensors(blank), document["state"])
+    state = with_tensors(type(blank), shared_tensors(blank), document["state"])
+    if isinstance(state, LearnerState) and state.held_steps:
+        state.owner = -1  # those steps were in the sender's own weights
+    return state
 
 
 def as_joiner(content: Tensor, replica: Replica, blank: MethodState, loan: Loan) -> MethodState:

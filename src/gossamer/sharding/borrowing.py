@@ -94,6 +94,12 @@ def _loan(sources: tuple[Placement, ...], targets: tuple[Placement, ...], rank: 
     )
 
 
+def split_runs(runs: Sequence[Tensor], sizes: Sequence[int]) -> list[list[Tensor]]:
+    """Split a vector that lies in several flat parts; return each piece as such parts, in views."""
+    parts = deque(run for run in runs if run.numel())
+    return [_take(parts, size) for size in sizes]
+
+
 def _take(parts: deque[Tensor], numel: int) -> list[Tensor]:
     """Remove the first `numel` values of a vector's parts, and return them as views."""
     taken = []

@@ -134,6 +134,7 @@ class CheckpointWriter:
             "num_joins": run.num_joins,
             "lost": list(run.lost),
             "flying": flying,
+            "link_rates": run.letters.saved_rates(),
         }
         live_syncers = [p for p in run.syncers if p not in run.syncer_absences]
         here = {*run.in_method, *run.waiting, *live_syncers}
@@ -313,6 +314,7 @@ class Saved:
     later: dict[str, list[dict[str, Any]]]
     letters: tuple[list[dict[str, Any]], dict[str, Tensor]]
     observed: Content
+    link_rates: list[Any] = field(default_factory=list)  # from version 10 on
 
     @property
     def resuming(self) -> set[int]:
@@ -324,6 +326,7 @@ class Saved:
         """Restore the old transfers, which take their share of the links until they end."""
         flows = [(flow_from_json(entry["flow"]), entry["snapshot"]) for entry in self.flying]
         run.network.restore([*flows, *run.letters.restore(*self.letters, run.loop.call_at_ns)])
+        run.letters.restore_rates(self.link_rates)
         by_key = {_key(flow): flow for flow, _ in flows}
         for entry in self.later["started"]:
             flow = flow_from_json(entry["flow"])

@@ -54,6 +54,7 @@ def new_context(
         size_scale=run.size_scale,
         trains_on_cpu=bool(run.timing.trains_on_cpu),
     )
+    ctx.measured_rate = lambda sender: run.letters.link_rate(sender, peer_id)
     if not run.method.began_before("0.8.0"):  # a stored simulation keeps its clock
         ctx.modelled_work = MergeClock(run, peer_id).spend
     return ctx

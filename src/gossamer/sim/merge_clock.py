@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from gossamer.comm.syncers.codec_costs import costs_with
-from gossamer.mixing.costs import MergeWork, syncer_threads
+from gossamer.mixing.costs import PRODUCT_S, MergeWork, syncer_threads
 from gossamer.mixing.interval import merge_cost_s
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.run_state import RunState
@@ -28,6 +28,7 @@ class MergeClock:
             MergeWork.DECODE: costs.decode_s / threads,
             MergeWork.STEP: costs.step_s / threads,
             MergeWork.APPLY: costs.apply_s / ranks,
+            MergeWork.FACTORS: PRODUCT_S / (threads if peer_id in run.syncers else ranks),
         }
         is_on_cpu = bool(timing.trains_on_cpu)
         self._loop_s = partial(

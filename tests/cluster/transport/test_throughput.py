@@ -11,10 +11,10 @@ import torch
 
 from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.transport.limits import Limits
-from gossamer.cluster.transport.throughput import Throughput
 from gossamer.cluster.transport.wire import EAGER_BYTES
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
+from gossamer.utils.throughput import Throughput
 from harnesses.transports import connected
 
 PATIENCE_S = 30.0

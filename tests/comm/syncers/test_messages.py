@@ -25,7 +25,7 @@ def test_a_header_has_the_fields_in_their_order(message: Message, header: tuple[
 
 @pytest.mark.parametrize(
     ("kind", "header"),
-    [(Answer, (1, 2)), (Answer, (1, 2, -3)), (Pull, (1, 2, 3, 4)), (Copy, (1, 2, 3))],
+    [(Answer, (1, 2)), (Answer, (1, 2, -3)), (Pull, (1, 2, 3, 4, 5)), (Copy, (1, 2, 3))],
 )
 def test_a_header_that_does_not_fit_is_refused(
     kind: type[Message], header: tuple[int, ...]

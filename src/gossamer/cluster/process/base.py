@@ -953,4 +953,5 @@ class Process(Participant):
         )
         ctx.needed_ahead = self._transport.bytes_ahead
         ctx.measured_stall_s = self._transport.stall_s
+        ctx.measured_rate = self._transport.link_rate
         return ctx

@@ -12,9 +12,9 @@ The data path runs in threads, with the frames of `blocks`. A process has two `e
 keeps a `pool` of connections to each peer, as many as `growth` finds, and its `port` reads blocks
 into `arrivals`. In a site each rank has such ends (`ranks`), and rank 0 directs them (`site_path`).
 
-`route` holds what is known of one peer, `pacing` limits rates and detects stalls, `throughput`
-measures the rate achieved, `limits` bounds memory, and `copier` moves payloads between a device and
-host memory. docs/glossary.md defines segment, chunk, range, piece and block.
+`route` holds what is known of one peer, `pacing` limits rates and detects stalls, `limits` bounds
+memory, and `copier` moves payloads between a device and host memory. docs/glossary.md defines
+segment, chunk, range, piece and block.
 
 It may import `cluster.net`, `runtime` and the layers below that.
 """

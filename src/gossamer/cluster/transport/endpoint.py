@@ -382,6 +382,10 @@ class GrpcTransport(Transport, Mail):
         """See `LetterContext.stall_s`. The exchange may have to open a connection first."""
         return CONNECT_KEEPALIVES * self._peer(worker).keepalive.grown(0.0)
 
+    def link_rate(self, worker: int) -> float | None:
+        """See `LetterContext.link_rate`."""
+        return self._peer(worker).achieved.recent_rate
+
     def _bytes_under_way(self, worker: int) -> int:
         route = self._peer(worker)
         needed = max(self._data_path.bytes_under_way(route), route.bytes_under_way)

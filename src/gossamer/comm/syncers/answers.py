@@ -78,7 +78,7 @@ class AnswerDraft:
         if group is None:
             payload, squares = _encode_by_kernel(base, [self.weights], self.name)
         elif group.device.type == "cpu" and kernels_with(self.name, []):
-            blocks = block_placement(_placement_of([self.weights]), self.name)
+            blocks = block_placement(placement_of([self.weights]), self.name)
             payload = new_sharded(group, payload_placement(blocks, self.name), torch.uint8)
             squares = sum(group.call(_measure_on_ranks, base, self.weights, self.name, payload))
         else:
@@ -108,16 +108,20 @@ def merged_weights(
         return Coding(name).of(like).read(update), 0
     Coding(name).of(like).check_size(update)
     base = views_of(anchor, slices)
-    if isinstance(anchor, ShardedTensor):
-        merged: Tensor = posted(anchor.group, _allocate_on_ranks, anchor[:1], _placement_of(base))
-    else:
-        merged = _memory_for_update(anchor, like.numel())
+    merged = memory_for_update(anchor, base)
     group = _group_for(name, anchor)
     if group is None:
         sums = [_subtract(base, update, name, [merged])]
     else:
         sums = group.call(_subtract_on_ranks, base, _on_blocks(update, name, merged), name, merged)
     return merged, checksum_from_sums([merged], sums)
+
+
+def memory_for_update(anchor: Tensor, base: Runs) -> Tensor:
+    """Return memory for new values of `base`, which are views of the `anchor`."""
+    if isinstance(anchor, ShardedTensor):
+        return posted(anchor.group, _allocate_on_ranks, anchor[:1], placement_of(base))
+    return _local_memory(anchor, numel_of(base))
 
 
 @as_one_call
@@ -134,7 +138,7 @@ def advance_anchor(
     """
     base = views_of(anchor, slices)
     if isinstance(anchor, ShardedTensor):  # exact weights may have arrived at any rank
-        merged = placed(anchor.group, merged, _placement_of(base))
+        merged = placed(anchor.group, merged, placement_of(base))
     group = _group_for(name, anchor)
     if group is None:
         _advance(base, answer, name, [merged])
@@ -146,7 +150,7 @@ def advance_anchor(
 # ----------------------------------------------------------------------------------- in one process
 
 
-def _memory_for_update(like: Tensor, numel: int) -> Tensor:
+def _local_memory(like: Tensor, numel: int) -> Tensor:
     """Return memory on the device of `like`; pinned, if the model is on a GPU and `like` is not."""
     pinned = pinned_blocks.borrow(numel, like.dtype) if like.is_cpu else None
     return new_like(like.new_empty(()).expand(numel)) if pinned is None else pinned
@@ -214,7 +218,8 @@ def _group_for(name: str, *vectors: Tensor) -> ShardGroup | None:
     return sharded[0].group
 
 
-def _placement_of(runs: Runs) -> Placement:
+def placement_of(runs: Runs) -> Placement:
+    """Return the placement of a sharded vector that lies in several parts."""
     return Placement.joined(run.placement for run in runs if isinstance(run, ShardedTensor))
 
 
@@ -227,7 +232,7 @@ def _on_blocks(payload: Tensor, name: str, values: Tensor) -> Tensor:
 
 @on_ranks
 def _allocate_on_ranks(group: ShardGroup, like: LocalShard, placement: Placement) -> LocalShard:
-    return LocalShard(placement, _memory_for_update(like.local, placement.local_numel(group.rank)))
+    return LocalShard(placement, _local_memory(like.local, placement.local_numel(group.rank)))
 
 
 @on_ranks

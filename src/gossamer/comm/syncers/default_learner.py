@@ -27,11 +27,14 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from gossamer.codec.partial import is_partial
+from gossamer.codec.registry import unshortened
 from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
+from gossamer.comm.syncers import partial_merge
 from gossamer.comm.syncers.answers import AnswerDraft, advance_anchor
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
-from gossamer.comm.syncers.codec_costs import costs_with
+from gossamer.comm.syncers.codec_costs import costs_with, spend_on
 from gossamer.comm.syncers.fragment_record import (
     FragmentRecord,
     PendingAnswer,
@@ -42,11 +45,14 @@ from gossamer.comm.syncers.fragment_record import (
 from gossamer.comm.syncers.learner import SENT, Learner, LearnerState, Take
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.link_estimates import observed_interval, transfer_steps
+from gossamer.comm.syncers.message_size import may_be_partial, time_of_a_rank
 from gossamer.comm.syncers.messages import (
     WHOLE_RUN,
+    Capacity,
     LastMergeRequest,
     Pull,
     Report,
+    StepUpdate,
     Update,
     read_all,
     send,
@@ -98,6 +104,7 @@ class DefaultLearner(Learner):
         self._is_idle = False  # True while the learner waits for its last merge
         self._is_last_round = False
         self._last_transfer_s = 0.0
+        self._may_be_partial = may_be_partial(ctx, fragments)
         self._steps_here = 0  # steps since this learner object was created
         self._has_work = asyncio.Event()
         self._buffers = LearnerBuffers(ctx, state, rule.schedule.period)
@@ -187,7 +194,7 @@ class DefaultLearner(Learner):
         step_s = self._step_s
         idle_steps = math.ceil(_REPORT_S / step_s)
         patience_s = ctx.deadline + 3 * max(
-            self.merges.longest_s, self.rule.schedule.period * step_s
+            self.merges.longest_s, self.rule.schedule.period * step_s, state.dense_ms / 1000
         )
         asked: dict[int, int] = {}
         began_s = ctx.now()
@@ -199,6 +206,8 @@ class DefaultLearner(Learner):
         while ctx.ends_at(boundary):
             tokens = int(state.tokens.sum())
             await self.receive()
+            if state.partial:  # before its answers, or each next pull may be partial again
+                self._ask_for_merges(sorted(self._awaited_versions().items() - asked.items()))
             await self._take_turn(0)
             await self._finish_work()
             now_s = ctx.now()
@@ -303,8 +312,8 @@ class DefaultLearner(Learner):
         self.ctx.replica.inner_share = share
         if share < 1 and self.state.merge_gaps and self.ctx.worker == 0:
             text = (
-                f"merges are rare, so they get an outer momentum of up to {rule.momentum:g}, and a "
-                f"high learning rate is lowered, down to x{rule.inner_share(math.inf):g}"
+                f"dense merges are rare, so they get an outer momentum of up to {rule.momentum:g}, "
+                f"and a high learning rate is lowered, down to x{rule.inner_share(math.inf):g}"
             )
             notify_once("rare_merges", text, severity="info")
 
@@ -348,7 +357,8 @@ class DefaultLearner(Learner):
 
     @property
     def _transfer_s(self) -> float:
-        return transfer_steps(self.state, self.records) * self._step_s
+        by_steps_s = transfer_steps(self.state, self.records) * self._step_s
+        return max(by_steps_s, self.state.dense_ms / 1000)
 
     @property
     def _interval(self) -> int:
@@ -432,8 +442,21 @@ class DefaultLearner(Learner):
         for pull in filter(self._accept, read_all(self.ctx, Pull)):
             record = self.records[pull.part]
             record.pull = pull
+            self._note_format(pull)
             if not record.is_busy:
                 record.release()
+
+    def _note_format(self, pull: Pull) -> None:
+        if not pull.dense_ms:  # the links are not measured yet
+            return
+        self.state.dense_ms = pull.dense_ms
+        self.state.partial = list(pull.partial)
+        if pull.partial and pull.version and self.ctx.worker == 0:
+            text = (
+                "the links are too slow for frequent dense merges, so merges send low-rank factors "
+                "and a slice of the rest (method.codec=ternary disables that)"
+            )
+            notify_once("partial_merges", text, severity="info")
 
     def _answerable_pulls(self) -> Iterator[tuple[Pull, int]]:
         """Yield each pending pull that can be answered, with the steps to train before answering.
@@ -448,7 +471,9 @@ class DefaultLearner(Learner):
                 # Steps from before the last update are stale; alone they make momentum overshoot.
                 carried = record.carried_steps or 0
                 fresh = max(1, min(carried // 2, pull.delay_max))
-                steps_left = carried + fresh - int(self.state.steps[p])
+                steps_left = carried + fresh - self.state.new_steps(p)
+                if pull.partial:  # which never carries the newest step
+                    steps_left = max(steps_left, 2 - int(self.state.steps[p]))
                 yield pull, 0 if self._is_idle else steps_left
             elif not record.update_step and record.sent is None:
                 # The update was sent before this learner came. Otherwise the pull has overtaken it.
@@ -459,10 +484,25 @@ class DefaultLearner(Learner):
             record.pull = None
             self._copying.append(record)
         record.enter(State.COPYING)
-        record.sent = self._unmerged_work(record.index)
+        work = record.sent = self._work_in_answer(pull)
         self.state.residuals.pop(f"{SENT}{record.index}", None)
-        record.answer = PendingAnswer(pull, self._new_answer(record.index, pull.step))
+        message = self._new_answer(record.index, pull.step)
+        record.answer = PendingAnswer(pull, replace(message, steps=work.steps, tokens=work.tokens))
         return record.answer
+
+    def _work_in_answer(self, pull: Pull) -> Work:
+        """Return the unmerged work that an answer carries, and note the steps that it holds back.
+
+        Factors leave out most of the distance, so only a partial answer's dense slice counts.
+        """
+        state = self.state
+        p = pull.part
+        unmerged = self._unmerged_work(p)
+        if pull.form is None:
+            return unmerged
+        work = unmerged.in_one_of(pull.form.num_slices, state.settled_s[p])
+        state.held_steps[str(p)] = unmerged.steps - work.steps
+        return work
 
     async def _send_answers(self) -> None:
         """Send the copied fragments to the syncers; stop at a copy that may be an outlier."""
@@ -471,7 +511,8 @@ class DefaultLearner(Learner):
             if answer is None or answer.weights is None or self._has_suspect:
                 continue
             draft = self._draft(answer, answer.weights)
-            measure = draft.measure if self.ctx.encoding.keeps_error else None
+            is_drafted = self.ctx.encoding.keeps_error and not answer.pull.partial
+            measure = draft.measure if is_drafted else None
             self._has_suspect = await self.ctx.is_suspect(draft.slices, draft.weights, measure)
             if not self._has_suspect:
                 await self._send(record, draft)
@@ -483,13 +524,22 @@ class DefaultLearner(Learner):
     async def _send(self, record: FragmentRecord, draft: AnswerDraft) -> None:
         answer = record.answer
         assert answer is not None
-        await self.ctx.spend(MergeWork.ENCODE, draft.weights.numel())
-        if self.ctx.encoding.keeps_error:
+        part = self.fragments[record.index]
+        form = answer.pull.form
+        began_s = self.ctx.stopwatch_s() if form else 0.0
+        await spend_on(self.ctx, MergeWork.ENCODE, part.numel, form)
+        if form is not None:
+            given = draft.anchor, part, draft.weights, form
+            payload = await self.ctx.compute(partial_merge.encode_answer, *given)
+            sent = payload
+        elif self.ctx.encoding.keeps_error:
             payload = await self.ctx.compute(draft.payload, self._codec_for(answer))
             sent = payload
         else:
             sent = draft.weights
-            payload = await self._payload_of(self.fragments[record.index], sent)
+            payload = await self._payload_of(part, sent)
+        if self._may_be_partial:
+            self._tell_capacity(answer.pull, began_s)
         self._send_answer(answer.pull.sender, answer.message, payload)
         if answer.message.version >= answer.pull.version:  # an older version is never merged
             self.state.residuals[f"{SENT}{record.index}"] = sent
@@ -499,6 +549,18 @@ class DefaultLearner(Learner):
         record.enter(State.SENT)
         record.release()
 
+    def _tell_capacity(self, pull: Pull, began_s: float) -> None:
+        """Send a syncer the link's rate, and the time of the encoding that began at `began_s`."""
+        ctx = self.ctx
+        rank_s = 0.0
+        if pull.form is not None:
+            merge_s = 2 * (ctx.stopwatch_s() - began_s)  # the update takes about as long again
+            share = self.fragments[pull.part].numel / self.state.anchor.numel()
+            rank_s = time_of_a_rank(merge_s / share, pull.form.rank)
+        rate = ctx.link_rate(pull.sender)
+        capacity = Capacity(step=self.state.step, bytes_per_s=rate, rank_ns=round(rank_s * 1e9))
+        send(ctx, pull.sender, capacity)
+
     def _codec_for(self, answer: PendingAnswer) -> str:
         """Return an answer's codec: the run's own, or one with more bits for a special merge.
 
@@ -507,7 +569,8 @@ class DefaultLearner(Learner):
         ctx = self.ctx
         pull = answer.pull
         period = self.rule.schedule.period
-        usual = self.state.merge_gaps.get(str(pull.part), 0)
+        dense_steps = round(self.state.dense_ms / 1000 / self._step_s)
+        usual = max(self.state.merge_gaps.get(str(pull.part), 0), dense_steps)
         # Many local steps alone may mean a straggler, which more bits would delay further.
         steps = min(answer.message.steps, pull.step - pull.version)
         is_last = self._is_idle or (self._is_last_round and not self.length.steps_left())
@@ -525,6 +588,8 @@ class DefaultLearner(Learner):
             )
         if is_precise and answer.message.tokens:
             return precise_codec(ctx.encoding.codec, self.fragments[pull.part].numel)
+        if is_last and self.rule.by_interval is not None:
+            return unshortened(ctx.encoding.codec)
         return ctx.encoding.codec
 
     # -------------------------------------------------------------------------------------- updates
@@ -555,7 +620,7 @@ class DefaultLearner(Learner):
         record.answered_at = -1
         if update.version <= int(state.versions[p]):
             return
-        await self.ctx.spend(MergeWork.APPLY, part.numel)
+        await spend_on(self.ctx, MergeWork.APPLY, part.numel, state.form)
         merged = self._merged_tokens(update)
         steps = int(state.steps[p])
         sent = state.residuals.pop(f"{SENT}{p}", None)
@@ -569,7 +634,10 @@ class DefaultLearner(Learner):
         if is_stale or not includes_answer:
             # The steps are kept for the next merge. After a restart the update may have some of
             # them already, which then count twice.
-            age = max(steps, update.version - int(state.versions[p]))  # as after a pause
+            paused_steps = update.version - int(state.versions[p])
+            # Partial updates lack the other learners' held steps too, so those are not stale.
+            are_held_by_all = isinstance(update, StepUpdate) and state.partial
+            age = max(state.new_steps(p) if are_held_by_all else steps, paused_steps)
             sent = None
             work = Work(0, 0, state.settled_s[p]) if age <= age_max else None
         replaces = True
@@ -577,7 +645,8 @@ class DefaultLearner(Learner):
             keeps_progress = is_training or self.rule.blend or steps > work.steps
             replaces = not keeps_progress
         write = await self.ctx.compute(self._move_anchor, part, update.payload, sent, replaces)
-        record.update = PendingUpdate(update.version, write, merged, work)
+        holds_steps = not replaces and (sent is None or is_partial(sent, part.numel))
+        record.update = PendingUpdate(update.version, write, merged, work, holds_steps)
 
     def _move_anchor(
         self, part: Fragment, values: Tensor, sent: Tensor | None, replaces: bool
@@ -592,7 +661,9 @@ class DefaultLearner(Learner):
         blend = self.rule.blend
         if replaces or values.is_meta:
             return Write(part.slices, self._write_anchor(part, values), replaces=True)
-        if sent is not None and sent.dtype is torch.uint8:
+        if sent is not None and self._may_be_partial and is_partial(sent, part.numel):
+            change = partial_merge.advance_anchor(anchor, part, values, sent)
+        elif sent is not None and sent.dtype is torch.uint8:
             codec = codec_of_payload(sent, self.ctx.encoding.codec, part.numel)
             change = advance_anchor(anchor, part.slices, values, sent, codec)
         else:
@@ -613,13 +684,17 @@ class DefaultLearner(Learner):
                 self._buffers.note_stale()
                 state.stale_steps = self.rule.schedule.period
             replaced = update.replaced or self._unmerged_work(p)
-            self._settle(self.fragments[p], update.merged_tokens, replaced)
+            gap = update.version - int(state.versions[p])
+            interval = gap if str(p) in state.held_steps else 0
+            self._settle(self.fragments[p], update.merged_tokens, replaced, interval)
+            if not update.holds_steps:
+                state.held_steps.pop(str(p), None)
             needs_gaps = self.ctx.encoding.keeps_error or self.rule.by_interval
             if needs_gaps and state.versions[p]:  # first merges come early
-                state.merge_gaps[str(p)] = update.version - int(state.versions[p])
+                state.merge_gaps[str(p)] = gap
             state.versions[p] = update.version
             self._cost.count_update()
-            record.end_merge(carried_steps=int(state.steps[p]))
+            record.end_merge(carried_steps=state.new_steps(p))
             record.release()
         if updates:
             is_lost = any(update.replaced is None for _, update in updates)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -19,9 +20,12 @@ from torch import Tensor
 from gossamer.codec.base import LARGEST, check_encodable
 from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.kernels import Sections
+from gossamer.codec.partial import is_partial
 from gossamer.codec.payloads import kernels_with
-from gossamer.comm.checks import checksum, checksum_from_sums
+from gossamer.codec.registry import unshortened
+from gossamer.comm.checks import checksum, checksum_from_sums, checksum_of_runs
 from gossamer.comm.coding import Coding
+from gossamer.comm.syncers import partial_merge
 from gossamer.comm.syncers.answers import merged_weights
 from gossamer.comm.syncers.block_merge import EncodedMean
 from gossamer.comm.syncers.fragment_record import FragmentRecord
@@ -81,9 +85,11 @@ class UpdateSender:
 
     Attributes:
         is_precise: the current merge uses more bits; see `gossamer.comm.syncers.precision`.
+        is_last: it may be the fragment's last, so its rounding must not shorten it.
     """
 
     is_precise = False
+    is_last = False
 
     def __init__(
         self,
@@ -115,11 +121,27 @@ class UpdateSender:
         name = encoding.codec_down
         if self.is_precise and encoding.keeps_error_down:
             name = precise_codec(name, part.numel)
+        elif self.is_last:
+            name = unshortened(name)
         rounded = self._round_by_kernel(part, delta, name)
         if rounded is None:
             rounded = self._round_at_once(part, self._decoded(part, delta), name)
         state.residuals[_UNSENT], result = rounded
         state.unsent = [int(state.versions[part.index]), result]
+
+    def take_partial_step(
+        self, part: Fragment, answers: Sequence[Tensor], weights: Sequence[float]
+    ) -> None:
+        """Do `take_step` with the weighted mean of partial answers; the update has their format."""
+        state = self._state
+        error = self._kept_error(part, state.point[: part.numel])
+        payload, result = answers[0], 0
+        if error is not None:  # else the run is only timed
+            shares = [weight / sum(weights) for weight in weights]
+            payload = partial_merge.merge_answers(part, answers, shares, self._step, error)
+            result = checksum_of_runs(views_of(state.point, part.slices))
+        state.residuals[_UNSENT] = payload
+        state.unsent = [int(state.versions[part.index]), result % _CHECKSUMS]
 
     def _decoded(self, part: Fragment, delta: Tensor | EncodedMean) -> Tensor:
         if isinstance(delta, Tensor):
@@ -299,10 +321,14 @@ class StepReceiver:
     async def _merged(self, part: Fragment, update: StepUpdate) -> Tensor | None:
         """Return the weights that a step leads to; None if it is damaged, or they differ."""
         ctx = self._ctx
-        given = self._state.anchor, part.slices, update.payload
-        codec = codec_of_message(ctx, update, part.numel)
+        anchor = self._state.anchor
+        if ctx.encoding.has_partial_merges and is_partial(update.payload, part.numel):
+            subtract = partial(partial_merge.merged_weights, anchor, part, update.payload)
+        else:
+            codec = codec_of_message(ctx, update, part.numel)
+            subtract = partial(merged_weights, anchor, part.slices, update.payload, codec)
         try:
-            merged, result = await ctx.compute(merged_weights, *given, codec)
+            merged, result = await ctx.compute(subtract)
         except PayloadCorrupt as error:
             reject(ctx, update.sender, str(error))
             return None

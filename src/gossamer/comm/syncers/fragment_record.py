@@ -6,6 +6,7 @@ that says what may happen to the fragment next. `PaperLearner` uses only the rec
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
@@ -46,6 +47,16 @@ class Work(NamedTuple):
     tokens: int
     until_s: float
 
+    def in_one_of(self, num_slices: int, since_s: float) -> Work:
+        """Return the share of this work that a partial answer carries, which is never all."""
+        steps = max(0, min(math.ceil(self.steps / num_slices), self.steps - 1))
+        share = steps / max(1, self.steps)
+        return Work(
+            steps,
+            self.tokens * steps // max(1, self.steps),
+            since_s + share * (self.until_s - since_s),
+        )
+
 
 @dataclass
 class PendingAnswer:
@@ -63,6 +74,7 @@ class PendingUpdate(NamedTuple):
     write: Write
     merged_tokens: int  # of this learner
     replaced: Work | None  # None: the update overwrites all work so far
+    holds_steps: bool = False  # `LearnerState.held_steps` stay unmerged
 
 
 @dataclass(eq=False)

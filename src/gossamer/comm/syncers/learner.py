@@ -16,6 +16,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
+from gossamer.codec.partial import PartialFormat
 from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.syncers.downlink import UPDATES, StepReceiver, sends_steps
 from gossamer.comm.syncers.fragment_record import FragmentRecord, Work
@@ -72,6 +73,8 @@ class LearnerState(MethodState):
         merge_gaps: by fragment, the global steps between its last two merges; only where the
             learner keeps its rounding errors, or follows an `IntervalRule`.
         highest_rate: the highest inner learning rate at a report; only with `tells_rates`.
+        held_steps: by fragment, those of `steps` that partial answers have sent only as factors.
+        dense_ms, partial: those of the newest `Pull` on measured links.
     """
 
     update_base: ClassVar[str] = "anchor"
@@ -99,6 +102,18 @@ class LearnerState(MethodState):
     buffers_sent: dict[str, dict[str, int]] = field(default_factory=dict, metadata=OPTIONAL)
     merge_gaps: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
     highest_rate: float = field(default=0.0, metadata=OPTIONAL)
+    held_steps: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
+    dense_ms: int = field(default=0, metadata=OPTIONAL)
+    partial: list[int] = field(default_factory=list, metadata=OPTIONAL)
+
+    @property
+    def form(self) -> PartialFormat | None:
+        """The format of the newest pull; None for a dense one."""
+        return PartialFormat(*self.partial) if self.partial else None
+
+    def new_steps(self, p: int) -> int:
+        """Return a fragment's steps that no merge has had, not even as factors."""
+        return int(self.steps[p]) - self.held_steps.get(str(p), 0)
 
     def records(self) -> Iterator[FragmentRecord]:
         """Yield each fragment's `FragmentRecord`, rebuilt from the checkpoint's fields."""
@@ -106,8 +121,15 @@ class LearnerState(MethodState):
             name = str(p)
             pull = None
             if name in self.owed:
-                syncer, step, version, delay_max = self.owed[name]
-                pull = Pull(sender=syncer, step=step, part=p, version=version, delay_max=delay_max)
+                syncer, step, version, delay_max, *form = self.owed[name]
+                pull = Pull(
+                    sender=syncer,
+                    step=step,
+                    part=p,
+                    version=version,
+                    delay_max=delay_max,
+                    partial=tuple(form),
+                )
             yield FragmentRecord(
                 p,
                 answered_at=int(self.pulled[p]),
@@ -131,7 +153,13 @@ class LearnerState(MethodState):
             self.heard[p] = record.update_step
             self.asked[p] = record.first_pull_step
             if pull := record.pull:
-                self.owed[str(p)] = [pull.sender, pull.step, pull.version, pull.delay_max]
+                self.owed[str(p)] = [
+                    pull.sender,
+                    pull.step,
+                    pull.version,
+                    pull.delay_max,
+                    *pull.partial,
+                ]
             if record.sent is not None:
                 self.sent[str(p)] = list(record.sent)
             if record.carried_steps is not None:
@@ -177,6 +205,7 @@ class Learner(ABC):
             state.owner = ctx.worker
             state.steps.zero_()
             state.tokens.zero_()
+            state.held_steps = {}
             state.pulled.fill_(-1)
             state.asked.fill_(-1)
             if rule.in_step and not ctx.rules.awaits_earlier_merges:
@@ -391,10 +420,11 @@ class Learner(ABC):
             return gather(anchor, part.slices)
         return values
 
-    def _settle(self, part: Fragment, merged: int, replaced: Work) -> None:
+    def _settle(self, part: Fragment, merged: int, replaced: Work, interval: int = 0) -> None:
         """Subtract the work that an update has `replaced` from a fragment's unmerged counters.
 
-        The update includes `merged` of those tokens; the rest is recorded as discarded.
+        The update includes `merged` of those tokens; the rest is recorded as discarded. With
+        partial merges the steps of their `interval` differ from those of that work.
         """
         state = self.state
         p = part.index
@@ -405,7 +435,7 @@ class Learner(ABC):
         self._discard(part, overwritten * (until_s - state.settled_s[p]))
         self.ctx.encoding.settle(str(p), is_merged=merged > 0)
         if merged and steps and state.versions[p]:  # first merges come early, one after the other
-            self.ctx.record(EFFECTIVE_STEPS, float(steps))
+            self.ctx.record(EFFECTIVE_STEPS, float(interval or steps))
         if merged:
             self.unmerged.merged(p)
         else:

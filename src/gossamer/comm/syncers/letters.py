@@ -165,6 +165,12 @@ class LetterContext(Context, Mail, Protocol):
         It is 0 on a quiet link, and in simulations.
         """
 
+    def link_rate(self, peer: int) -> int:
+        """Return the bytes per second of a peer's recent payloads to this process; 0: unknown."""
+
+    def stopwatch_s(self) -> float:
+        """Return a time in seconds that, unlike `now`, also passes during `compute`."""
+
     def overhead_s(self) -> float:
         """Return the total time that copies and arithmetic have taken from training, or 0."""
 

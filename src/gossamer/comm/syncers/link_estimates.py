@@ -14,11 +14,16 @@ _START_STEPS = 7  # until a fast link has brought the first updates
 
 
 def observed_interval(state: LearnerState) -> float:
-    """Return the steps between two merges of a fragment, as they occur.
+    """Return the steps between two dense merges of a value, as they occur.
 
     Sites drift apart most in a run's first steps. So until an interval is complete, it is
     extrapolated from the fragments that have had their first merge.
+    With partial merges it is the length of a sweep.
     """
+    return _between_merges(state) * (state.form.num_slices if state.form else 1)
+
+
+def _between_merges(state: LearnerState) -> float:
     if state.merge_gaps:
         return median(state.merge_gaps.values())
     steps = int(state.steps.max())

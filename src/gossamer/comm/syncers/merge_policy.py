@@ -36,6 +36,7 @@ from gossamer.comm.syncers.precision import overdue_after
 from gossamer.comm.syncers.reports import Joined, Left
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.migrations.releases import NEWEST, Release, is_before
+from gossamer.mixing.merge import APART_STEPS
 from gossamer.mixing.schedule import Schedule
 
 OPEN_SHARE = 1 / 3  # of a syncer's values: enough for a merge in every third step
@@ -95,6 +96,8 @@ class AnswersRead(NamedTuple):
     fragment: int
     steps: Mapping[int, int]  # in each valid answer, by learner
     begun: Container[int]
+    is_partial: bool = False
+    lacks_weights: bool = False  # an answer was based on an older version
 
 
 class LateAnswer(NamedTuple):
@@ -191,6 +194,7 @@ class _Exchange:
         usual_steps: the most steps of a learner in the previous merge, unless that was overdue.
         answered: when the newest pull was sent that any learner has answered.
         was_special: the previous merge was overdue, or a learner's last.
+        lacked_weights: see `AnswersRead`, of the previous merge.
     """
 
     pulled: int | None = None
@@ -207,6 +211,7 @@ class _Exchange:
     usual_steps: int = 0
     answered: int = 0
     was_special: bool = False
+    lacked_weights: bool = False
 
     def missed(self, learner: int) -> int:
         return self.misses.get(str(learner), 0)
@@ -321,6 +326,22 @@ class MergePolicy:
         """Return the learners whose latest progress report is recent enough to count as alive."""
         return [learner for learner in self._reached if self._is_reporting(learner)]
 
+    def needs_dense(self, fragment: int) -> bool:
+        """Return whether a fragment's next merge must be dense, however slow the links are.
+
+        That holds for a last merge, and after so long an outage that the replicas may be apart. It
+        also holds while a learner is silent or behind: each merge that it misses costs it a
+        fragment's exact weights, and frequent merges would outdate those on their way.
+        """
+        exchange = self._exchanges[fragment]
+        unmerged_steps = self._now - (exchange.answered or self._now)  # unknown after a restart
+        may_be_apart = unmerged_steps > max(APART_STEPS, self._overdue_after(exchange))
+        learners = self.learners()
+        is_silent = not all(map(self._is_reporting, learners))
+        misses = max((e.missed(m) for e in self._exchanges for m in learners), default=0)
+        is_behind = misses >= _STRAGGLER_MISSES or any(e.lacked_weights for e in self._exchanges)
+        return exchange.is_last or may_be_apart or is_silent or is_behind
+
     def skips(self, learner: int, fragment: int) -> bool:
         """Return whether a slow learner is left out of a fragment's next update and pull.
 
@@ -364,7 +385,7 @@ class MergePolicy:
         self._is_requested = False
         if self._now - before > self._jitter():
             self._gap_ended = self._now  # the syncer was cut off, so the others were not silent
-        schedule = Schedule(len(self._sizes), self._pace_of_all().interval)
+        schedule = Schedule(len(self._sizes), self.wanted_interval())
         for step in range(before + 1, self._now + 1)[-self._round_steps :]:
             self._due += [
                 p for p in schedule.all_due(step) if p not in self._due and p in fragments
@@ -379,12 +400,21 @@ class MergePolicy:
         gains = [pace.gain_percent_max for pace in paces if pace.gain_percent_max is not None]
         return _Pace(interval, progress, min(rates, default=None), min(gains, default=None))
 
-    def _fastest_step_s(self) -> float:
+    def wanted_interval(self) -> int:
+        """Return the steps between two merges that a fast link would give."""
+        return self._pace_of_all().interval
+
+    def fastest_step_s(self) -> float:
+        """Return the duration of a global step."""
         return max(1e-6, min((self._step_s[m] for m in self._reached), default=_JITTER_S))
+
+    def speed_of(self, learner: int) -> float:
+        """Return the steps that a learner takes in a global step."""
+        return self.fastest_step_s() / max(1e-6, self._step_s[learner])
 
     def _jitter(self, learner: int | None = None) -> float:
         """Return the delay, in global steps, that is tolerated as a healthy learner's jitter."""
-        fastest_s = self._fastest_step_s()
+        fastest_s = self.fastest_step_s()
         slowness = 1.0 if learner is None else self._step_s[learner] / fastest_s
         steps = _JITTER_STEPS * slowness
         if not self._rule.has_data_weights:
@@ -497,7 +527,7 @@ class MergePolicy:
                 return []
             missing[learner] = Reason.NOT_BEGUN if late <= end_timeout else Reason.UNFINISHED
         timed_out = [m for m, why in missing.items() if why not in (Reason.LEFT, Reason.STRAGGLER)]
-        if any(age * self._fastest_step_s() < seen.stall_s(m) for m in timed_out):
+        if any(age * self.fastest_step_s() < seen.stall_s(m) for m in timed_out):
             return []
         return [ClosePull(seen.fragment, exchange.pulled, tuple(exchange.asked), missing)]
 
@@ -528,6 +558,7 @@ class MergePolicy:
         if answered:
             exchange.answered = exchange.pulled
         exchange.pulled = None
+        exchange.lacked_weights = read.lacks_weights
         exchange.previous_duration = exchange.age_at_newest
         has_timed_out = exchange.age_at_half is None
         if self._rule.has_data_weights:  # a silent learner must not lengthen later waits
@@ -558,8 +589,8 @@ class MergePolicy:
         overdue_steps = self._overdue_after(exchange)
         # By doubling, so that overloaded links become usual, and a second outage does not.
         exchange.usual_steps = min(steps, overdue_steps) or exchange.usual_steps
-        is_last = exchange.is_last
-        exchange.is_last = False
+        is_last = exchange.is_last and not read.is_partial  # which was open before the request
+        exchange.is_last = exchange.is_last and not is_last
         # Answers from before a pause get no momentum: the learners have already moved that far.
         paused = 0
         if self._rules.averages_after_pause:

@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Self, TypeVar
 from torch import Tensor
 
 from gossamer.codec import PLAIN, encoded
+from gossamer.codec.partial import PartialFormat
 from gossamer.comm.coding import Coding
 from gossamer.comm.syncers.letters import LOST, NOTHING, Letter, LetterContext, Mail
 from gossamer.comm.syncers.precision import codec_of_payload
@@ -217,7 +218,28 @@ class Pull(Message):
     kind = "pull"
     version: int
     delay_max: int  # steps on that version for which the answer may be held back
-    speedup_percent: int | None = None  # for learning-rate scaling: `Replica.speedup`
+    speedup_percent: int | None = None  # for learning-rate scaling: `Replica.speedup`; 0: none
+    dense_ms: int | None = None  # the time that the links need for a dense merge of the model
+    partial: tuple[int, ...] = ()  # see `form`
+
+    @property
+    def form(self) -> PartialFormat | None:
+        """The format of a partial answer; None for a dense one."""
+        return PartialFormat(*self.partial) if self.partial else None
+
+    def __post_init__(self) -> None:
+        is_complete = len(self.partial) == len(PartialFormat._fields)
+        if self.partial and not (is_complete and PartialFormat(*self.partial).is_valid):
+            raise PayloadCorrupt(f"a pull cannot ask for the format {self.partial[:8]}")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Capacity(Message):
+    """A learner's measurements at its local `step`, by which a syncer sizes the messages."""
+
+    kind = "capacity"
+    bytes_per_s: int  # from that syncer; 0: unknown
+    rank_ns: int  # its `time_of_a_rank` for the whole model; 0: unknown
 
 
 @dataclass(frozen=True, kw_only=True)

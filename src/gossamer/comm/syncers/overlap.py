@@ -15,6 +15,7 @@ from typing import Any
 from gossamer.comm.syncers import merge_policy
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.merge_policy import ClosePull, MergePolicy, OpenPull
+from gossamer.comm.syncers.message_size import MessageSizes
 from gossamer.comm.syncers.messages import LastMergeRequest, Pull, read_all, send
 from gossamer.comm.syncers.outer_step import Occasion
 from gossamer.comm.syncers.reports import Pulled, Reports
@@ -49,6 +50,7 @@ class OverlappedPulls:
     reports: Reports
     shards: ByFragment
     fragments: Sequence[Fragment]
+    sizes: MessageSizes | None = None  # None: all merges are dense
 
     async def next(self, merged_step: int) -> Pulled:
         """Request fragments as they become due, and return the first that is ready to be merged.
@@ -95,6 +97,8 @@ class OverlappedPulls:
             delay_max=action.delay_max,
             speedup_percent=self.reports.speedup_percent(self.policy.reporting()),
         )
+        if self.sizes is not None:
+            pull = self.sizes.sized(pull, part, self.policy)
         for learner in action.learners:
             send(self.ctx, learner, pull)
 
@@ -122,11 +126,14 @@ class OverlappedPulls:
             _log.log(
                 level, "merge of fragment %d, step %d, closed: %s", p, close.step, close.reason
             )
-            taken = [await shards.answer(learner, part, close.step) for learner in close.learners]
+            form = self.sizes.format_of(part) if self.sizes else None
+            taken = [await shards.answer(m, part, close.step, form) for m in close.learners]
             answers = [answer for answer in taken if answer is not None]
             steps = {answer.sender: answer.steps for answer in answers}
-            (occasion,) = self.policy.handle(merge_policy.AnswersRead(p, steps, begun))
+            lacks_weights = any(answer.version < shards.version(part) for answer in answers)
+            read = merge_policy.AnswersRead(p, steps, begun, form is not None, lacks_weights)
+            (occasion,) = self.policy.handle(read)
             assert isinstance(occasion, Occasion)
             occasion = occasion if ctx.rules.ends_with_merge else Occasion()
-            return Pulled(part, close.step, close.learners, answers, occasion)
+            return Pulled(part, close.step, close.learners, answers, occasion, form)
         return None

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from gossamer.codec.partial import PartialFormat
 from gossamer.comm.syncers import quorum
 from gossamer.comm.syncers.letters import LetterContext, next_doublings
 from gossamer.comm.syncers.messages import (
@@ -38,6 +39,7 @@ class Pulled(NamedTuple):
     learners: tuple[int, ...]
     answers: list[Answer]
     occasion: Occasion = Occasion()
+    form: PartialFormat | None = None  # of partial answers
 
 
 class Joined(NamedTuple):

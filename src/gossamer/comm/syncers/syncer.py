@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate
 from statistics import median_high
@@ -29,10 +29,12 @@ from gossamer.comm.syncers.block_merge import (
     payload_readers,
 )
 from gossamer.comm.syncers.buffer_merges import merge_buffers
-from gossamer.comm.syncers.downlink import UpdateSender
+from gossamer.comm.syncers.codec_costs import spend_on
+from gossamer.comm.syncers.downlink import KEPT_ERROR, UpdateSender
 from gossamer.comm.syncers.former_outer_step import FormerOuterStep
 from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.merge_policy import MergePolicy
+from gossamer.comm.syncers.message_size import MessageSizes, may_be_partial
 from gossamer.comm.syncers.messages import Answer
 from gossamer.comm.syncers.outer_step import FixedOuterStep, IntervalOuterStep, MergeKind, OuterStep
 from gossamer.comm.syncers.overlap import OverlappedPulls
@@ -132,6 +134,8 @@ class SyncerFragments:
         self._may_be_apart = False  # the replicas; see `weights_if_apart`
         self._are_apart = False
         self._share = 1.0  # of the merge under way; see `_share_of`
+        self._is_partial = False  # likewise
+        self._began_s = 0.0  # its arithmetic
         self._updates = UpdateSender(ctx, state, fragments, self._outer)
         self.shards: ByLearner | ByFragment
         if rule.beside:
@@ -155,11 +159,17 @@ class SyncerFragments:
             saved=saved,
             tells_speedup=rule.tells_speedup,
         )
+        self._sizes = None
+        if may_be_partial(ctx, fragments):
+            own = sum(part.numel for part in fragments if self.shards.merges(part))
+            self._sizes = MessageSizes(ctx, own, saved)
         self._pulls = None  # under the paper's rule
         if rule.due_steps is None:
             sizes = [round(part.numel * ctx.rules.size_scale) for part in fragments]
             policy = MergePolicy(rule, sizes, saved, ctx.rules, answer_widths(ctx.encoding))
-            self._pulls = OverlappedPulls(ctx, policy, self._reports, self.shards, fragments)
+            self._pulls = OverlappedPulls(
+                ctx, policy, self._reports, self.shards, fragments, self._sizes
+            )
 
     async def _meanwhile(self) -> None:
         await self.shards.serve()
@@ -240,6 +250,8 @@ class SyncerFragments:
         if self._ctx.rules.restores_any_merge:
             make_room(self._state, self.shards.learners())
         await self._ctx.compute(self.shards.restore, part, received)
+        if self._sizes:  # the error of partial merges is progress, which these weights may have
+            self._state.residuals.pop(f"{KEPT_ERROR}{part.index}", None)
         warn_of_restoring(self._ctx, received.sender)
         if self._tally is not None:
             self._tally.raise_to(received.total_tokens)
@@ -260,9 +272,14 @@ class SyncerFragments:
             return answers
         # Work on an older version would undo the merges since.
         answers = [answer for answer in answers if not self._is_behind(answer, pulled.part)]
-        await self._spend_on(answers, pulled.part)
-        self._outer.occasion = pulled.occasion
+        await self._spend_on(answers, pulled)
         kind, steps, *_ = pulled.occasion
+        self._is_partial = pulled.form is not None
+        if pulled.form is not None:  # a slice has the steps of a whole sweep
+            steps *= pulled.form.num_slices
+            answers = [self._by_speed(answer, steps) for answer in answers]
+        self._outer.occasion = pulled.occasion._replace(steps=steps)
+        self._updates.is_last = kind != MergeKind.USUAL and self._rule.by_interval is not None
         has_shared_data = self._ctx.data_weights is None
         self._may_be_apart = steps > APART_STEPS and has_shared_data and kind == MergeKind.OVERDUE
         self._share = 1.0
@@ -275,10 +292,23 @@ class SyncerFragments:
             self._updates.is_precise = kind != MergeKind.USUAL
         return answers
 
-    async def _spend_on(self, answers: Sequence[Answer], part: Fragment) -> None:
+    def _by_speed(self, answer: Answer, sweep_steps: int) -> Answer:
+        """Return a partial answer with the steps by which its data weight is divided.
+
+        Its own count is far lower during a joiner's first sweep, which would outweigh the others.
+        """
+        if self._ctx.data_weights is None or self._pulls is None:
+            return answer
+        steps = sweep_steps * self._pulls.policy.speed_of(answer.sender)
+        return replace(answer, steps=max(1, round(steps)))
+
+    async def _spend_on(self, answers: Sequence[Answer], pulled: Pulled) -> None:
+        numel = pulled.part.numel
+        if self._sizes:
+            self._began_s = self._ctx.stopwatch_s()
         if answers:
-            await self._ctx.spend(MergeWork.DECODE, len(answers) * part.numel)
-            await self._ctx.spend(MergeWork.STEP, part.numel)
+            await spend_on(self._ctx, MergeWork.DECODE, len(answers) * numel, pulled.form)
+            await spend_on(self._ctx, MergeWork.STEP, numel, pulled.form)
 
     def _share_of(self, answers: Sequence[Answer], part: Fragment) -> float:
         """Return the weighted share of the recently active learners that take part in a merge.
@@ -334,6 +364,9 @@ class SyncerFragments:
 
         `payloads` come from `outer_gradients`; the other arguments are those of `merge_fragment`.
         """
+        if self._is_partial:
+            self._updates.take_partial_step(part, payloads, weights)
+            return
         like = self._state.point[: part.numel]
         if self._may_be_apart and not like.is_meta:
             given = list(weights)
@@ -390,6 +423,9 @@ class SyncerFragments:
         for tokens, steps in merged:
             self._ctx.record("merged_tokens", float(tokens))
             self._ctx.record("merged_steps", float(steps))
+        if self._sizes and merged:
+            seconds = self._ctx.stopwatch_s() - self._began_s
+            self._sizes.note_merge(pulled.part, pulled.learners, seconds)
         if self._are_apart:
             self._ctx.warn_once(
                 "replicas apart",
@@ -406,6 +442,8 @@ class SyncerFragments:
         self._state.reports = self._reports.saved()
         if self._pulls:
             self._state.reports |= self._pulls.policy.saved()
+        if self._sizes:
+            self._state.reports |= self._sizes.saved()
         self._state.newest = part.index
         await self._ctx.checkpoint(self._state)
 

@@ -9,6 +9,7 @@ sender's saved state, and is not in the receiver's. (The rule is that of T. H. L
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
@@ -23,6 +24,7 @@ from gossamer.sim.network.flow import Flow, FlowState
 from gossamer.sim.network.links import SimNetwork
 from gossamer.sim.network.messages import digest, flow_from_json, flow_to_json
 from gossamer.utils.tensors import is_finite
+from gossamer.utils.throughput import MEASURED_BYTES_LEAST, Throughput
 
 
 @dataclass(eq=False, slots=True)
@@ -73,6 +75,7 @@ class SimLetters:
         self.boxes = [Letterbox() for _ in range(num_peers)]
         self._in_flight: dict[Flow, SentLetter] = {}
         self._leaving: dict[tuple[int, LetterKey], Flow] = {}  # by receiver: the newest
+        self._achieved = defaultdict[tuple[int, int], Throughput](Throughput)  # by both ends
         self._snapshot = 0  # the newest that was begun
         self._saved = [0] * num_peers  # the newest that each peer has saved its state for
         self._noted: list[SentLetter] | None = None  # sent before their sender's part of the newest
@@ -102,6 +105,8 @@ class SimLetters:
 
     def _arrive(self, flow: Flow, error: CommError | None) -> None:
         sent = self._in_flight.pop(flow, None)
+        if sent is not None and error is None:
+            self._measure(flow)
         if sent is None or sent.was_had:
             return
         src = sent.src
@@ -127,6 +132,18 @@ class SimLetters:
         received = Letter(src, letter.tag.step, letter.note or (), letter.payload.clone())
         self.boxes[dst].put(sent.key, received)
 
+    def _measure(self, flow: Flow) -> None:
+        """Count a payload from its first byte to its last, as a real receiver does."""
+        if flow.traffic.is_scaled and flow.num_bytes >= MEASURED_BYTES_LEAST:
+            since_ns = flow.started_ns + self._network.latency_ns(flow.src, flow.dst)
+            achieved = self._achieved[flow.src, flow.dst]
+            achieved.add(flow.num_bytes, since_ns / 1e9, flow.arrives_ns / 1e9)
+
+    def link_rate(self, src: int, dst: int) -> float | None:
+        """See `LetterContext.link_rate`."""
+        achieved = self._achieved.get((src, dst))
+        return None if achieved is None else achieved.recent_rate
+
     def arriving(self, dst: int) -> tuple[LetterKey, ...]:
         """See `Mail.arriving`."""
         return tuple(sorted({s.key for flow, s in self._in_flight.items() if flow.dst == dst}))
@@ -139,6 +156,15 @@ class SimLetters:
             self._network.cancel(flow)
 
     # ------------------------------------------------------------------------------- snapshots
+
+    def saved_rates(self) -> list[Any]:
+        """Return the measurements behind `link_rate` as JSON, for a snapshot that begins now."""
+        return [[*ends, achieved.saved()] for ends, achieved in sorted(self._achieved.items())]
+
+    def restore_rates(self, saved: list[Any]) -> None:
+        """Restore the measurements of `saved_rates`."""
+        for src, dst, achieved in saved:
+            self._achieved[src, dst].load(achieved)
 
     def begin_snapshot(self) -> None:
         """Note the letters that belong to a new snapshot, from now on."""

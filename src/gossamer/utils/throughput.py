@@ -7,6 +7,7 @@ together share the link, so their common time counts once. Time is passed in.
 from __future__ import annotations
 
 import math
+from typing import Any
 
 MEASURED_BYTES_LEAST = 1 << 14  # a smaller payload is read at once, whatever the link's rate
 
@@ -27,6 +28,15 @@ class Throughput:
         self._recent_bytes = 0.0
         self._recent_s = 0.0
         self._periods: list[tuple[float, float]] = []  # the newest that are counted; disjoint
+
+    def saved(self) -> list[Any]:
+        """Return the state that `recent_rate` depends on, as JSON."""
+        return [self._recent_bytes, self._recent_s, list(self._periods)]
+
+    def load(self, saved: list[Any]) -> None:
+        """Restore the state that `saved` has returned."""
+        self._recent_bytes, self._recent_s, periods = saved
+        self._periods = [(start, end) for start, end in periods]
 
     def add(self, num_bytes: int, since: float, until: float) -> None:
         """Count bytes that have arrived in a period, which may overlap earlier ones."""

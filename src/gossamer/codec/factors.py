@@ -1,0 +1,119 @@
+"""Two thin factors of a matrix, with three levels each.
+
+Most of the effect of a weight matrix's change lies in a few directions. Power iteration finds them,
+as in PowerSGD (Vogels et al. 2019). The right factor is fitted to the left one as that is rounded.
+With the level 0, a row that has not changed, as in an embedding, stays as it is.
+
+Each direction has a scale from 0 to 255, times one power of two for the matrix. So decoding sums
+small integers, which gives the same bits in any order, on any device, and with TF32 or bf16 inputs.
+The bits of encoding may differ between machines.
+
+Layout: the exponent, the scales, then each direction's left and right levels, five to a byte.
+"""
+
+from __future__ import annotations
+
+import math
+from functools import cache, lru_cache
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from gossamer.codec.ternary import DIGITS
+from gossamer.errors import EncodingError
+
+_THRESHOLD = 0.2  # of a direction's largest magnitude, as in `gossamer.codec.ternary`
+_SCALE_MAX = 255
+_EXPONENT_LEAST = -120  # products stay normal numbers, which no device flushes to zero
+_EXPONENT_MAX = 100  # and they stay finite
+_RIDGE = 1e-3  # rounded directions may be equal
+
+
+class Factors(NamedTuple):
+    """The matrix `left.T @ right`, as [rank, rows] and [rank, columns] in fp32."""
+
+    left: Tensor
+    right: Tensor
+
+
+def factor_bytes(rows: int, columns: int, rank: int) -> int:
+    """Return the size of a matrix's encoded factors."""
+    return 1 + rank + math.ceil(rank * (rows + columns) / DIGITS)
+
+
+def encode_factors(matrix: Tensor, rank: int, out: Tensor) -> Factors:
+    """Write the factors of an fp32 matrix to the bytes `out`, and return them as they are decoded.
+
+    Raises `EncodingError` if a value is not finite, or too large.
+    """
+    left = _levels(_leading_directions(matrix, rank))
+    gram = left @ left.T
+    gram.diagonal().add_(_RIDGE)
+    fitted = torch.linalg.inv_ex(gram).inverse @ (left @ matrix)
+    right = _levels(fitted)
+    scales = (fitted * right).sum(1) / right.abs().sum(1).clamp_(min=1)
+    exponent = _exponent_for(float(scales.max()))
+    scales.mul_(2.0**-exponent).round_()
+    out[0] = exponent - _EXPONENT_LEAST
+    out[1 : 1 + rank] = scales
+    out[1 + rank :] = _packed(torch.cat([left, right], 1))
+    return Factors(left * (scales * 2.0**exponent)[:, None], right)
+
+
+def decode_factors(payload: Tensor, rows: int, columns: int, rank: int) -> Factors:
+    """Return the factors in `factor_bytes` bytes. Any bytes give a finite product."""
+    exponent = min(int(payload[0]) + _EXPONENT_LEAST, _EXPONENT_MAX)
+    scales = payload[1 : 1 + rank].float() * 2.0**exponent
+    digits = _levels_by_byte(payload.device).index_select(0, payload[1 + rank :].int())
+    levels = digits.view(-1)[: rank * (rows + columns)].view(rank, -1)
+    return Factors(levels[:, :rows] * scales[:, None], levels[:, rows:])
+
+
+def _leading_directions(matrix: Tensor, rank: int) -> Tensor:
+    """Return an estimate of the leading left singular vectors, as [rank, rows]."""
+    start = _random_start(rank, matrix.shape[1], matrix.device)
+    right = _orthonormal(start @ matrix.T) @ matrix
+    right /= right.abs().max().clamp(min=2.0**_EXPONENT_LEAST)  # the next product squares the scale
+    return _orthonormal(right @ matrix.T)
+
+
+def _orthonormal(directions: Tensor) -> Tensor:
+    basis: Tensor = torch.linalg.qr(directions.T).Q
+    return basis.T
+
+
+@lru_cache(maxsize=32)
+def _random_start(rank: int, columns: int, device: torch.device) -> Tensor:
+    generator = torch.Generator().manual_seed(0)
+    start = torch.randn(rank, columns, generator=generator, dtype=torch.float32, device="cpu")
+    return start.to(device)
+
+
+def _levels(directions: Tensor) -> Tensor:
+    """Return -1, 0 or 1 for each value."""
+    steps = directions.abs().amax(1, keepdim=True).mul_(2 * _THRESHOLD)
+    return (directions / steps.clamp_(min=2.0**_EXPONENT_LEAST)).round_().clamp_(-1, 1)
+
+
+def _exponent_for(largest_scale: float) -> int:
+    if not largest_scale < 2.0**_EXPONENT_MAX:
+        raise EncodingError("factors: a value is not finite, or too large")
+    _, exponent = math.frexp(largest_scale / _SCALE_MAX)
+    return max(exponent, _EXPONENT_LEAST)
+
+
+def _packed(levels: Tensor) -> Tensor:
+    """Return each five levels as a number in base 3, the lowest digit first."""
+    digits = torch.nn.functional.pad(levels.flatten() + 1, (0, -levels.numel() % DIGITS))
+    return digits.view(-1, DIGITS) @ _places(levels.device)
+
+
+@cache
+def _places(device: torch.device) -> Tensor:
+    return torch.tensor([3**digit for digit in range(DIGITS)], dtype=torch.float32, device=device)
+
+
+@cache
+def _levels_by_byte(device: torch.device) -> Tensor:
+    return torch.arange(256, device=device)[:, None] // _places(device) % 3 - 1

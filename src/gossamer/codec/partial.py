@@ -1,0 +1,211 @@
+"""Partial payloads, of any size below a dense one: low-rank factors, and a dense slice of the rest.
+
+Each matrix travels as two factors (`gossamer.codec.factors`). What they miss follows in `ternary`,
+one of `num_slices` slices in each payload, so that a *sweep* of that many payloads covers all
+values. The sender must keep what a payload lacks, and add it to its next.
+
+Layout: the three numbers of the `PartialFormat`, then each tile's factors and dense values.
+A receiver knows a partial payload by its size.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from gossamer.codec.factors import Factors, decode_factors, encode_factors, factor_bytes
+from gossamer.codec.registry import codec_of
+from gossamer.codec.tiles import Tile, TileKind
+from gossamer.errors import EncodingError
+
+DENSE = codec_of("ternary")
+RANK_MAX = 32  # more adds less than the same bits in the slice
+SLICES_MAX = 255
+
+_REFERENCE_SIDE = 1024
+_FACTOR_SHARE = 0.7  # of a payload's bytes, at most
+SIZE_MAX = 2 / 3  # of a dense payload; a smaller saving is not worth the factors' CPU time
+
+
+class PartialFormat(NamedTuple):
+    """The content of a partial payload.
+
+    Args:
+        rank: that of a matrix of 1,024 x 1,024 values; others get as many bits for each value.
+        slice_index: the slice that is dense.
+    """
+
+    rank: int
+    num_slices: int
+    slice_index: int = 0
+
+    @property
+    def is_valid(self) -> bool:
+        return 0 < self.rank <= RANK_MAX and 0 <= self.slice_index < self.num_slices <= SLICES_MAX
+
+
+_HEADER_BYTES = len(PartialFormat._fields)
+
+
+@dataclass(frozen=True)
+class TileCodec:
+    """The encoding of one tile: factors of this `rank`, if any, and the values in `dense`."""
+
+    tile: Tile
+    rank: int
+    dense: slice
+
+    @classmethod
+    def of(cls, tile: Tile, form: PartialFormat) -> TileCodec:
+        if tile.kind == TileKind.THIN:
+            return cls(tile, 0, slice(0, tile.numel))
+        ends = (tile.numel * (form.slice_index + side) // form.num_slices for side in (0, 1))
+        mean_side = 2 * tile.numel / (tile.rows + tile.columns)
+        rank = max(1, round(form.rank * mean_side / _REFERENCE_SIDE))
+        return cls(tile, rank if tile.kind == TileKind.MATRIX else 0, slice(*ends))
+
+    @cached_property
+    def factor_bytes(self) -> int:
+        return factor_bytes(self.tile.rows, self.tile.columns, self.rank) if self.rank else 0
+
+    @cached_property
+    def num_dense(self) -> int:
+        return int(self.dense.stop - self.dense.start)
+
+    @cached_property
+    def num_bytes(self) -> int:
+        return self.factor_bytes + DENSE.num_bytes(self.num_dense)
+
+    def encode(self, values: Tensor, payload: Tensor) -> None:
+        """Write the encoding of a tile's flat fp32 values to `payload`. Raises `EncodingError`."""
+        rest = values[self.dense]
+        if self.rank:
+            matrix = values.view(self.tile.rows, -1)
+            factors = encode_factors(matrix, self.rank, payload[: self.factor_bytes])
+            rest = rest - self._product_in_slice(factors)
+        payload[self.factor_bytes :] = DENSE.encode(rest)
+
+    def _product_in_slice(self, factors: Factors) -> Tensor:
+        first_row, skipped = divmod(self.dense.start, self.tile.columns)
+        end_row = math.ceil(self.dense.stop / self.tile.columns)
+        rows = factors.left[:, first_row:end_row].T @ factors.right
+        return rows.view(-1)[skipped : skipped + self.num_dense]
+
+    def decode(self, payload: Tensor, out: Tensor) -> Tensor:
+        """Write a payload's values to `out`, with the same bits on all machines, and return it."""
+        if self.rank:
+            # Libraries differ in the signs of zeros, but no sum with a term of +0 is -0.
+            left, right = (pad(factor, (0, 0, 0, 1)) for factor in self._factors(payload))
+            torch.mm(left.T, right, out=out.view(self.tile.rows, -1))
+        else:
+            out.zero_()
+        out[self.dense].add_(self.dense_values(payload))
+        return out
+
+    def add_products(self, payloads: Sequence[Tensor], shares: Sequence[float], to: Tensor) -> None:
+        """Add each payload's product of factors, times its share, in one pass."""
+        if not self.rank:
+            return
+        lefts, rights = zip(*map(self._factors, payloads), strict=True)
+        scaled = [left * share for left, share in zip(lefts, shares, strict=True)]
+        to.view(self.tile.rows, -1).addmm_(torch.cat(scaled).T, torch.cat(rights))
+
+    def dense_values(self, payload: Tensor) -> Tensor:
+        """Return the values that a payload adds to its factors' product, in `dense`."""
+        values = payload.new_empty(self.num_dense, dtype=torch.float32)
+        DENSE.decode(payload[self.factor_bytes :], values)
+        return values
+
+    def is_finite(self, payload: Tensor) -> bool:
+        """Return whether a payload decodes to finite values."""
+        return math.isfinite(DENSE.largest_decoded(payload[self.factor_bytes :], self.num_dense))
+
+    def _factors(self, payload: Tensor) -> Factors:
+        shape = self.tile.rows, self.tile.columns
+        return decode_factors(payload[: self.factor_bytes], *shape, self.rank)
+
+
+@dataclass(frozen=True)
+class PartialCodec:
+    """The encoding of a vector of these tiles, in one format."""
+
+    tiles: tuple[Tile, ...]
+    form: PartialFormat
+
+    @classmethod
+    def of_payload(cls, tiles: tuple[Tile, ...], payload: Tensor) -> PartialCodec:
+        """Return a partial payload's codec. Raises `EncodingError` if it has another size."""
+        if not is_partial(payload, sum(tile.numel for tile in tiles)):
+            raise EncodingError(f"factors: got {payload.dtype} of shape {tuple(payload.shape)}")
+        codec = cls(tiles, PartialFormat(*payload[:_HEADER_BYTES].tolist()))
+        if not codec.form.is_valid or payload.numel() != codec.num_bytes:
+            raise EncodingError(f"factors: {payload.numel()} bytes do not fit {codec.form}")
+        return codec
+
+    def check_finite(self, payload: Tensor) -> None:
+        """Raise `EncodingError` unless a payload decodes to finite values."""
+        if not all(map(TileCodec.is_finite, self.of_tiles, self.split(payload))):
+            raise EncodingError("factors: a value is not finite")
+
+    @cached_property
+    def of_tiles(self) -> list[TileCodec]:
+        return [TileCodec.of(tile, self.form) for tile in self.tiles]
+
+    @property
+    def num_bytes(self) -> int:
+        return _HEADER_BYTES + sum(codec.num_bytes for codec in self.of_tiles)
+
+    def new_payload(self, device: torch.device) -> Tensor:
+        """Return a payload whose `body` is still to be written."""
+        payload = torch.empty(self.num_bytes, dtype=torch.uint8, device=device)
+        payload[:_HEADER_BYTES].copy_(torch.tensor(self.form, dtype=torch.uint8, device="cpu"))
+        return payload
+
+    def body(self, payload: Tensor) -> Tensor:
+        """Return the bytes of all tiles, as a view."""
+        return payload[_HEADER_BYTES:]
+
+    def split(self, payload: Tensor) -> Sequence[Tensor]:
+        """Return each tile's bytes, as views."""
+        return torch.split(self.body(payload), [codec.num_bytes for codec in self.of_tiles])
+
+
+def has_partial_form(name: str) -> bool:
+    """Return whether partial payloads can stand in for those of this codec."""
+    return name == DENSE.name
+
+
+def is_partial(payload: Tensor, numel: int) -> bool:
+    """Return whether a payload for `numel` values is smaller than a dense one."""
+    are_bytes = payload.dtype is torch.uint8 and payload.dim() == 1
+    return are_bytes and _HEADER_BYTES < payload.numel() < DENSE.num_bytes(numel)
+
+
+def format_for(tiles: tuple[Tile, ...], num_bytes: float, rank_max: int) -> PartialFormat | None:
+    """Return a format of about this size, or the smallest one; None if a dense payload is better.
+
+    Matrices get at least as many bytes as the thin tensors, so a vector of adapters stays dense.
+    """
+    whole = DENSE.num_bytes(sum(tile.numel for tile in tiles))
+    thin = sum(DENSE.num_bytes(tile.numel) for tile in tiles if tile.kind == TileKind.THIN)
+    free = max(num_bytes - thin, thin)
+    if thin + free > SIZE_MAX * whole:
+        return None
+    by_rank = _factor_bytes_by_rank(tiles)
+    rank = max(1, sum(size <= _FACTOR_SHARE * free for size in by_rank[:rank_max]))
+    for_slice = max(free - by_rank[rank - 1], (1 - _FACTOR_SHARE) * free)
+    num_slices = round((whole - thin) / for_slice)
+    return PartialFormat(rank, min(max(2, num_slices), SLICES_MAX))
+
+
+@lru_cache(maxsize=1024)
+def _factor_bytes_by_rank(tiles: tuple[Tile, ...]) -> list[int]:
+    codecs = (PartialCodec(tiles, PartialFormat(rank + 1, 1)) for rank in range(RANK_MAX))
+    return [sum(each.factor_bytes for each in codec.of_tiles) for codec in codecs]

@@ -1,0 +1,172 @@
+"""The size of a merge's messages: on slow links they shrink, so that merges stay frequent.
+
+Sites that merge rarely drift apart. If dense payloads would need far longer than the target
+interval, a syncer asks for partial ones (`gossamer.codec.partial`) that fill the slowest link for
+that time. Their rank is at most what the slowest process can compute in it.
+
+A syncer's first merges are partial on any link, as a dense one could hold an unmeasured link for
+hundreds of steps.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import asdict, dataclass, field, replace
+from statistics import median_low
+from typing import Any, NamedTuple
+
+from gossamer.codec.partial import DENSE, RANK_MAX, PartialFormat, format_for
+from gossamer.comm.syncers.letters import LetterContext
+from gossamer.comm.syncers.merge_policy import MergePolicy
+from gossamer.comm.syncers.messages import Capacity, Pull, read_all
+from gossamer.comm.syncers.partial_merge import tiles_in
+from gossamer.mixing.fragments import Fragment
+from gossamer.utils.throughput import MEASURED_BYTES_LEAST
+
+_log = logging.getLogger(__name__)
+
+_TARGET_STEPS = 12  # smaller messages at shorter intervals give no better model
+_TARGET_S_LEAST = 2.0  # shorter intervals depend on latency more than on size
+_FIRST_SIZE = 1 / 16
+_BYTES_LEAST = 1.5 * MEASURED_BYTES_LEAST  # or a link's recovery would go unnoticed
+_BUSY_SHARE = 0.9  # of the interval, for which a process may compute
+_RANK_LEAST = 8  # for less, the interval grows
+_FIXED_RANKS = 16  # a partial merge's passes over memory take as long as this much more rank
+_TIMES_KEPT = 5
+_FORGETTING = 0.98  # in each dense merge, so that processes which were slow are tried again
+
+
+class Budget(NamedTuple):
+    """The limits on a merge: its `size` as a share of a dense one, and its rank."""
+
+    size: float
+    rank: int
+
+
+def budget_for(*, wanted_steps: int, step_s: float, dense_s: float, rank_s: float) -> Budget:
+    """Return the limits with which merges keep their target interval.
+
+    Args:
+        wanted_steps: the interval that a fast link would give.
+        dense_s: the time that the links need for a dense merge of the model.
+        rank_s: the slowest process's `time_of_a_rank`; 0 if it is unknown.
+    """
+    computing_s = rank_s * (_FIXED_RANKS + _RANK_LEAST) / _BUSY_SHARE
+    target_s = max(max(_TARGET_STEPS, wanted_steps) * step_s, _TARGET_S_LEAST, computing_s)
+    rank = round(_BUSY_SHARE * target_s / rank_s) - _FIXED_RANKS if rank_s else RANK_MAX
+    return Budget(target_s / max(dense_s, target_s), min(rank, RANK_MAX))
+
+
+def time_of_a_rank(merge_time: float, rank: int) -> float:
+    """Return the time that one more rank would add to a partial merge that has taken this long."""
+    return merge_time / (_FIXED_RANKS + rank)
+
+
+def may_be_partial(ctx: LetterContext, fragments: Sequence[Fragment]) -> bool:
+    """Return whether a run has partial merges if its links are slow."""
+    if not ctx.encoding.has_partial_merges:
+        return False
+    least = _BYTES_LEAST / ctx.rules.size_scale
+    return any(format_for(tiles_in(part), least, RANK_MAX) for part in fragments)
+
+
+@dataclass
+class _Measured:
+    """The checkpointed state of `MessageSizes`; keys are indices as strings.
+
+    Args:
+        capacities: each learner's newest `Capacity.header`.
+        rank_s: the slowest process's `time_of_a_rank` for the whole model, in recent merges.
+        swept: the share of each fragment's sweep that is done.
+        formats: that of each fragment's newest pull, if it is partial.
+    """
+
+    has_merged: bool = False
+    capacities: dict[str, list[int]] = field(default_factory=dict)
+    rank_s: list[float] = field(default_factory=lambda: [0.0] * _TIMES_KEPT)
+    swept: dict[str, float] = field(default_factory=dict)
+    formats: dict[str, list[int]] = field(default_factory=dict)
+
+
+class MessageSizes:
+    """A syncer's measurements of links and processes, and its choice of each pull's format.
+
+    Args:
+        numel: the values in this syncer's fragments.
+        saved: the result of `saved`; empty for a syncer that starts.
+    """
+
+    def __init__(self, ctx: LetterContext, numel: int, saved: Mapping[str, Any]) -> None:
+        self._ctx = ctx
+        self._numel = numel
+        self._measured = _Measured(**deepcopy(saved.get("sizes", {})))
+
+    def saved(self) -> dict[str, Any]:
+        """Return the state for a checkpoint."""
+        return {"sizes": asdict(self._measured)}
+
+    def _dense_s(self, learners: Sequence[int]) -> float:
+        """Return the time of a dense merge on the slowest of these links; 0 if none is measured."""
+        rates = [self._ctx.link_rate(learner) for learner in learners]
+        rates += [bytes_per_s for bytes_per_s, _ in self._capacities(learners)]
+        num_bytes = DENSE.num_bytes(self._numel) * self._ctx.rules.size_scale
+        return max((num_bytes / rate for rate in rates if rate), default=0.0)
+
+    def _capacities(self, learners: Sequence[int]) -> list[list[int]]:
+        known = self._measured.capacities
+        for message in read_all(self._ctx, Capacity):
+            known[str(message.sender)] = list(message.header())
+        return [known[str(learner)] for learner in learners if str(learner) in known]
+
+    def format_of(self, part: Fragment) -> PartialFormat | None:
+        """Return the format of a fragment's newest pull; None for a dense one."""
+        numbers = self._measured.formats.get(str(part.index))
+        return PartialFormat(*numbers) if numbers else None
+
+    def sized(self, pull: Pull, part: Fragment, policy: MergePolicy) -> Pull:
+        """Return a new pull with its format, and the links' time."""
+        measured = self._measured
+        key = str(part.index)
+        dense_s = self._dense_s(policy.reporting())
+        form = None if policy.needs_dense(part.index) else self._fitting(part, policy, dense_s)
+        if form is not None:
+            index = round(measured.swept.get(key, 0) * form.num_slices) % form.num_slices
+            form = form._replace(slice_index=index)
+            measured.swept[key] = (index + 1) / form.num_slices
+            # After a slow dense merge, learners would else hold back their answers for long.
+            pull = replace(pull, delay_max=min(pull.delay_max, _TARGET_STEPS // 4))
+        measured.formats[key] = list(form or ())
+        text = "pull of fragment %d, step %d: %s, as a dense merge takes %.1f s"
+        _log.debug(text, part.index, pull.step, form or "dense", dense_s)
+        return replace(
+            pull,
+            speedup_percent=pull.speedup_percent or 0,  # only a header's last numbers may be absent
+            dense_ms=round(1000 * dense_s),
+            partial=tuple(form or ()),
+        )
+
+    def _fitting(self, part: Fragment, policy: MergePolicy, dense_s: float) -> PartialFormat | None:
+        size, rank = budget_for(
+            wanted_steps=policy.wanted_interval(),
+            step_s=policy.fastest_step_s(),
+            dense_s=dense_s,
+            rank_s=median_low(self._measured.rank_s),
+        )
+        if not self._measured.has_merged:
+            size = _FIRST_SIZE
+        least = _BYTES_LEAST / self._ctx.rules.size_scale
+        return format_for(tiles_in(part), max(least, size * DENSE.num_bytes(part.numel)), rank)
+
+    def note_merge(self, part: Fragment, learners: Sequence[int], seconds: float) -> None:
+        """Note a merge of these learners' answers, whose arithmetic has taken `seconds` here."""
+        measured = self._measured
+        measured.has_merged = True
+        form = self.format_of(part)
+        if form is None:
+            measured.rank_s = [_FORGETTING * each for each in measured.rank_s]
+            return
+        own_s = time_of_a_rank(seconds * self._numel / part.numel, form.rank)
+        others_s = [rank_ns / 1e9 for _, rank_ns in self._capacities(learners)]
+        measured.rank_s = [*measured.rank_s[1:], max([own_s, *others_s])]

@@ -1,0 +1,98 @@
+"""Partial payloads: their tiles, their size, and what their factors and slices hold."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import Tensor
+
+from gossamer.codec import decoded, encoded
+from gossamer.codec.factors import decode_factors, encode_factors, factor_bytes
+from gossamer.codec.partial import DENSE, PartialCodec, PartialFormat, TileCodec, format_for
+from gossamer.codec.registry import unshortened
+from gossamer.codec.tiles import Tile, TileKind, tiles_of
+from gossamer.errors import EncodingError
+
+MATRIX, EDGE, THIN = TileKind
+
+
+def normal(*shape: int, seed: int = 0) -> Tensor:
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
+
+
+def product(matrix: Tensor, rank: int) -> Tensor:
+    payload = torch.empty(factor_bytes(*matrix.shape, rank), dtype=torch.uint8)
+    sent = encode_factors(matrix, rank, payload)
+    left, right = decode_factors(payload, *matrix.shape, rank)
+    assert torch.equal(left, sent.left) and torch.equal(right, sent.right)
+    return left.T @ right
+
+
+@pytest.mark.parametrize("scale", [1e-25, 1, 1e15])
+def test_factors_find_a_few_directions_below_noise(scale: float) -> None:
+    signal = normal(200, 3) @ normal(3, 301, seed=1)
+    found = product(scale * (signal + 3 * normal(200, 301, seed=2)), 3) / scale
+    # Three levels keep 81 % of each factor's squared length.
+    assert (found - signal).square().sum() < 0.5 * signal.square().sum()
+
+
+def test_rows_that_have_not_changed_stay_zero() -> None:
+    matrix = torch.zeros(100, 80)
+    assert not product(matrix, 4).any()
+    matrix[::7] = normal(15, 80)
+    assert not product(matrix, 4)[matrix == 0].any()
+
+
+@pytest.mark.parametrize("value", [torch.nan, torch.inf, 1e36])
+def test_a_value_that_factors_cannot_hold_is_refused(value: float) -> None:
+    matrix = normal(70, 70)
+    matrix[3, 5] = value
+    with pytest.raises(EncodingError, match="not finite, or too large"):
+        product(matrix, 2)
+
+
+@pytest.mark.parametrize("exponent", [0, 120, 255])
+def test_any_factors_have_an_exact_product_even_from_bf16(exponent: int) -> None:
+    payload = (normal(factor_bytes(90, 70, 64)) * 1e4).long().to(torch.uint8)
+    payload[0] = exponent
+    left, right = decode_factors(payload, 90, 70, 64)
+    exact = left.bfloat16().double().T @ right.bfloat16().double()
+    assert exact.isfinite().all() and torch.equal((left.T @ right).double(), exact)
+
+
+def test_a_sweep_sends_most_of_each_slice() -> None:
+    rest = normal(99 * 101)
+    for index in range(7):
+        codec = TileCodec.of(Tile(MATRIX, 99, 101), PartialFormat(32, 7, index))
+        payload = torch.empty(codec.num_bytes, dtype=torch.uint8)
+        codec.encode(rest, payload)
+        rest -= codec.decode(payload, torch.empty_like(rest))
+    assert all(part.square().mean() < 0.3 for part in rest.chunk(7))
+
+
+def test_tiles_are_whole_rows_as_eight_ranks_hold_them() -> None:
+    sections = (4096, 4096, 0, 2**24), (100, 80, 30, 4010), (16, 900, 0, 14400), (1, 9, 0, 9)
+    cut = [(EDGE, 1, 50), (MATRIX, 49, 80), (EDGE, 1, 10)]
+    assert list(tiles_of(sections)) == [(MATRIX, 512, 4096)] * 8 + cut + [(THIN, 1, 14409)]
+
+
+@pytest.mark.parametrize("rank_max", [8, 32])
+@pytest.mark.parametrize("share", [0.02, 0.06, 0.3, 0.6])
+def test_a_format_has_about_the_size_that_is_asked_for(share: float, rank_max: int) -> None:
+    tiles = Tile(MATRIX, 1024, 1024), Tile(THIN, 1, 2048)
+    wanted = share * DENSE.num_bytes(1026 * 1024)
+    form = format_for(tiles, wanted, rank_max)
+    assert form.rank <= rank_max
+    assert PartialCodec(tiles, form).num_bytes == pytest.approx(wanted, rel=0.16)
+
+
+def test_adapters_and_nearly_fast_links_stay_dense() -> None:
+    assert format_for(tiles_of(((64, 4096, 0, 2**18),)), 1000, 32) is None
+    assert format_for((Tile(MATRIX, 512, 512),), 0.7 * DENSE.num_bytes(2**18), 32) is None
+
+
+@pytest.mark.parametrize("values", [normal(9999), normal(9999) ** 3, torch.full((999,), 0.3)])
+def test_a_last_payload_goes_as_far_as_its_values(values: Tensor) -> None:
+    payload = encoded(values, unshortened("ternary"))
+    sent = decoded(payload, "ternary", numel=len(values), like=values)
+    assert float(sent @ values / (values @ values)) == pytest.approx(1, abs=0.04)

@@ -1,0 +1,125 @@
+"""A partial merge loses nothing, and leaves all processes and ranks with the same bits."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from gossamer.codec.partial import PartialFormat
+from gossamer.comm.checks import checksum_of_runs
+from gossamer.comm.syncers.message_size import budget_for
+from gossamer.comm.syncers.outer_step import IntervalOuterStep, Occasion
+from gossamer.comm.syncers.partial_merge import (
+    advance_anchor,
+    encode_answer,
+    merge_answers,
+    merged_weights,
+)
+from gossamer.errors import PayloadCorrupt
+from gossamer.mixing.fragments import equal_fragments
+from gossamer.outer.interval_rule import IntervalRule
+from gossamer.outer.rule import OuterValues
+from gossamer.sharding import gathered
+from gossamer.training.layout import ParameterLayout, gather, views_of
+from harnesses.shard_groups import shard_groups, sharded
+
+LAYOUT = ParameterLayout.of(nn.ModuleList([nn.Linear(97, 331), nn.Conv2d(9, 71, 3), nn.GRU(5, 3)]))
+PART = equal_fragments(LAYOUT, 2)[1]  # with a cut through a row, and tiles in several slices
+FORM = PartialFormat(32, 4, 1)
+
+
+def normal(numel: int, seed: int) -> Tensor:
+    return torch.randn(numel, generator=torch.Generator().manual_seed(seed))
+
+
+def outer_step(weights: Tensor, momentum: float) -> IntervalOuterStep:
+    rule = IntervalRule(momentum, lowers_inner_rate=True)
+    given = weights, torch.zeros_like(weights), OuterValues(1, 0), Occasion(steps=100)
+    return IntervalOuterStep(*given, rule=rule)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_sweeps_lead_all_to_the_weighted_mean(dtype: torch.dtype) -> None:
+    point, *anchors = (normal(LAYOUT.numel, 0).to(dtype) for _ in range(3))
+    weights = [normal(PART.numel, seed).to(dtype) for seed in (1, 2)]
+    mean = 0.25 * weights[0] + 0.75 * weights[1]
+    outer, error = outer_step(point, 0), torch.zeros(PART.numel, dtype=torch.bfloat16)
+    learners = list(zip(anchors, weights, strict=True))
+    for merge in range(30):
+        form = PartialFormat(32, 3, merge % 3)
+        answers = [encode_answer(anchor, PART, own, form) for anchor, own in learners]
+        update = merge_answers(PART, answers, [0.25, 0.75], outer, error)
+        for (anchor, own), answer in zip(learners, answers, strict=True):
+            merged, checksum = merged_weights(anchor, PART, update)
+            own.add_(advance_anchor(anchor, PART, merged, answer))
+            assert torch.equal(anchor, point)
+            assert checksum == checksum_of_runs(views_of(point, PART.slices))
+    for found in *weights, gather(point, PART.slices):
+        assert found.dist(mean) < 0.03 * mean.norm()
+
+
+def test_only_the_slice_gets_nesterovs_momentum() -> None:
+    answer = encode_answer(torch.zeros(LAYOUT.numel), PART, normal(PART.numel, 1), FORM)
+
+    def further_steps(momentum: float) -> Tensor:
+        outer, error = outer_step(torch.zeros(LAYOUT.numel), momentum), torch.zeros(PART.numel)
+        totals = []
+        for _ in range(2):
+            merge_answers(PART, [answer], [1.0], outer, error)
+            totals.append(gather(outer.weights, PART.slices) - error)
+        return torch.stack(totals)
+
+    first, both = further_steps(0.5) - further_steps(0)
+    assert 0.1 < (first.abs() > 1e-4).float().mean() < 1 / 4
+    torch.testing.assert_close(both, first * (0.5 + 0.75) / 0.5)
+
+
+@pytest.mark.parametrize("ranks", [2, 5])
+def test_a_sites_ranks_get_the_bits_of_one_process(ranks: int) -> None:
+    def merge(anchor: Tensor, weights: Tensor) -> list[object]:
+        answer = encode_answer(anchor, PART, gather(weights, PART.slices), FORM)
+        update = encode_answer(weights, PART, gather(anchor, PART.slices), FORM)
+        merged, checksum = merged_weights(anchor, PART, update)
+        change = advance_anchor(anchor, PART, merged, answer)
+        return [checksum, *(gathered(each).tolist() for each in (answer, change, anchor))]
+
+    vectors = normal(LAYOUT.numel, 0), normal(LAYOUT.numel, 1)
+    sizes = [slot.numel for slot in LAYOUT.slots]
+    with shard_groups(ranks) as (group, *_):
+        assert merge(*(sharded(group, each, sizes) for each in vectors)) == merge(*vectors)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda payload: payload[:-1],
+        lambda payload: payload[:2],
+        lambda payload: payload.float(),
+        lambda payload: payload.index_fill(0, torch.tensor(1), 0),  # no slices
+        lambda payload: payload.index_fill(0, torch.tensor(2), 4),  # a slice beyond the last
+        lambda payload: payload.index_fill(0, torch.arange(3, len(payload)), 255),  # NaN scales
+    ],
+)
+def test_a_damaged_payload_changes_no_weights(damage) -> None:
+    anchor = normal(LAYOUT.numel, 0)
+    payload = encode_answer(anchor, PART, normal(PART.numel, 1), FORM)
+    with pytest.raises(PayloadCorrupt):
+        merged_weights(anchor, PART, damage(payload))
+    assert torch.equal(anchor, normal(LAYOUT.numel, 0))
+
+
+@pytest.mark.parametrize(
+    ("changed", "size", "rank"),
+    [
+        ({}, 0.1, 32),
+        ({"dense_s": 5}, 1, 32),
+        ({"wanted_steps": 60}, 0.5, 32),
+        ({"step_s": 0.001}, 1 / 60, 32),
+        ({"rank_s": 0.3}, 0.1, 20),
+        ({"rank_s": 0.9}, 0.2, 8),
+    ],
+)
+def test_the_link_sets_the_size_and_the_cpu_the_rank(changed, size: float, rank: int) -> None:
+    usual = {"wanted_steps": 3, "step_s": 1, "dense_s": 120, "rank_s": 0}
+    assert budget_for(**usual | changed) == pytest.approx((size, rank))

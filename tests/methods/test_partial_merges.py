@@ -1,0 +1,132 @@
+"""Simulated runs of the default method, on links that are too slow for frequent dense merges."""
+
+from __future__ import annotations
+
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import gossamer as gm
+from gossamer.comm.syncers.message_size import MessageSizes
+from gossamer.comm.syncers.messages import Pull
+from gossamer.methods import PRESETS
+from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
+from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt, Outage
+from gossamer.sim.network.letters import SimLetters
+from gossamer.tasks.toy import TinyMLP
+from harnesses.accounts import AccountedDiLoCo
+from harnesses.decoupled_runs import QUIET, mean, total
+from harnesses.stops import assert_same, interrupted
+from harnesses.tiers import scheduled
+
+pytestmark = pytest.mark.extended
+
+TASK = TinyMLP(128, 128, 72)
+SETTINGS = PRESETS["recommended"][1] | {"fragments": 4}
+
+
+def run(method: gm.Method | None = None, link: str = "50Mbit/s", **more: Any) -> Any:
+    """Return a run in which a dense merge takes 66 steps."""
+    given = {
+        "workers": 2,
+        "rounds": 5,
+        "timing": gm.Timing(step_time=1.0, parameters=10**9, ranks=8),
+        "network": gm.Network(bandwidth=link),
+        "training": gm.Training(learning_rate=0.003),
+    }
+    method = method or gm.DecoupledDiLoCo(**SETTINGS)
+    return gm.simulate(method=method, task=TASK, measure=QUIET, **given | more)
+
+
+undisturbed = cache(run)
+
+
+def loss_of(result: Any) -> float:
+    model = TASK.build()
+    model.load_state_dict(result.averaged)
+    with torch.no_grad():
+        return float(sum(TASK.loss(model, batch) for batch in TASK.eval_batches()))
+
+
+@pytest.fixture
+def pulls(monkeypatch: pytest.MonkeyPatch) -> list[Pull]:
+    sent, sized = [], MessageSizes.sized
+    monkeypatch.setattr(MessageSizes, "sized", lambda *a: sent.append(sized(*a)) or sent[-1])
+    return sent
+
+
+def test_merges_stay_frequent_and_the_last_has_all_work(caplog) -> None:
+    result = undisturbed()
+    assert "cannot carry" not in caplog.text
+    dense = run(gm.DecoupledDiLoCo(**SETTINGS | {"codec": "ternary"}))
+    assert mean(result, EFFECTIVE_STEPS) < 0.5 * mean(dense, EFFECTIVE_STEPS)
+    assert total(result, "merged_tokens") == pytest.approx(4 * result.summary["samples"])
+    assert total(result, "exact_updates") == 0
+    assert result.summary["time_s"] < 150 + 2 * 66
+    assert loss_of(result) < 1.1 * loss_of(dense)
+
+
+def test_a_fast_link_is_dense_once_it_is_measured(pulls: list[Pull]) -> None:
+    run(link="10Gbit/s", rounds=1, numerics="none")
+    assert pulls[0].partial and len(pulls) > 12
+    assert not any(pull.partial for pull in pulls[4:])
+
+
+def test_a_stored_run_of_an_earlier_release_stays_dense(pulls: list[Pull]) -> None:
+    run(gm.DecoupledDiLoCo(**SETTINGS, began_with="0.8.0"), rounds=1, numerics="none")
+    assert not pulls
+
+
+def test_few_cores_lower_the_rank(pulls: list[Pull]) -> None:
+    timing = gm.Timing(step_time=1.0, parameters=2 * 10**9, ranks=8, syncer_cores=1)
+    run(link="100Mbit/s", timing=timing, rounds=4, numerics="none")
+    assert max(pull.form.rank for pull in pulls if 70 < pull.step < 110) < 16
+
+
+def test_a_link_that_slows_down_and_recovers_is_followed(pulls: list[Pull], monkeypatch) -> None:
+    send = SimLetters.send
+
+    def slowly(letters: SimLetters, src: int, letter: Any, num_bytes: int) -> None:
+        capacity = letters._network._paths.capacity
+        first[:] = first or capacity
+        is_slow = pulls and 60 < pulls[-1].step < 240
+        capacity[:] = [rate // 5 if is_slow else rate for rate in first]
+        send(letters, src, letter, num_bytes)
+
+    first: list[int] = []
+    monkeypatch.setattr(SimLetters, "send", slowly)
+    run(link="300Mbit/s", rounds=14, numerics="none")
+    for start, is_partial in (20, False), (200, True), (370, False):
+        recent = [pull for pull in pulls if start <= pull.step < start + 40]
+        assert len(recent) >= 8
+        assert {bool(pull.partial) for pull in recent} == {is_partial}
+
+
+def test_a_stopped_simulation_continues_bit_for_bit(tmp_path: Path) -> None:
+    interrupted(run, tmp_path, 2)
+    assert_same(run(resume=tmp_path), undisturbed())
+
+
+DISTURBED = {
+    "spread syncers": ({"syncers": 2, "syncers_at": "sites"}, Faults()),
+    "a drain": ({}, Faults(leaves=[LeaveAt(worker=1, start=80)])),
+    "an outage": ({}, Faults(outages=[Outage(worker=1, start=60, duration=20)])),
+    "a lost site": ({}, Faults(crashes=[CrashAt(worker=1, start=105)])),
+    "a killed syncer": ({}, Faults(crashes=[CrashAt(worker=2, start=105, return_after=5)])),
+}
+
+
+@pytest.mark.parametrize(
+    "case", ["spread syncers", "a drain", "a killed syncer", *scheduled("an outage", "a lost site")]
+)
+def test_each_token_counts_once_and_the_model_is_good(case: str) -> None:
+    settings, faults = DISTURBED[case]
+    method = AccountedDiLoCo(**SETTINGS | settings)
+    result = run(method, faults=faults)
+    method.accounts.check(result)
+    assert total(result, OVERWRITTEN_STEPS) == 0 or case == "an outage"
+    assert (total(result, "lost_tokens") > 0) == (case == "a lost site")
+    assert loss_of(result) < 1.5 * loss_of(undisturbed())
