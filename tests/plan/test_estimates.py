@@ -159,7 +159,8 @@ def test_a_plan_has_the_interval_and_the_last_merge_of_the_preset(
     ).summary["records"]  # fmt: skip
     planned = estimate(asked, "recommended")
     steps, end_s = (records[name]["mean"] for name in ("effective_inner_steps", "last_merge_s"))
-    assert (planned.effective_steps, planned.end_s) == pytest.approx((steps, end_s), rel=0.25)
+    interval = planned.merge_size * planned.effective_steps
+    assert (interval, planned.end_s) == pytest.approx((steps, end_s), rel=0.25)
 
 
 def test_frequent_merges_pause_a_planned_run_for_a_twentieth_at_most() -> None:

@@ -588,7 +588,7 @@ class DefaultLearner(Learner):
             )
         if is_precise and answer.message.tokens:
             return precise_codec(ctx.encoding.codec, self.fragments[pull.part].numel)
-        if is_last and self.rule.by_interval is not None:
+        if is_last and self._may_be_partial:  # it may carry a whole sweep
             return unshortened(ctx.encoding.codec)
         return ctx.encoding.codec
 

@@ -279,7 +279,7 @@ class SyncerFragments:
             steps *= pulled.form.num_slices
             answers = [self._by_speed(answer, steps) for answer in answers]
         self._outer.occasion = pulled.occasion._replace(steps=steps)
-        self._updates.is_last = kind != MergeKind.USUAL and self._rule.by_interval is not None
+        self._updates.is_last = kind != MergeKind.USUAL and self._sizes is not None
         has_shared_data = self._ctx.data_weights is None
         self._may_be_apart = steps > APART_STEPS and has_shared_data and kind == MergeKind.OVERDUE
         self._share = 1.0
