@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -75,8 +76,18 @@ def test_a_page_has_the_table_of_the_presets_on_slow_links() -> None:
     assert table in (ROOT / "docs" / "performance.md").read_text("utf-8")
 
 
-def test_the_picture_and_its_table_come_from_the_stored_curves(tmp_path: Path) -> None:
-    table = output_of(str(FOLDER / "curves.py"), "--show", "--out", str(tmp_path / "curves.svg"))
-    assert "Gossamer, four sites" in table
-    assert table in (ROOT / "docs" / "performance.md").read_text("utf-8")
-    assert "Gossamer, four sites" in (tmp_path / "curves.svg").read_text("utf-8")
+def texts_in(picture: Path) -> list[str]:
+    return re.findall(r">([^<]+)</text>", picture.read_text("utf-8"))
+
+
+def test_the_readme_has_the_picture_of_the_stored_runs(tmp_path: Path) -> None:
+    output_of(str(FOLDER / "picture.py"), "--out", str(tmp_path / "drawn.svg"))
+    texts = texts_in(tmp_path / "drawn.svg")
+    assert {"160 min", "40 min"} <= set(texts)  # 2,400 steps of 4 s, and a quarter of them
+    assert texts == texts_in(ROOT / "docs" / "images" / "same_model.svg")
+
+
+def test_the_readme_has_the_planners_table() -> None:
+    table = output_of(str(ROOT / "benchmarks" / "when_sites_pay.py"))
+    assert "200 Mbit/s" in table
+    assert table in (ROOT / "README.md").read_text("utf-8")

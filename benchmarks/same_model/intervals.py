@@ -1,4 +1,4 @@
-"""A merge's interval depends on the model's size: simulate the five jobs with their true shapes.
+"""A merge's interval depends on the model's size: simulate the jobs with their true shapes.
 
     python benchmarks/same_model/intervals.py [JOB ...]
 
@@ -98,7 +98,7 @@ def main() -> None:
         run, plan = simulated(job), planned(job)
         share = run.end_s / (job.steps * divided_step_s(job))
         print(
-            f"| {name} | {run.interval:.1f} ({plan.interval:.1f}) "
+            f"| {job.describe()} | {run.interval:.1f} ({plan.interval:.1f}) "
             f"| {run.end_s:.0f} ({plan.end_s:.0f}) | {100 * share:.1f} % "
             f"| {run.step_bytes / 1e6:.0f} ({plan.step_bytes / 1e6:.0f}) |"
         )

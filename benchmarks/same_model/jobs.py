@@ -56,6 +56,11 @@ class Job:
         """The number of trained parameters."""
         return sum(rows * columns for rows, columns in self.tensor_shapes())
 
+    def describe(self) -> str:
+        """Return the job in words, for a table."""
+        trained = f"LoRA of rank {self.lora}" if self.lora else f"{self.parameters / 1e9:.2g}B"
+        return f"{trained}, {self.sites} sites, {self.bits_per_s / 1e9:g} Gbit/s"
+
     def method(self) -> gm.Method:
         """Return the default method, with its syncer at site 0."""
         return gm.build_method("recommended", {"syncers_at": "sites"})

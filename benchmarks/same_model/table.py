@@ -1,4 +1,4 @@
-"""The model that sites give, beside that of the program alone.
+"""The model that sites give on fast links, beside that of the program alone.
 
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/table.py [TASK ...]
 
@@ -14,7 +14,7 @@ seeds, with half their range, and their number unless it is three.
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import mean
@@ -22,12 +22,13 @@ from statistics import mean
 from results import RESULTS, SEEDS, Results
 from runs import DEFAULT, GROW, Run
 
-from tasks import TASKS, USUAL
+from tasks import ADAMW, TASKS, USUAL
 
-SMALL_BATCHES = ("transformer", "bert_full")
-HARD_TASKS = ("transformer_64", "bert_full_32", "cnn_sgd_128")
+MAIN_TASKS = [name for name, task in USUAL.items() if task.optimizer_type is ADAMW]
+HARD_TASKS = ("transformer_64", "bert_full_32")
 REAL_TASKS = ("bert_full_32", "pythia_full_16")
 PRESETS = ("factored_gossip-auto", "gasloc-auto")
+OUTCOME = ("times as fast", "loss", "one machine's loss")
 
 Figure = Callable[[Run], float | None]
 
@@ -89,52 +90,44 @@ def print_head(*cells: str) -> None:
     print("|---" * len(cells) + "|")
 
 
-def _speed_text(speed: float | None) -> str:
-    return "" if speed is None else f"{speed:#.2g}"
+def _loss_text(cells: Cells, run: Run) -> str:
+    """Return a run's mean loss; the share beside it has the spread, paired by seed."""
+    return cells.text(cells.value, run, 3).partition("±")[0]
 
 
-def _main_runs(name: str) -> Iterator[Run]:
-    """Yield the default's runs of a task in the main table."""
-    link = TASKS[name].job
-    if name not in USUAL:
-        yield Run(name, 4, DEFAULT, case=link)
-        return
-    for sites in 2, 4, 8:
-        yield Run(name, sites, DEFAULT, case="D" if link == "D" else "A")
-    if link != "D":
-        yield Run(name, 4, DEFAULT, case="C")
+def _outcome(cells: Cells, run: Run) -> list[str]:
+    """Return the cells under `OUTCOME`."""
+    speed = cells.text(cells.speed, run, 1).partition("±")[0]
+    return [speed, _loss_text(cells, run), _loss_text(cells, cells.alone(run))]
+
+
+def _fast_run(cells: Cells, name: str, sites: int = 4) -> Run:
+    """Return the default's run on a link that is fast for the task's trained parameters."""
+    job = "D" if TASKS[name].job == "D" else "A"
+    return cells.results.tuned(Run(name, sites, DEFAULT, case=job))
+
+
+def _print_batches(cells: Cells, heading: str, runs: list[tuple[object, Run]]) -> None:
+    shares = "**share, batch divided**", "share, batch whole"
+    print_head("task", heading, *OUTCOME, *shares, "moved", "forgot")
+    for label, run in runs:
+        divided = cells.text(cells.share, run)
+        whole = cells.text(cells.share, replace(run, method=GROW))
+        ratios = [cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot")]
+        print_row(run.task, label, *_outcome(cells, run), divided, whole, *ratios)
 
 
 def print_shares(cells: Cells, names: Sequence[str]) -> None:
-    columns = "steps between merges", "**default**", "`grow`", "moved", "forgot"
-    print_head("task", "link", "sites", *columns, "speed", "DDP's speed")
-    for name in names:
-        for run in map(cells.results.tuned, _main_runs(name)):
-            interval = cells.value(run, "interval")
-            share = cells.text(cells.share, run)
-            grown = cells.text(cells.share, replace(run, method=GROW)) if name in USUAL else ""
-            ratios = [cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot")]
-            speeds = cells.speed(run), run.job.step_s / run.ddp_step_s
-            steps = f"{interval:.0f}" if interval else ""
-            print_row(
-                name, run.case, run.sites, steps, share, grown, *ratios, *map(_speed_text, speeds)
-            )
+    runs = [(sites, _fast_run(cells, name, sites)) for name in names for sites in (2, 4, 8)]
+    _print_batches(cells, "sites", runs)
 
 
 def print_presets(cells: Cells, names: Sequence[str]) -> None:
-    head = ["task", "**default**", "speed"]
-    for preset in PRESETS:
-        head += f"`{preset}`", "speed"
-    print_head(*head)
-    for name in names:
-        if name not in USUAL or TASKS[name].job == "D":
-            continue
-        row = []
-        for method in DEFAULT, *PRESETS:
-            run = cells.results.tuned(Run(name, 4, method, case="A"))
-            row.append(cells.text(cells.share, run))
-            row.append(_speed_text(cells.speed(run)))
-        print_row(name, *row)
+    print_head("task", "preset", *OUTCOME, "**share**")
+    for name in (name for name in names if TASKS[name].job != "D"):
+        for preset in PRESETS:
+            run = replace(_fast_run(cells, name), method=preset)
+            print_row(name, f"`{preset}`", *_outcome(cells, run), cells.text(cells.share, run))
 
 
 def _hard_runs(run: Run) -> dict[str, Run]:
@@ -147,21 +140,18 @@ def _hard_runs(run: Run) -> dict[str, Run]:
 
 
 def print_hard_cases(cells: Cells, names: Sequence[str]) -> None:
-    print_head("task", "case", "**default**", "`grow`", "moved", "forgot")
+    runs: list[tuple[object, Run]] = []
     for name in (name for name in names if name in HARD_TASKS):
-        usual = cells.results.tuned(Run(name, 4, DEFAULT, case="A"))
-        for label, run in _hard_runs(usual).items():
-            shares = [cells.text(cells.share, each) for each in (run, replace(run, method=GROW))]
-            ratios = [cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot")]
-            print_row(name, label, *shares, *ratios)
+        runs += _hard_runs(_fast_run(cells, name)).items()
+    _print_batches(cells, "case", runs)
 
 
 def print_real(cells: Cells, names: Sequence[str]) -> None:
-    print_head("task", "real processes", "simulated", "simulated as the large job")
+    print_head("task", "loss of real processes", "simulated", "simulated as the large job")
     for name in (name for name in names if name in REAL_TASKS):
-        run = cells.results.tuned(Run(name, 4, DEFAULT, case="A"))
+        run = _fast_run(cells, name)
         runs = replace(run, case="real"), replace(run, case="true size"), run
-        print_row(name, *(cells.text(cells.share, each) for each in runs))
+        print_row(name, *(cells.text(cells.value, each, 3) for each in runs))
 
 
 def parse_options(description: str, tasks: list[str]) -> tuple[Cells, list[str]]:
@@ -178,7 +168,7 @@ def parse_options(description: str, tasks: list[str]) -> tuple[Cells, list[str]]
 
 
 def main() -> None:
-    cells, names = parse_options(__doc__, [*USUAL, *SMALL_BATCHES])
+    cells, names = parse_options(__doc__, MAIN_TASKS)
     for print_table in print_shares, print_presets, print_hard_cases, print_real:
         print_table(cells, names)
 

@@ -165,7 +165,7 @@ class DecoupledDiLoCo(OuterMethod):
     fragments: int | None = Field(
         None,
         ge=1,
-        description="P, number of model fragments that are merged separately; if unset: by the "
+        description="number of model fragments that are merged separately; if unset: by the "
         "model's size; with the paper's rule or a `quorum`, 24, or `inner_steps` if that is less",
     )
     former_fragments: int | None = Field(

@@ -85,7 +85,7 @@ class StreamingDiLoCo(OuterMethod):
     fragments: int | None = Field(
         None,
         ge=1,
-        description="P, number of model fragments that are averaged separately; if unset: "
+        description="number of model fragments that are averaged separately; if unset: "
         "fragments of three layers, or fewer and larger ones if `due_steps` requires it",
     )
     fragmentation: Scheme = Field(
