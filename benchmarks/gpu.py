@@ -622,7 +622,7 @@ def pause(bench: Bench) -> dict[str, Any]:
 
 def host_memory(bench: Bench) -> dict[str, Any]:
     """The host memory that `gm.join` adds to a loop, in multiples of the parameters it holds."""
-    peaks = _benchmark(bench, "join_costs.py")["above_in_p"]
+    peaks = _benchmark(bench, "join_costs.py")["above_copies"]
     most = {role: max(values) for role, values in peaks.items()}
     return {**most, "holds": bench.quick or most["steady"] <= HOST_COPIES_AT_MOST}
 

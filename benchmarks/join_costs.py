@@ -5,12 +5,12 @@
 One process trains alone. Then two train the same model by `gm.join`; one of them leaves after some
 rounds, and a new one joins in its place. Each process notes
 
-    memory     its peak above the loop's that trains alone, in multiples of the parameters P, in
+    memory     its peak above the loop's that trains alone, in copies of the parameters, in
                rounds with the same workers, as donor and as joiner
     block      the longest time for which the thread of the network did one thing: in CPU time of
                that thread; on the clock; and on the clock without the time in which it could have
                gone on, and other processes had the CPU (that is what this program answers for)
-    received   what its donor has sent to the joiner, in multiples of P
+    received   what its donor has sent to the joiner, in such copies
 """
 
 from __future__ import annotations
@@ -217,7 +217,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         "millions": options.num_parameters / 1e6,
         "alone_gb": round(base / 1e9, 3),
         "above_gb": {who: round((max(row["peaks"]) - base) / 1e9, 3) for who, row in told.items()},
-        "above_in_p": {
+        "above_copies": {
             who: [round((peak - base) / num_bytes, 2) for peak in row["peaks"]]
             for who, row in told.items()
         },
@@ -225,7 +225,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         "block_wall_ms": {who: row["block_wall_ms"] for who, row in told.items()},
         "block_own_ms": {who: row["block_own_ms"] for who, row in told.items()},
         "longest": {who: row["longest"] for who, row in told.items()},
-        "received_in_p": round(stayed["given"] / num_bytes, 4),
+        "received_copies": round(stayed["given"] / num_bytes, 4),
     }
 
 

@@ -78,7 +78,7 @@ def show(results: dict[str, dict[str, Any]]) -> None:
     print(f"{'':15}{'pause, s':>9}{'range':>15}{'CPU, s':>9}{'added memory':>14}{ratios}")
     for system, result in results.items():
         extremes = "{:.2f} to {:.2f}".format(*result["range_s"])
-        costs = f"{result['cpu_s']:9.3f}{result['memory_p']:12.1f} P"
+        costs = f"{result['cpu_s']:9.3f}{result['memory_p']:7.1f} copies"
         ratios = "".join(f"{ratio:16.2f}" for ratio in result["ratios"].values())
         print(f"{system:15}{result['pause_s']:9.3f}{extremes:>15}{costs}{ratios}")
     if len(results) > 1:

@@ -53,7 +53,7 @@ COLUMNS = {
     "blocked_s": "blocked, s",
     "pauses": "/ diloco",
     "cpu_s": "worker's CPU, s",
-    "sent_p": "sent, P",
+    "sent_p": "sent, copies",
     "syncer_cpu_s": "syncer's CPU, s",
     "bare_syncers": "/ bare syncer",
     "syncer_gb": "syncer's peak, GB",

@@ -5,7 +5,7 @@
 A site steps alone, and then with a second one by `gm.join`: once without a folder, in which run the
 second site leaves and joins again, and once with a checkpoint in each round. Each rank notes its
 peaks of resident memory, within `run.step` and outside it. The figure is the largest excess of any
-rank over the same phase of the site alone, in multiples P of the model's fp32 bytes. Gradients are
+rank over the same phase of the site alone, in multiples of the model's fp32 bytes. Gradients are
 constant there, as the buffers of forward passes would hide what is added.
 
 `--once` really trains, with a single process as the second site, and prints losses and peaks: for
@@ -199,13 +199,13 @@ def measure(options: argparse.Namespace, folder: Path) -> Row:
 
     stays, leaves, joins = together(options, folder, rejoins=True)
     result |= {
-        "rounds_in_p": added(leaves),
-        "donor_in_p": added(stays),
-        "joiner_in_p": added(joins),
+        "rounds_copies": added(leaves),
+        "donor_copies": added(stays),
+        "joiner_copies": added(joins),
     }
     print(json.dumps(result), file=sys.stderr)
     saving = together(options, folder, rejoins=False, saves_to=folder)
-    return result | {"checkpoints_in_p": max(map(added, saving))}
+    return result | {"checkpoints_copies": max(map(added, saving))}
 
 
 def with_loader(options: argparse.Namespace, name: str, folder: Path) -> Row:
@@ -222,8 +222,8 @@ def with_loader(options: argparse.Namespace, name: str, folder: Path) -> Row:
     planned = estimate(build_question(asked), name).rank_host_memory[0]
     return {
         "method": name,
-        "measured_in_p": round(measured / 4 / size, 2),
-        "planned_in_p": round(planned / 4 / size, 2),
+        "measured_copies": round(measured / 4 / size, 2),
+        "planned_copies": round(planned / 4 / size, 2),
         "ratio": round(measured / planned, 2),
     }
 

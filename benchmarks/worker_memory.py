@@ -1,13 +1,13 @@
-"""What a worker process takes in memory, in multiples of its parameters P, and what that counts.
+"""What a worker process takes in memory, in copies of its parameters, and what that counts.
 
     python benchmarks/worker_memory.py --method diloco LocalM1M2 --json
 
 A few workers on this machine train models of two sizes for some rounds. Each notes the peak of its
 resident memory after the first round, above what it had with everything imported and nothing built.
-Two sizes tell what grows with the model (copies of P) from what does not (buffers of gRPC, code).
+Two sizes tell what grows with the model (its copies) from what does not (buffers of gRPC, code).
 
-The allowance is 1.15 times (model + outer state + one payload): 4 P for the model (parameters,
-gradient, two moments of AdamW), the P of the method's state tensors, and 1 P for a payload. With
+The allowance is 1.15 times (model + outer state + one payload): 4 copies for the model (parameters,
+gradient, two moments of AdamW), those of the method's state tensors, and 1 for a payload. With
 `--checkpoint-every` a worker writes from a copy of its state, if the machine has room for one. That
 adds at most the parameters, the moments and the outer state to the allowance.
 """
@@ -161,11 +161,11 @@ def measure(options: argparse.Namespace, method: str) -> dict[str, Any]:
     allowed = 1.15 * (MODEL + outer + PAYLOAD) + copy
     return {
         "method": method,
-        "peak_in_p": round(peaks[1] / (4 * large), 2),  # all of it, at the larger size
-        "growth_in_p": round(copies, 2),  # of the peak with P alone
+        "peak_copies": round(peaks[1] / (4 * large), 2),  # all of it, at the larger size
+        "growth_copies": round(copies, 2),  # of the peak with P alone
         "rest_mb": round((peaks[0] - 4 * copies * small) / 1e6, 1),
-        "outer_state_in_p": round(outer, 2),
-        "allowed_in_p": round(allowed, 2),
+        "outer_state_copies": round(outer, 2),
+        "allowed_copies": round(allowed, 2),
         "met": peaks[1] / (4 * large) <= allowed,
     }
 

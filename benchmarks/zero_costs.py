@@ -7,8 +7,8 @@ without checkpoints. Each figure is that of the rank where it is highest:
 
     blocked_s     the time in `run.step` in a round; the mean of the rounds after the first
     cpu_s         the rank's CPU time meanwhile
-    total_in_p    the peak of resident memory, in multiples P of the model's fp32 bytes
-    added_in_p    the excess over the site alone, within steps or between them
+    total_copies  the peak of resident memory, in multiples of the model's fp32 bytes
+    added_copies  the excess over the site alone, within steps or between them
 
 All ranks enter `run.step` together and begin the next step together. As they share the cores,
 one site's training would otherwise count as the other's blocked time. The variable gives
@@ -126,8 +126,8 @@ def costs(options: argparse.Namespace, stage: int | None, method: str, alone: li
     total = max(max(row.get("within", 0), row["between"]) for rows in ranks for row in rows)
     return {
         **{name: seconds / (options.rounds - 1) for name, seconds in times.items()},
-        "total_in_p": total / num_bytes,
-        "added_in_p": added_bytes(ranks, 2 * alone) / num_bytes,
+        "total_copies": total / num_bytes,
+        "added_copies": added_bytes(ranks, 2 * alone) / num_bytes,
     }
 
 
