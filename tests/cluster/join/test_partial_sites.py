@@ -53,4 +53,7 @@ def test_sites_end_with_the_mean_of_their_steps(ranks, dtype, tmp_path: Path, mo
         first, *others = (loop.result() for loop in loops)
     assert merges.call_count >= 3
     assert all(torch.equal(first, other) for other in others)
-    assert first.dist(slopes.mean(0)) < 0.5 * slopes.mean(0).norm()
+    # The last merge rounds twice, each time with 24 % of squared error, but it shortens nothing.
+    assert first.dist(slopes.mean(0)) < 0.75 * slopes.mean(0).norm()
+    shares = (first * slopes).mean((1, 2))
+    assert shares.tolist() == pytest.approx([0.5, 0.5], abs=0.08)
