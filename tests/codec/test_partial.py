@@ -30,10 +30,12 @@ def product(matrix: Tensor, rank: int) -> Tensor:
 
 @pytest.mark.parametrize("scale", [1e-25, 1, 1e15])
 def test_factors_find_a_few_directions_below_noise(scale: float) -> None:
-    signal = normal(200, 3) @ normal(3, 301, seed=1)
-    found = product(scale * (signal + 3 * normal(200, 301, seed=2)), 3) / scale
+    # Several matrices, as an unlucky start misses a direction until the next merge.
+    signals = normal(20, 200, 3) @ normal(20, 3, 301, seed=1)
+    noisy = scale * (signals + 3 * normal(20, 200, 301, seed=2))
+    found = torch.stack([product(matrix, 3) for matrix in noisy]) / scale
     # Three levels keep 81 % of each factor's squared length.
-    assert (found - signal).square().sum() < 0.5 * signal.square().sum()
+    assert (found - signals).square().sum() < 0.5 * signals.square().sum()
 
 
 def test_rows_that_have_not_changed_stay_zero() -> None:

@@ -109,13 +109,15 @@ class TileCodec:
         out[self.dense].add_(self.dense_values(payload))
         return out
 
-    def add_products(self, payloads: Sequence[Tensor], shares: Sequence[float], to: Tensor) -> None:
+    def add_products(
+        self, payloads: Sequence[Tensor], shares: Sequence[float], out: Tensor
+    ) -> None:
         """Add each payload's product of factors, times its share, in one pass."""
         if not self.rank:
             return
         lefts, rights = zip(*map(self._factors, payloads), strict=True)
         scaled = [left * share for left, share in zip(lefts, shares, strict=True)]
-        to.view(self.tile.rows, -1).addmm_(torch.cat(scaled).T, torch.cat(rights))
+        out.view(self.tile.rows, -1).addmm_(torch.cat(scaled).T.to(out), torch.cat(rights).to(out))
 
     def dense_values(self, payload: Tensor) -> Tensor:
         """Return the values that a payload adds to its factors' product, in `dense`."""
@@ -201,7 +203,7 @@ def format_for(tiles: tuple[Tile, ...], num_bytes: float, rank_max: int) -> Part
     by_rank = _factor_bytes_by_rank(tiles)
     rank = max(1, sum(size <= _FACTOR_SHARE * free for size in by_rank[:rank_max]))
     for_slice = max(free - by_rank[rank - 1], (1 - _FACTOR_SHARE) * free)
-    num_slices = round((whole - thin) / for_slice)
+    num_slices = math.ceil((whole - thin) / for_slice)  # the interval matters more than the sweep
     return PartialFormat(rank, min(max(2, num_slices), SLICES_MAX))
 
 

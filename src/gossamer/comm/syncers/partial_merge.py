@@ -36,7 +36,7 @@ from gossamer.sharding import (
     placed,
 )
 from gossamer.sharding.borrowing import split_runs
-from gossamer.training.layout import in_one_piece, views_of
+from gossamer.training.layout import blocks_of, in_one_piece, views_of
 from gossamer.utils.cores import on_threads, thread_shares
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
@@ -104,11 +104,12 @@ def _subtract(codec: TileCodec, update: Tensor, base: Tensor, out: Tensor, room:
 
 
 def _advance(codec: TileCodec, answer: Tensor, base: Tensor, merged: Tensor, room: Tensor) -> None:
-    torch.sub(merged, base, out=room)
-    base.copy_(merged)
-    codec.add_products([answer], [1.0], room)
-    room[codec.dense].add_(codec.dense_values(answer))
-    merged.copy_(room)
+    for old, new in blocks_of(base, merged):
+        change = torch.sub(new, old, out=room[: len(new)])
+        old.copy_(new)
+        new.copy_(change)
+    codec.add_products([answer], [1.0], merged)
+    merged[codec.dense].add_(codec.dense_values(answer))
 
 
 _PASSES = {"encode": _encode, "subtract": _subtract, "advance": _advance}
