@@ -104,6 +104,7 @@ UNPLAYED: dict[str, dict[str, Any]] = {
     "timing.ranks": {"timing": {"ranks": 8}},
     "timing.syncer_cores": {"timing": {"syncer_cores": 4}},
     "timing.trains_on_cpu": {"timing": {"trains_on_cpu": True}},
+    "timing.plain_bf16": {"timing": {"plain_bf16": True}},
     "timing.payload_dtype": {"timing": {"payload_dtype": "bf16"}},
     "timing.speeds": {"timing": {"speeds": [1.0, 2.0]}},
     "timing.jitter": {"timing": {"jitter": 0.1}},

@@ -33,6 +33,7 @@ def simulated(
     *,
     rounds: int = ROUNDS,
     on_cpu: bool = False,
+    plain_bf16: bool = False,
     **settings: Any,
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the summary and the advice of two sites on links that are no limit."""
@@ -44,7 +45,12 @@ def simulated(
         rounds=rounds,
         network=gm.Network(bandwidth="1Tbit/s"),
         timing=gm.Timing(
-            step_time=step_s, parameters=SIZE, ranks=ranks, syncer_cores=cores, trains_on_cpu=on_cpu
+            step_time=step_s,
+            parameters=SIZE,
+            ranks=ranks,
+            syncer_cores=cores,
+            trains_on_cpu=on_cpu,
+            plain_bf16=plain_bf16,
         ),
         measure=gm.Measure(every=0),
         numerics="none",
@@ -57,7 +63,9 @@ def interval_of(summary: dict[str, Any]) -> float:
     return summary["records"]["effective_inner_steps"]["mean"]
 
 
-def planned_interval(step_s: float, ranks: int, cores: int, other_ranks: int = 0) -> float:
+def planned_interval(
+    step_s: float, ranks: int, cores: int, other_ranks: int = 0, **more: Any
+) -> float:
     question = {
         "parameters": SIZE,
         "sites": [{"gpus": f"{ranks}xH100"}, {"gpus": f"{other_ranks or ranks}xH100"}],
@@ -67,7 +75,7 @@ def planned_interval(step_s: float, ranks: int, cores: int, other_ranks: int = 0
         "tokens": ROUNDS * H * 2**20,
         "syncer_cores": cores,
     }
-    return estimate(build_question(question), "recommended").effective_steps
+    return estimate(build_question(question | more), "recommended").effective_steps
 
 
 def test_a_syncer_with_one_core_sets_the_interval_and_says_so() -> None:
@@ -101,6 +109,17 @@ def test_a_loop_on_a_cpu_also_gives_time_to_the_arithmetic() -> None:
     question = {"parameters": SIZE, "sites": [{"gpus": "1xH100"}, cpu], "network": "1Tbit/s"}
     question |= {"step_time": step_s, "step_tokens": 2**24, "tokens": ROUNDS * H * 2**24}
     assert estimate(build_question(question), "recommended").effective_steps == pytest.approx(steps)
+
+
+def test_plain_bf16_weights_stop_the_loop_for_longer_and_merge_less_often() -> None:
+    cost_s = 1.4e-9 * SIZE
+    steps = cost_s / 6.0 / 0.05
+    summary, _ = simulated(6.0, ranks=1, cores=8, rounds=3, plain_bf16=True)
+    assert interval_of(summary) == pytest.approx(steps, rel=0.15)
+    pauses_s = summary["blocked_time_s"] - summary["records"]["last_merge_s"]["mean"]
+    assert pauses_s == pytest.approx(3 * H / steps * cost_s, rel=0.2)
+    assert planned_interval(6.0, 1, 8, plain_bf16=True) == pytest.approx(steps, rel=0.15)
+    assert planned_interval(6.0, 1, 8) < steps / 2
 
 
 def test_a_syncer_uses_eight_cores_at_most() -> None:

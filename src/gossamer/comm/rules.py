@@ -47,6 +47,7 @@ class Rules:
         estimates_whole_batch: see `StepPlan`; not every method's settings name their release.
         ranks: the processes of this site, which share the work of a merge.
         size_scale: the size of the model that a simulation is timed as, over the trained one's.
+        plain_bf16: that model's weights have no fp32 copy on the GPU, so merges copy more.
     """
 
     estimates_tokens: bool = True
@@ -76,3 +77,4 @@ class Rules:
     estimates_whole_batch: bool = True
     ranks: int = 1
     size_scale: float = 1.0
+    plain_bf16: bool = False

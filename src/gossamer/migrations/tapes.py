@@ -57,6 +57,7 @@ _UNTIL_0_7_0: dict[str, Any] = {
 }
 _UNTIL_0_8_0: dict[str, Any] = {
     "estimates_whole_batch": False,
+    "plain_bf16": False,
 }
 
 

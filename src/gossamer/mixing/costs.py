@@ -19,6 +19,9 @@ FRAGMENT_S = 0.006
 """The loop's time for each fragment: two hand-offs, and messages that hold the interpreter."""
 
 _COPIES_S = 0.5e-9  # for each value, between a GPU and its host in both directions
+# Plain bf16 weights are updated with their fp32 copy, so 14 bytes travel in place of 8. The loop
+# also copies that one into pinned memory, in 0.5 ns.
+_PLAIN_BF16_COPIES_S = _COPIES_S * 14 / 8 + 0.5e-9
 
 
 class MergeWork(Enum):
@@ -66,9 +69,9 @@ PRODUCT_S = 0.035e-9
 
 # A pass over memory takes as long as a product of rank 16.
 _PRODUCTS_AND_PASSES = {
-    MergeWork.ENCODE: (4, 3),
+    MergeWork.ENCODE: (3, 5),
     MergeWork.DECODE: (1, 0),
-    MergeWork.STEP: (5, 5),
+    MergeWork.STEP: (4, 7),
     MergeWork.APPLY: (2, 5),
 }
 _PASS_RANK = 16
@@ -94,9 +97,10 @@ def partial_costs(dense: MergeCosts, rank: int, num_slices: int) -> MergeCosts:
     )
 
 
-def loop_s(num_values: float, num_fragments: int, ranks: int) -> float:
+def loop_s(num_values: float, num_fragments: int, ranks: int, *, plain_bf16: bool = False) -> float:
     """Return the seconds for which one merge stops the loop of a site with GPUs."""
-    return num_fragments * FRAGMENT_S + num_values * _COPIES_S / ranks
+    copies_s = _PLAIN_BF16_COPIES_S if plain_bf16 else _COPIES_S
+    return num_fragments * FRAGMENT_S + num_values * copies_s / ranks
 
 
 def syncer_threads(cores: int) -> int:

@@ -27,10 +27,11 @@ def merge_cost_s(
     *,
     ranks: int = 1,
     is_on_cpu: bool = False,
+    plain_bf16: bool = False,
     costs: MergeCosts = NOT_COMPILED,
 ) -> float:
     """Return the estimated time that one merge of all fragments takes from a site's loop."""
-    seconds = loop_s(num_values, num_fragments, ranks)
+    seconds = loop_s(num_values, num_fragments, ranks, plain_bf16=plain_bf16)
     if is_on_cpu:  # the loop also shares its cores with the codecs
         seconds += costs.learner_s(num_values) / ranks
     return seconds

@@ -194,6 +194,11 @@ class Question(Settings):
         ge=1,
         description=f"number of CPU cores of a syncer, which uses at most {THREADS_MAX}",
     )
+    plain_bf16: bool = Field(
+        False,
+        description="whether merges through a syncer are timed for bf16 weights without fp32 "
+        "master weights, which need further copies",
+    )
     sequence_length: int = Field(2048, ge=1, description="number of tokens in a sequence")
     inner_steps: int = Field(
         100, ge=1, le=100_000, description="H, number of inner steps in a round; if unset: searched"
@@ -434,6 +439,7 @@ class Question(Settings):
             num_fragments,
             ranks=site.num_gpus,
             is_on_cpu=site.trains_on_cpu,
+            plain_bf16=self.plain_bf16,
             costs=self.merge_costs(),
         )
 
@@ -446,6 +452,7 @@ class Question(Settings):
             ranks=min(site.num_gpus for site in self.sites),
             syncer_cores=self.syncer_cores,
             trains_on_cpu=any(site.trains_on_cpu for site in self.sites),
+            plain_bf16=self.plain_bf16,
             step_time=min(times),
             speeds=tuple(min(times) / time for time in times),
         )

@@ -71,6 +71,11 @@ class Timing(Settings):
         description="whether the workers' steps run on CPUs in place of GPUs, so that the "
         "arithmetic of a merge through a syncer takes time from them; if unset: false",
     )
+    plain_bf16: bool | None = Field(
+        default=None,
+        description="whether merges through a syncer are timed for bf16 weights without fp32 "
+        "master weights, which need further copies; if unset: false",
+    )
     step_time: Annotated[Duration, Scope.PLAYED] = Field(
         default=0.1,
         gt=0,

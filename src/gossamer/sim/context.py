@@ -53,6 +53,7 @@ def new_context(
         ranks=run.timing.ranks or 1,
         size_scale=run.size_scale,
         trains_on_cpu=bool(run.timing.trains_on_cpu),
+        plain_bf16=bool(run.timing.plain_bf16),
     )
     ctx.measured_rate = lambda sender: run.letters.link_rate(sender, peer_id)
     if not run.method.began_before("0.8.0"):  # a stored simulation keeps its clock

@@ -30,9 +30,13 @@ class MergeClock:
             MergeWork.APPLY: costs.apply_s / ranks,
             MergeWork.FACTORS: PRODUCT_S / (threads if peer_id in run.syncers else ranks),
         }
-        is_on_cpu = bool(timing.trains_on_cpu)
         self._loop_s = partial(
-            merge_cost_s, num_fragments=1, ranks=ranks, is_on_cpu=is_on_cpu, costs=costs
+            merge_cost_s,
+            num_fragments=1,
+            ranks=ranks,
+            is_on_cpu=bool(timing.trains_on_cpu),
+            plain_bf16=bool(timing.plain_bf16),
+            costs=costs,
         )
 
     async def spend(self, work: MergeWork, num_values: int) -> None:

@@ -124,7 +124,12 @@ class DefaultLearner(Learner):
         if is_before(self.rule.release, "0.8.0"):  # as in its tapes
             costs = NOT_COMPILED
         return merge_cost_s(
-            size, len(self.fragments), ranks=rules.ranks, is_on_cpu=rules.trains_on_cpu, costs=costs
+            size,
+            len(self.fragments),
+            ranks=rules.ranks,
+            is_on_cpu=rules.trains_on_cpu,
+            plain_bf16=rules.plain_bf16,
+            costs=costs,
         )
 
     async def run(self) -> None:
