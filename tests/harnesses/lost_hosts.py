@@ -41,7 +41,7 @@ for epoch in run.epochs(1):
         (loss + model.marks[example, -1].sum()).backward()
         optimizer.step()
         print(example.item(), file=seen)
-        run.step(loss + 1)  # after a first loss near 0, any other would count as diverged
+        run.step(loss)
         time.sleep(4 if os.path.exists(f"{{root}}/slow") else 0.15)
 torch.save(model.state_dict(), "own.pt")
 """

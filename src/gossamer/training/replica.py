@@ -71,7 +71,7 @@ class Replica:
         kept_numel_max: values of the largest tensor that may come to be in `kept`.
         ema_shapes: of the tensors of a program's `ema=`, which are in `kept` after a step.
         skipped_steps: a task's batches that rollbacks have left out.
-        first_loss: the loss of the run's first step, if a user's loop has done it here; else 0.
+        first_loss: the loss of the run's first examples, if a user's loop had them here; else 0.
         sparse_steps: Adam's steps in each inner step, if whole rounds may lack a gradient; else 0.
         model_device: where a user's model computes; its vectors may be elsewhere.
         early_losses: the losses of this process's first `EARLY_STEPS` steps; they reveal equal

@@ -107,6 +107,17 @@ def test_a_run_that_explodes_at_all_sites_from_the_start_fails(tmp_path: Path) -
         train(tmp_path, gm.DiLoCo(inner_steps=H), rate=lambda step: 5.0)
 
 
+def test_a_first_example_with_a_loss_near_0_is_no_measure(tmp_path: Path) -> None:
+    method = gm.DiLoCo(inner_steps=H)
+    with (
+        coordinator_and_syncers(tmp_path, method, workers=1, rounds=3) as address,
+        gm.join(address, method=method, model=nn.Linear(1, 1)) as run,
+    ):
+        while not run.over:
+            run.step(1.0 if run.steps_completed else 1e-6, num_samples=1)
+    assert not run.summary["failure"]
+
+
 @pytest.mark.parametrize(("loop_steps", "is_suspect"), [(H, True), (16 * H, False)])
 def test_an_update_may_grow_with_the_steps_done_for_absent_sites(
     loop_steps: int, is_suspect: bool

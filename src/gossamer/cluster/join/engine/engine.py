@@ -15,6 +15,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from gossamer.cluster.join.engine.first_loss import FirstLoss
 from gossamer.cluster.join.engine.handoff import (
     Answer,
     EndOfPart,
@@ -126,6 +127,7 @@ class UserEngine:
         )
         self._loop_checks = LoopChecks(setup)
         self._has_all_losses = True  # since the last `LossSpan`
+        self._first_loss: FirstLoss | None = None  # in the run's first steps
         self._samples = SampleCounts()
         self._steps = TurnSteps(Train(num_steps=0))
         self.state = WorkerState()
@@ -321,7 +323,10 @@ class UserEngine:
             self._steps.loss_sum = self._steps.loss_sum + loss
         is_first_step = self.replica.steps_completed == 0 and self._steps.num_done == 0
         if is_first_step:
-            self.replica.first_loss = float(loss)
+            self._first_loss = FirstLoss(self.setup.position, self._steps.num_samples)
+        if self._first_loss is not None and (mean := self._first_loss.add(loss)) is not None:
+            self.replica.first_loss = mean
+            self._first_loss = None
         self.replica.note_loss(loss)
 
     def _end_loss_span(self) -> LossSpan:
