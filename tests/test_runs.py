@@ -97,7 +97,8 @@ def test_a_program_shows_progress_unless_it_listens_itself(
     run(listener=NullListener())
     assert capsys.readouterr().err == ""
     run()
-    assert "diloco: 17%" in capsys.readouterr().err
+    told = capsys.readouterr().err
+    assert "diloco: 17%" in told and "largest cost" in told
 
 
 def test_a_program_that_fails_at_once_can_be_mended_and_run_again(tmp_path: Path) -> None:

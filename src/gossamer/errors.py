@@ -197,6 +197,8 @@ class TooLate(RunFailed):
 class Interrupted(GossamerError):
     """The user stopped the run; it can be resumed."""
 
+    verdict_lines: tuple[str, ...] = ()  # on a simulation, up to the stop
+
 
 def check(condition: bool, message: str) -> None:
     """Raise `InvariantViolated` unless `condition` holds (unlike `assert`, also under `-O`)."""

@@ -71,6 +71,7 @@ class Summary(TypedDict):
     failed_exchanges: int
     records: dict[str, dict[str, float]]
     lost: list[Lost]
+    verdict: NotRequired[dict[str, Any] | None]
     failure: NotRequired[str | None]
     trace_hash: NotRequired[str | None]
     parameters_sha256: NotRequired[str]
@@ -132,7 +133,7 @@ class Round(TypedDict):
     samples_total: int
     bytes_sent_total: int
     totals: NotRequired[dict[str, Any]]
-    site_time: NotRequired[dict[str, float]]
+    site_time: NotRequired[dict[str, float]]  # up to 0.8.0
     logged: NotRequired[dict[str, float | None]]
 
 

@@ -46,6 +46,8 @@ class Metric:
     of_run: str = ""
 
 
+GOODPUT_MEANING = "the share of the sites' time whose work reaches the model"
+
 METRICS = {
     "loss": Metric("Training loss", "Mean over the round's steps.", peak=1, of_run="train_loss"),
     "update_norm": Metric("Update norm (L2)", "Size of the site's own change.", peak=1),
@@ -82,6 +84,9 @@ METRICS = {
         gauge="utilization_ratio",
     ),
 }
+
+LINK_SHORTFALL = "link_shortfall"
+"""A learner's record for each pull: the factor by which links are too slow for a dense merge."""
 
 EFFECTIVE_STEPS = "effective_inner_steps"
 """Recorded by a learner: its steps between two merges of one fragment, the effective H."""

@@ -9,7 +9,7 @@ import signal
 import threading
 import warnings
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -17,6 +17,7 @@ from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.events import Failed
 from gossamer.experiments.single import stopping_on_signals
 from gossamer.measure.settings import Measure
+from gossamer.measure.verdict import lines_in
 from gossamer.methods.base import Method, training_of
 from gossamer.recipe.loading import Recipe, RunSettings
 from gossamer.report.progress import Display
@@ -112,8 +113,20 @@ def simulate(
         "stop": stop,
     }
     simulator.check_kinds(method, task, (training, network, timing, faults, measure))
-    with _listener_or_progress(listener, method.name) as given["listener"]:
+
+    def run() -> SimulationResult:
         return simulator.simulate(**given) if out is None else _simulate_in(Path(out), given)
+
+    if listener is not None:
+        return run()
+    with _ProgramDisplay(1) as display:
+        progress = display.run(method.name)
+        given["listener"] = progress
+        result = run()
+        display.finish(progress)
+        if display.has_shown_progress:
+            display.say_verdict(lines_in(result.summary))
+    return result
 
 
 class _ProgramDisplay(Display):
@@ -124,18 +137,6 @@ class _ProgramDisplay(Display):
             warnings.warn_explicit(text, UserWarning, "gossamer.simulate", 0)
         else:
             super().notify(code, text)
-
-
-@contextmanager
-def _listener_or_progress(listener: Listener | None, label: str) -> Iterator[Listener]:
-    """Yield the program's listener or, if it has none, one that shows progress."""
-    if listener is not None:
-        yield listener
-        return
-    with _ProgramDisplay(1) as display:
-        progress = display.run(label)
-        yield progress
-        display.finish(progress)
 
 
 def _simulate_in(out: Path, given: dict[str, Any]) -> SimulationResult:

@@ -45,7 +45,7 @@ from gossamer.methods import build_method
 from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.recipe.validation import prepare
-from gossamer.report.cluster_view import ClusterView, final_view
+from gossamer.report.cluster_view import ClusterView, has_trouble
 from gossamer.report.followed import read_runs
 from gossamer.report.run_folder import RunFolder
 from gossamer.tasks.toy import TinyMLP
@@ -535,24 +535,9 @@ def test_the_view_counts_repeated_averages_and_failed_exchanges() -> None:
     assert "worker 0: 1 repeated average, 7 failed exchanges" in text
 
 
-@pytest.mark.parametrize(
-    ("worker", "verbose", "has_table"),
-    [
-        ({}, False, False),
-        ({}, True, True),
-        ({"phase": "lost"}, False, True),
-        ({"retries": 1}, False, True),
-        ({"failed_exchanges": 7}, False, True),
-    ],
-)
-def test_only_a_run_without_trouble_ends_with_one_line(
-    worker: dict[str, Any], *, verbose: bool, has_table: bool
-) -> None:
-    console = Console(width=120)
-    with console.capture() as captured:
-        console.print(final_view(status(**{"phase": "finished"} | worker), verbose=verbose))
-    assert ("phase" in captured.get()) == has_table
-    assert (captured.get() == "the run has finished, and sent 3 MB\n") != has_table
+@pytest.mark.parametrize("worker", [{}, {"phase": "lost"}, {"retries": 1}, {"failed_exchanges": 7}])
+def test_only_a_run_with_trouble_ends_with_a_table(worker: dict[str, Any]) -> None:
+    assert has_trouble(status(**{"phase": "finished"} | worker)) == bool(worker)
 
 
 class Pretrained(nn.Linear):
@@ -632,6 +617,9 @@ def test_a_launched_run_leaves_what_the_simulated_one_does(
     for key in SAME:
         assert summary[key] == simulated[key], key
     assert set(simulated) - set(summary) == {"consensus_l2_inner"}
+    for key in ("trained", "planned", "unit"):
+        assert summary["verdict"][key] == simulated["verdict"][key], key
+    assert f"trained: {summary['samples']:,} of {summary['samples']:,}" in capsys.readouterr().out
     assert summary["world"] == "cluster" and 0 < summary["utilization"] < 1
     assert 0 < summary["goodput"] <= summary["utilization"]
     real = RunFolder(folder / "real")
@@ -713,6 +701,7 @@ def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(folder: 
     assert code == 130, text
     assert "worker 1 has died (killed by SIGKILL)" in text
     assert text.splitlines()[-1].endswith("continue with: gossamer launch --resume run")
+    assert "trained so far: about" in text
     stopped_at = RunFolder(folder / "run").events("round")[-1]["round"]
     rounds = max(int(p.name[6:]) for p in (folder / "run/worker-000").glob("round-*"))
     assert rounds >= stopped_at
@@ -721,6 +710,7 @@ def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(folder: 
     run = RunFolder(folder / "run")
     summary = run.summary()
     assert summary["workers"] == 3 and summary["rounds"] == rounds + 6
+    assert summary["verdict"]["is_whole"]
     told = [event["round"] for event in run.events("round")]
     assert told == list(range(1, rounds + 7))  # each round once, over both sessions
     assert run.worker_parameters().shape[0] in (2, 3)  # the third may have come too late

@@ -45,6 +45,7 @@ def test_a_launched_run_follows_its_edited_program(tmp_path, monkeypatch, capsys
     def check_examples(summary, count):
         trained = [int(line) for line in Path("examples").read_text().split()]
         assert set(trained) == set(range(count)) and summary["samples"] == len(trained)
+        assert summary["verdict"]["trained"] == summary["verdict"]["planned"] == count
         # A learner that is held up misses merges, and then trains those examples again.
         assert len(trained) == count or method == "recommended"
 

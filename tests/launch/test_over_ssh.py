@@ -666,12 +666,14 @@ def test_a_run_outlives_its_launcher_and_its_model_comes_back(hosts: SshHosts) -
     go.touch()
     output = hosts.gossamer("launch", "--resume", out.name).output()
     assert "gossamer-runs" not in output  # the hosts' own advice would mislead here
+    assert output.count("machine-hours") == 1
 
     weight = load_file(out / "model/model.safetensors")["weight"].item()
     assert weight == pytest.approx(5 + 2, abs=0.01)  # the first site's, from after its loop
     assert json.loads((out / "files/-my $result.json").read_text()) == [words, token[::-1]]
     assert sorted(path.name for path in out.glob("files/gpu*")) == ["gpu1", "gpu2"]
-    assert "<html" in (out / "report.html").read_text()
+    verdict = json.loads((out / "summary.json").read_text())["verdict"]
+    assert f"of {verdict['planned']:,} planned" in (out / "report.html").read_text()
     taped = sorted(path.parent.name for path in out.glob("*/tape.jsonl"))
     assert taped == ["worker-000", "worker-001"]
     (site_file,) = hosts.root.glob("gpu2/gossamer-runs/*/*/*/site-*.json")

@@ -161,9 +161,10 @@ def test_a_finished_run_is_followed_by_another(
     machines.start(*command)
     machines.start(COORDINATOR, "--new-run")
     assert "goal 22 in round 0." in machines.end(site, 0)
-    machines.end(COORDINATOR, 0)
+    assert "trained: 10 of 10 planned" in machines.end(COORDINATOR, 0)
     assert before.items() <= contents(first, bucket, Path("disk")).items()
     (second,) = set(Path("runs").iterdir()) - {first}
+    assert '"trained": 10' in (second / "summary.json").read_text()
     assert [exported(source) for source in ("disk", bucket.as_uri(), site)] == [1, 1, 22]
     assert sum("is the first run in" in message for message in caplog.messages) == 2
     assert gossamer("status", first, "--json").json["name"] == first.name

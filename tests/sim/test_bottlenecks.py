@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from typing import Any
 
 import pytest
 
 from gossamer.measure.settings import Measure
+from gossamer.membership.protocol import ModelSize
 from gossamer.methods import build_method
+from gossamer.metrics import LINK_SHORTFALL
 from gossamer.plan.model import planned_model
+from gossamer.runtime.bottlenecks import BottleneckWatch
+from gossamer.runtime.progress import Progress
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network, WorkerLink
@@ -150,3 +155,21 @@ def test_frequent_merges_may_fill_a_link_until_they_are_rarer_than_rounds() -> N
     (line,), _ = run(method, 0.4)
     assert "--spread-syncers" in line
     assert run(f"{method},syncers=4,syncers_at=sites", 0.4)[0] == []
+
+
+@pytest.mark.parametrize("sizes_merges", [False, True])
+def test_merges_that_shrink_to_fit_a_link_may_be_late_meanwhile(sizes_merges: bool) -> None:
+    watch = BottleneckWatch(build_method("recommended", {"merge_every": "auto"}), 2)
+    size = ModelSize(numel=int(MODEL.num_parameters), num_bytes=MODEL_BYTES)
+    progress = Progress(records={LINK_SHORTFALL: [1, 1]} if sizes_merges else {})
+
+    async def pass_round() -> None:
+        progress.end_round()
+        progress.end_round()
+
+    asyncio.run(pass_round())
+    lines = []
+    for rounds in range(1, 5):
+        sums = progress.sums.model_copy(update={"rounds": rounds, "train_s": 30.0 * rounds})
+        lines += watch.look({0: sums, 1: sums}, lambda: {(0, 2): 1e5, (1, 2): 1e5}, size)
+    assert len(lines) == (not sizes_merges)

@@ -8,9 +8,11 @@ from contextlib import ExitStack, closing, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
 
+from gossamer.commands.ending import note_verdict, write_status_summary
 from gossamer.commands.options import print_json
 from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, GossamerError, RunFailed
+from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import fencing, results, startup
 from gossamer.launch.ssh.access import answering_hosts
 from gossamer.launch.ssh.host import holdings, processes
@@ -22,6 +24,7 @@ from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.run_lock import lock_run
 from gossamer.notices import notify
+from gossamer.utils.run_files import SUMMARY
 from gossamer.utils.shell import gossamer_command, print_note
 
 
@@ -46,6 +49,7 @@ def follow(
     """
 
     def begin() -> None:
+        (folder / SUMMARY).unlink(missing_ok=True)
         startup.start(unstarted)
         if unlock:
             unlock()
@@ -59,6 +63,8 @@ def follow(
     except GossamerError as error:
         with lock_run(folder):
             _wind_up(folder, _reached(monitor), was_stopped=True)
+            if nodes[0] in _reached(monitor):
+                _give_verdict(folder, is_finished=False)
         error.add_note(_how_to_continue(folder))
         raise
     if change is None:
@@ -179,6 +185,7 @@ def _wind_up(folder: Path, nodes: list[Node], *, was_stopped: bool) -> None:
 def _write_results(folder: Path, *, is_finished: bool, has_files: bool) -> None:
     note = _export_model(folder, is_finished=is_finished)
     HostsRecord.update(folder, {"is_fetched": is_finished, "has_model_here": True})
+    _give_verdict(folder, is_finished=is_finished)
     write_page(folder)
     model = "the trained model" if is_finished else "the model so far"
     line = f"{model} is in {folder / results.MODEL}"
@@ -191,6 +198,22 @@ def _write_results(folder: Path, *, is_finished: bool, has_files: bool) -> None:
     if not is_finished:
         purpose += ", after which the run cannot continue"
     print_note(f"{purpose}: {gossamer_command('clean', folder)}")
+
+
+def _give_verdict(folder: Path, *, is_finished: bool) -> None:
+    """Print the verdict in the coordinator's fetched store, and write a finished run's summary."""
+    from gossamer.cluster.coordinator.store import peek_state
+    from gossamer.membership.persistence import stored_status
+
+    state = peek_state(folder / STORE_FILE)
+    if state is None:
+        return
+    status = stored_status(state)
+    if is_finished and status.phase != "ended":  # an old copy, as the first host is lost
+        return
+    note_verdict(status)
+    if is_finished:
+        write_status_summary(folder, status)
 
 
 def _export_model(folder: Path, *, is_finished: bool) -> str | None:

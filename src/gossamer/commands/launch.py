@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from gossamer.commands.ending import print_verdict
 from gossamer.commands.help import PROGRAM
 from gossamer.commands.options import (
     AttachOption,
@@ -274,7 +275,7 @@ def _launch_program(
 ) -> None:
     from gossamer.cluster.storage.results import read_summary
     from gossamer.launch import program_session
-    from gossamer.report.cluster_view import final_view
+    from gossamer.report.cluster_view import has_trouble, worker_table
     from gossamer.report.tables import stdout_console
 
     given = {key: value for key, value in asked.items() if value not in (None, ())}
@@ -286,7 +287,9 @@ def _launch_program(
     if json:
         print_json(summary)
     else:
-        stdout_console().print(final_view(summary["status"], verbose=verbose), crop=False)
+        if verbose or has_trouble(summary["status"]):
+            stdout_console().print(worker_table(summary["status"], {}), crop=False)
+        print_verdict(summary)
     print_files(plan.folder)
     finished = (row["worker"] for row in summary["status"]["workers"] if row["phase"] == "finished")
     folders = (worker_folder(plan.folder, worker) for worker in finished)
@@ -347,6 +350,7 @@ def _launch_recipe(
         print_json(summary)
     else:
         stdout_console().print(comparison_table([row]))
+        print_verdict(summary)
     print_files(plan.folder.path)
     check_learned(row)
     _print_model([plan.folder.path / name for name in ("model", "model.safetensors", "")])
@@ -366,9 +370,10 @@ def _new(path: Path, changes: list[str], out: Path | None, on: On) -> LaunchPlan
 
 def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> LaunchPlan:
     from gossamer.cluster.changes import MAY_CHANGE, check_changes
+    from gossamer.cluster.coordinator.store import peek_state
     from gossamer.commands.train import changed_recipe, check_end, with_other_end
     from gossamer.deployment import job_of
-    from gossamer.launch.recipe_session import LaunchPlan, clear, first_round, step_offsets
+    from gossamer.launch.recipe_session import STORE, LaunchPlan, clear, first_round, step_offsets
     from gossamer.launch.rollback import set_results_aside
     from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
@@ -402,8 +407,9 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
     job = job_of(asked)
     _check_machine(asked, job, on)  # refused while the folder is still as it was
     earlier = folder.reopen_after(asked, common_round)
+    stored = peek_state(path / STORE)
     clear(path)  # now that no other process has the folder
-    return LaunchPlan(asked, job, folder, run_id, earlier)
+    return LaunchPlan(asked, job, folder, run_id, earlier, stored)
 
 
 def _as_launched(recipe: Recipe) -> Recipe:

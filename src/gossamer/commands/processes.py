@@ -20,6 +20,7 @@ import typer
 
 from gossamer.cluster.outcome import RESTARTS, is_launched, is_supervised, report_outcome
 from gossamer.cluster.site_name import give_name
+from gossamer.commands.ending import note_verdict, write_status_summary
 from gossamer.commands.options import (
     JsonOption,
     OptionalRecipeArgument,
@@ -34,6 +35,7 @@ from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unme
 from gossamer.report.event_lines import event_line, is_routine
 from gossamer.utils.debug_log import PrintableFormatter
 from gossamer.utils.files import refuse_url
+from gossamer.utils.run_files import SUMMARY
 from gossamer.utils.shell import gossamer_command, needs_extra, print_note, printable
 from gossamer.utils.signals import grace_period_s, signals_call
 
@@ -237,7 +239,11 @@ def coordinator(
     ).model_copy(update={"prepared": prepared and PreparedRun.model_validate_json(prepared)})
     settings = settings.model_copy(update={"bucket": bucket, "take_over": take_over})
 
-    def print_address(address: str) -> None:
+    has_run_folder = is_supervised() and not is_launched()
+
+    def on_start(address: str) -> None:
+        if has_run_folder:
+            (store.parent / SUMMARY).unlink(missing_ok=True)
         if not is_launched():
             print_note(f"coordinator at {address}")
         if recipe is not None and not is_supervised():
@@ -246,7 +252,9 @@ def coordinator(
             print_note(settings.note)
 
     serving = _serving(settings, loaded, certs, has_task=recipe is not None)
-    status = asyncio.run(_until_signal(partial(serving, metrics=metrics, on_start=print_address)))
+    status = asyncio.run(_until_signal(partial(serving, metrics=metrics, on_start=on_start)))
+    if has_run_folder and status.phase == "ended":
+        write_status_summary(store.parent, status)
     if json:
         print_json(status.model_dump(mode="json"))
     _report_end(status, store, begin_again=begin_again)
@@ -311,10 +319,9 @@ async def _until_signal(serving: Callable[..., Awaitable[Status]]) -> Status:
 def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
     """Print how a coordinator's run ended. Raises `Interrupted` or `RunFailed` unless well."""
     from gossamer.membership.records import ALIVE
-    from gossamer.report.cluster_view import goodput_line
 
-    if line := goodput_line(status.model_dump(mode="json")):
-        print_note(line)
+    if not is_launched():  # its launcher does
+        note_verdict(status)
     if status.phase != "ended":
         if alive := [w.worker for w in status.workers if w.role == "worker" and w.phase in ALIVE]:
             print_note(

@@ -134,7 +134,7 @@ def report(
 def _print_tables(records: Sequence[Record], workers: Sequence[Record]) -> None:
     """Print the results of runs, their states, and the rates that their pairs achieved."""
     from gossamer.report.pair_rates import rate_table
-    from gossamer.report.records import pairs_by_run, table_rows
+    from gossamer.report.records import pairs_by_run, table_rows, verdict_lines
     from gossamer.report.tables import comparison_table, stdout_console
 
     console = stdout_console()
@@ -143,6 +143,8 @@ def _print_tables(records: Sequence[Record], workers: Sequence[Record]) -> None:
         is_real_run = record.is_real and record.run is None
         if (record.state != "finished" or is_real_run) and record.row.get("failure") is None:
             console.print(f"{record.label}: {record.state}")
+    for line in verdict_lines(records):
+        console.print(line, soft_wrap=True)
     for label, pairs in pairs_by_run(records).items():
         if (rates := rate_table(pairs)) is not None:
             console.print()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gossamer.commands.ending import print_verdict
 from gossamer.commands.options import (
     JsonOption,
     OptionalRecipeArgument,
@@ -130,6 +131,7 @@ def train_and_report(
         print_json(summary)
     else:
         stdout_console().print(comparison_table([row]))
+        print_verdict(summary)
     print_files(folder.path)
     check_learned(row)
 

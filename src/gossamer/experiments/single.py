@@ -81,6 +81,7 @@ def run_simulation(
             error.add_note(f"files: {folder.path}; {_resume_advice(folder, resume_command)}")
         raise
     except Interrupted as error:
+        display.say_verdict(error.verdict_lines)
         error.add_note(_resume_advice(folder, resume_command))
         raise
     except KeyboardInterrupt:

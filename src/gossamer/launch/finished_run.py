@@ -36,8 +36,6 @@ from gossamer.launch.site_file import (
 )
 from gossamer.launch.site_programs import SitePrograms
 from gossamer.membership import persistence
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.views import status_of
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.files import is_launched_folder
@@ -185,9 +183,7 @@ def at_url(url: str, work: Callable[[UrlStore], T]) -> T:
 def _of_state(state: dict[str, Any] | None, source: str) -> FinishedRun | None:
     if state is None or state["membership"]["phase"] != "ended":
         return None
-    identity = state["identity"]
-    plan = RunSpec(identity["workers"], identity["rounds"], SharedSettings(), identity["syncers"])
-    status = status_of(persistence.load(plan, state["membership"], now_s=0.0), 0.0)
+    status = persistence.stored_status(state)
     if status.phase != "ended":  # a rollback has reopened it
         return None
     return FinishedRun(

@@ -266,7 +266,7 @@ class ProgramSession(Session):
             run_id=plan.run_id,
         ).model_copy(update={"step_offsets": plan.step_offsets})
         # The lines that it prints count from here; the summary is folded from the journals.
-        earlier = {"round": plan.first_round, "time_s": 0.0, "totals": {}, "site_time": {}}
+        earlier = {"round": plan.first_round, "time_s": 0.0, "totals": {}}
         super().__init__(
             settings, resources, view, restarts=recipe.cluster.restarts, earlier=earlier
         )
@@ -451,7 +451,7 @@ class ProgramSession(Session):
             **{key: value for key, value in figures.items() if key not in of_table},
             **held_out,
             "rounds": max(row.rounds_completed for row in rows if row.worker in self._finished),
-            "goodput": status.goodput,
+            **status.model_dump(mode="json", include={"goodput", "verdict"}),
             **weighting,
             "retries": max(figures["retries"], *(row.retries for row in rows)),
             "failed_exchanges": max(

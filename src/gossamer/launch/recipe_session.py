@@ -60,6 +60,7 @@ class LaunchPlan:
         recipe: the recipe for the cluster runtime, fully resolved.
         run_id: the id of the run to resume; None: a new one.
         earlier: the last totals of an earlier session, from which these continue.
+        stored: the state of its former coordinator, whose goodput continues.
     """
 
     recipe: Recipe
@@ -67,6 +68,7 @@ class LaunchPlan:
     folder: RunFolder
     run_id: str | None = None
     earlier: Mapping[str, Any] | None = None
+    stored: dict[str, Any] | None = None
 
 
 class RecipeSession(Session):
@@ -86,6 +88,7 @@ class RecipeSession(Session):
         super().__init__(
             settings, resources, view, restarts=recipe.cluster.restarts, earlier=plan.earlier
         )
+        self._former_state = plan.stored
         self._num_rounds = recipe.train.rounds
         self._measurer = Measurer(plan)
         self._measuring: list[asyncio.Task[None]] = []
@@ -217,7 +220,7 @@ class RecipeSession(Session):
             "worker_eval_losses": None,
             **measured,
             **totals,
-            "goodput": self._goodput()["goodput"],
+            **self._coordinator.status().model_dump(mode="json", include={"goodput", "verdict"}),
             **({"data_weights": list(own)} if (own := self._coordinator.data_weights) else {}),
             "lost": self._losses,
             "failure": self._coordinator.status().failure or None,

@@ -24,7 +24,6 @@ from gossamer.launch.programs import Program
 from gossamer.launch.resources import Resources
 from gossamer.launch.supervisor import DEATH_LINES, StartedProcess, Supervisor, describe_exit
 from gossamer.membership.persistence import take_accounts
-from gossamer.membership.protocol import SiteTime
 from gossamer.membership.views import note_of
 from gossamer.notices import details_to, notify
 from gossamer.report.cluster_view import ClusterView
@@ -90,7 +89,6 @@ class Session(ABC):
         self._fold = RunFold(settings.workers, earlier, num_syncers=settings.syncers, keeps=False)
         self._clock = RunClock(earlier)
         self._former_state: dict[str, Any] | None = None  # see `ProgramPlan.stored`
-        self._earlier_site_time = {} if earlier is None else earlier.get("site_time")
 
     # ------------------------------------------------------------------------------ what differs
 
@@ -148,8 +146,11 @@ class Session(ABC):
             is_unfinished = members - self._finished or not self._finished
             if self._is_stopped and is_unfinished:
                 self._record_stop()
+                self._say_verdict()
                 raise Interrupted("the run was stopped")
             summary = await self._finish()  # its evaluations belong in the history
+            if summary["failure"] or self._late_failure:
+                self._say_verdict()
         finally:
             await self._coordinator.close(0.2)
         if failure := summary["failure"]:
@@ -296,11 +297,13 @@ class Session(ABC):
         return describe_peer(peer_id, len(self._workers), self._settings.syncers)
 
     def _goodput(self) -> dict[str, Any]:
-        """Return an event's goodput, and the sums from which a resumed run continues it."""
-        if self._earlier_site_time is None:  # the run began with a release that did not measure it
-            return {"goodput": None}
-        total = SiteTime(**self._earlier_site_time) + self._coordinator.membership.accounts.total()
-        return {"goodput": total.goodput, "site_time": total.model_dump()}
+        """Return an event's goodput."""
+        return {"goodput": self._coordinator.membership.accounts.total().goodput}
+
+    def _say_verdict(self) -> None:
+        """Show the verdict on a run whose command ends with an error, and so prints no results."""
+        if verdict := self._coordinator.status().verdict:
+            self._view.say("\n".join(verdict.lines()))
 
     def _record_stop(self) -> None:
         self._record("stopped", self._fold.standing(self._clock.time_s()) | self._goodput())

@@ -7,6 +7,7 @@
 - `sensitivity`: the blocks of a model that cause the disagreement.
 - `overshoot`: the warning for a run that ends well above its lowest loss.
 - `site_shares`: each site's share of the samples, and the weight of its data.
+- `verdict`, `costs`, `causes`: what a run has bought, the sums behind that, and what cost most.
 - `round_complexity`: the rounds that convex methods need in theory.
 
 May import `mixing`, `training` and the layers below them; never `comm`.

@@ -10,9 +10,13 @@ the last boundary, and a run that goes back to a checkpoint loses the rounds sin
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any
 
+from pydantic import TypeAdapter
+
+from gossamer.measure.costs import RunCosts, SiteCosts, Tally
 from gossamer.membership.protocol import Effort, SiteTime
 
 DISCARDED = "discarded_s"  # the metric by which a method reports training that it throws away
@@ -28,6 +32,36 @@ class _Account:
     earlier_s: float = 0.0  # useful time of the processes before, less rounds that were undone
     state: str = "running"  # or "finished", "lost", "drained"
     first_round: int = 0  # that the site has trained
+    earlier: Tally = field(default_factory=Tally)  # of the processes before
+    unheard: float = 0.0  # see `SiteCosts`
+    replanned: float = 0.0  # see `RunCosts`
+    has_first_step: bool = False  # its tallies reach back to the run's beginning
+    untallied: SiteTime = field(default_factory=SiteTime)  # the part of its times before these
+
+    @property
+    def tally(self) -> Tally:
+        return self.earlier + self.effort.tally
+
+    def continue_tally(self, former: _Account | None, *, is_founder: bool) -> None:
+        """Take over the sums of the site's former processes, whose last reports may have lagged."""
+        effort = self.effort
+        heard_step = 0
+        if former is not None:
+            self.earlier = former.tally
+            self.unheard = former.unheard
+            self.has_first_step = former.has_first_step
+            self.untallied = former.untallied
+            self.replanned = former.replanned
+            heard_step = former.effort.step
+            if former.effort.workload is None:  # before 0.9.0
+                time_s = max(0.0, self.began_s - self.since_s)
+                self.untallied = SiteTime(useful_s=self.earlier_s, time_s=time_s)
+            elif effort.workload is not None:
+                fewer = former.effort.workload.planned_per_step - effort.workload.planned_per_step
+                self.replanned += effort.first_step * fewer
+        if effort.workload is not None and is_founder:
+            self.unheard += max(0, effort.first_step - heard_step) * effort.workload.step_examples
+            self.has_first_step |= effort.first_step == 0
 
     @property
     def useful_s(self) -> float:
@@ -38,6 +72,9 @@ class _Account:
     @property
     def heard_s(self) -> float:
         return self.began_s + self.effort.time_s
+
+
+_STORED = TypeAdapter(_Account)
 
 
 class Accounts:
@@ -73,6 +110,7 @@ class Accounts:
                 away_s = began_s - account.heard_s if account.state == "drained" else 0.0
                 fresh.since_s = account.since_s + away_s
                 fresh.earlier_s = account.useful_s
+            fresh.continue_tally(account, is_founder=is_founder)
             account = self._accounts[peer_id] = fresh
         account.effort = effort
         account.state = "running"
@@ -85,6 +123,7 @@ class Accounts:
             self._without_past.remove(peer_id)
             self._accounts[peer_id].earlier_s += earlier.useful_s
             self._accounts[peer_id].since_s -= earlier.time_s
+            self._accounts[peer_id].untallied = earlier
 
     def end(self, peer_id: int, cause: str) -> None:
         """Note that a process has left, or is lost."""
@@ -140,17 +179,47 @@ class Accounts:
         """Return the sums over all sites."""
         return sum(map(self.of, self._accounts), SiteTime())
 
+    def costs(self, name: Callable[[int], str], *, is_finished: bool) -> RunCosts | None:
+        """Return what the run's verdict is made from; None if no worker has reported that."""
+        accounts = dict(sorted(self._accounts.items()))
+        workloads = {w: own.effort.workload for w, own in accounts.items() if own.effort.workload}
+        if not workloads:
+            return None
+        # A site that has left may know of an earlier plan, or of rounds that were undone since.
+        finished = [w for w in workloads if is_finished and accounts[w].state == "finished"]
+        newest = max(finished or workloads, key=lambda worker: accounts[worker].heard_s)
+        sites = [self._site_costs(worker, name(worker)) for worker in workloads]
+        is_whole = any(account.has_first_step for account in accounts.values())
+        return RunCosts(
+            workloads[newest],
+            sites,
+            [accounts[syncer].tally for syncer in self._syncers if syncer in accounts],
+            time_s=self._time_s if is_whole else max(site.time_s for site in sites),
+            goodput=self.total().goodput,
+            is_finished=is_finished,
+            is_whole=is_whole,
+            replanned=accounts[min(finished or workloads)].replanned,
+        )
+
+    def _site_costs(self, worker: int, name: str) -> SiteCosts:
+        account = self._accounts[worker]
+        tally = account.tally
+        time_s = max(0.0, self.of(worker).time_s - account.untallied.time_s)
+        useful_s = max(0.0, account.useful_s - account.untallied.useful_s)
+        finished_s = self._time_s - account.heard_s if account.state == "finished" else 0.0
+        away_s = max(0.0, time_s - tally.alive_s - finished_s)
+        return SiteCosts(name, time_s, useful_s, away_s, tally, account.unheard)
+
     def dump(self) -> list[Any]:
         """Return the accounts as JSON."""
         return [
-            [peer_id, {**vars(account), "effort": account.effort.model_dump()}]
-            for peer_id, account in self._accounts.items()
+            [peer_id, _STORED.dump_python(account)] for peer_id, account in self._accounts.items()
         ]
 
     def load(self, saved: list[Any]) -> None:
         """Restore what `dump` returned."""
         for peer_id, values in saved:
-            account = _Account(**{**values, "effort": Effort(**values["effort"])})
+            account = _STORED.validate_python(values)
             self._accounts[peer_id] = account
             if peer_id not in self._syncers:
                 self._time_s = max(self._time_s, account.heard_s)

@@ -7,11 +7,20 @@ from typing import Any
 
 from gossamer.membership.lineage import last_generation
 from gossamer.membership.member_log import MemberLog
-from gossamer.membership.protocol import LEAD_ROUNDS, CheckpointPlan, EarlyEnd, Loss, Rollback, View
+from gossamer.membership.protocol import (
+    LEAD_ROUNDS,
+    CheckpointPlan,
+    EarlyEnd,
+    Loss,
+    Rollback,
+    Status,
+    View,
+)
 from gossamer.membership.records import MemberRecord, Suspicion, new_records
 from gossamer.membership.resuming import SavedRounds
-from gossamer.membership.spec import EventRefused, RunSpec
+from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
+from gossamer.membership.views import status_of
 
 _ASKS_AGAIN = "the coordinator has lost its file, and asks for its checkpoints again"
 
@@ -102,6 +111,14 @@ def load(
             record.suspicion = Suspicion(now_s + plan.keepalive_s)
     take_lineage(membership, saved, now_s)
     return membership
+
+
+def stored_status(state: dict[str, Any]) -> Status:
+    """Return the status of the run in a coordinator's stored state."""
+    identity = state["identity"]
+    rounds = identity["rounds"] or 0  # its programs may not have declared their length
+    plan = RunSpec(identity["workers"], rounds, SharedSettings(), identity["syncers"])
+    return status_of(load(plan, state["membership"], now_s=0.0), 0.0)
 
 
 def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) -> None:

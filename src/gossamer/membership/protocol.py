@@ -26,7 +26,9 @@ from pydantic import (
     model_validator,
 )
 
+from gossamer.measure.costs import Tally, Workload
 from gossamer.measure.site_shares import SiteShare
+from gossamer.measure.verdict import Verdict
 from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.membership.sent_events import SENT
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S, Interval, StateOn
@@ -640,6 +642,10 @@ class Effort(Message):
     settled_s: float  # the same at its last boundary: a crash loses the rest
     rounds: Counter  # completed at that boundary
     round_s: float  # useful time of the round before it
+    tally: Tally = Tally()
+    workload: Workload | None = None  # of a worker, since 0.9.0
+    first_step: Counter = 0  # the run's, when this process began
+    step: Counter = 0
 
 
 class RoundSums(Message):
@@ -653,6 +659,7 @@ class RoundSums(Message):
     sent_bytes: float = 0.0
     pair_bytes: float = 0.0  # to the peer that got the most in each round
     merges: tuple[float, float] = (0.0, 0.0)  # of its fragments, and the steps in them
+    sizes_merges: bool = False  # they become partial where the links are slow
 
 
 class ArithmeticTime(Message):
@@ -1016,6 +1023,7 @@ class Status(Message):
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
     goodput: float | None = None  # of all sites; None: nobody has trained
+    verdict: Verdict | None = None  # likewise
     data_weights: tuple[float, ...] | None = None  # the shares of the sites' own data
     examples: tuple[Counter | None, ...] = ()  # in each planned site's dataset; None: unknown
     shares: tuple[SiteShare, ...] = ()  # of the sites that have completed a round

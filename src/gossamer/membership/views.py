@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from gossamer.measure.verdict import Verdict, verdict_of
 from gossamer.membership.checkpoint_plan import newest_kept
 from gossamer.membership.eviction import cut_from, link_advice
 from gossamer.membership.lineage import last_generation
@@ -262,7 +263,17 @@ def status_of(
         pairs=shown,
         pairs_left_out=unreported + len(pairs) - len(shown),
         goodput=membership.accounts.total().goodput,
+        verdict=_verdict(membership),
     )
+
+
+def _verdict(membership: Membership) -> Verdict | None:
+    machines = {record.worker: record.machine for record in membership.seats}
+    costs = membership.accounts.costs(
+        lambda worker: with_machine(f"worker {worker}", machines.get(worker)),
+        is_finished=membership.phase == "ended",
+    )
+    return None if costs is None else verdict_of(costs)
 
 
 def ages_of(record: MemberRecord, now_s: float) -> dict[str, Age]:

@@ -11,6 +11,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from gossamer.metrics import GOODPUT_MEANING
 from gossamer.report.share_table import pooled_line
 from gossamer.report.site_table import trouble_lines
 from gossamer.report.tables import plain_table
@@ -133,19 +134,16 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
     return table
 
 
-def final_view(status: Status, *, verbose: bool) -> RenderableType:
-    """Return one line on a finished run; the workers' table if `verbose`, or if one had trouble."""
-    if verbose or any(row["phase"] != "finished" or _failures(row) for row in status["workers"]):
-        return worker_table(status, {})
-    sent = format_bytes(sum(row["bytes_sent"] for row in status["workers"]))
-    parts = f"the run has finished, and sent {sent}", goodput_line(status)
-    return Group(Text("; ".join(filter(None, parts)), no_wrap=True, overflow="ignore"))
+def has_trouble(status: Status) -> bool:
+    """Return whether a process of a finished run has not finished, or had failures."""
+    return any(row["phase"] != "finished" or _failures(row) for row in status["workers"])
 
 
 def goodput_line(status: Status) -> str:
     """Return the run's goodput and its meaning as a line; empty if nobody has trained."""
-    meaning = "the share of the sites' time spent on training that reached the model"
-    return "" if status["goodput"] is None else f"goodput {status['goodput']:.0%} ({meaning})"
+    return (
+        "" if status["goodput"] is None else f"goodput {status['goodput']:.0%} ({GOODPUT_MEANING})"
+    )
 
 
 def held_out_line(status: Status) -> str:

@@ -7,12 +7,14 @@ import shutil
 import tempfile
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store, check_store_version, is_in_use, is_store
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.membership.persistence import stored_status
 from gossamer.notices import notify
 from gossamer.report.history import RunHistory
 from gossamer.report.records import Event, Record, read_records
@@ -85,7 +87,32 @@ def read_runs(
                     f"{store} has no history, which coordinators keep since 0.4.0; give the "
                     f"folder of the run's workers"
                 )
-    return [*(read_records(folders, thins=thins) if folders else ()), *of_stores], histories
+    records = read_records(folders, thins=thins) if folders else []
+    for history in histories:
+        records = _with_accounts(records, history)
+    return [*records, *of_stores], histories
+
+
+def _with_accounts(records: Sequence[Record], history: RunHistory) -> list[Record]:
+    """Return records in which the history's run has the goodput and verdict of its coordinator."""
+    runs = (record.run or record for record in records)
+    run = next((run for run in runs if _lacks_accounts_of(run, history)), None)
+    if run is None:
+        return list(records)
+    whole = replace(run, row={**run.row, **history.accounts})
+    records = [whole if record is run else record for record in records]
+    return [replace(record, run=whole) if record.run is run else record for record in records]
+
+
+def _lacks_accounts_of(run: Record, history: RunHistory) -> bool:
+    if history.stored is None or "verdict" in run.row:
+        return False
+    if history.phase == "ended" and run.state.startswith("stopped"):  # rolled back since
+        return False
+    if "run_id" in run.row:
+        return bool(run.row["run_id"] == history.stored["run_id"])
+    is_launched_here = run.is_real and run.path.resolve() == history.path.resolve()
+    return is_launched_here and not run.folder.is_finished
 
 
 def _is_main_file(file: Path) -> bool:
@@ -114,7 +141,10 @@ def stored_history(path: Path) -> RunHistory | None:
     phase = "running" if is_in_use(path) else "stopped"
     if saved is not None and saved["membership"].get("phase") == "ended":
         phase = "ended"
-    return RunHistory(events, path.parent, phase) if events else None
+    if not events:
+        return None
+    stored = None if saved is None else stored_status(saved).model_dump(mode="json")
+    return RunHistory(events, path.parent, phase, stored=stored)
 
 
 def _shown_events(store: Store) -> list[Event]:

@@ -43,6 +43,7 @@ class RunHistory:
         phase: "running", "ended" or "stopped".
         status: the coordinator's as JSON, if it was asked.
         read_s: the Unix time at which the events were read.
+        stored: the coordinator's status as JSON, as far as its store has that.
     """
 
     events: Sequence[Event]
@@ -50,6 +51,13 @@ class RunHistory:
     phase: str
     status: Mapping[str, Any] | None = None
     read_s: float = field(default_factory=time.time, compare=False)
+    stored: Mapping[str, Any] | None = None
+
+    @property
+    def accounts(self) -> dict[str, Any]:
+        """Return the coordinator's goodput and verdict; no journal has the time of absent sites."""
+        status = self.status or self.stored or {}
+        return {key: status[key] for key in ("goodput", "verdict") if status.get(key) is not None}
 
     @cached_property
     def _start(self) -> Event:
@@ -203,7 +211,8 @@ class RunHistory:
             "last_train_loss": last.get("train_loss"),
             "eval_loss": measures[-1]["eval_loss"] if measures else None,
             "utilization": last.get("utilization"),
-            "goodput": (self.status or last).get("goodput"),
+            "goodput": last.get("goodput"),
+            **self.accounts,
             "time_s": last.get("at_s", began_s) - began_s,
             "samples": last.get("samples_total", 0),
             "bytes_sent": last.get("bytes_sent_total", 0) / start["workers"],

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from gossamer.metrics import GOODPUT_MEANING
 from gossamer.report.event_lines import event_line
 from gossamer.report.figures import (
     Plot,
@@ -34,6 +35,7 @@ from gossamer.report.records import (
     differing_settings,
     pairs_by_run,
     table_rows,
+    verdict_lines,
     whole_runs,
 )
 from gossamer.report.share_table import recorded_table
@@ -52,7 +54,7 @@ _SOURCE = "source "  # before the names that a live page looks up; curves have t
 _THINNED = "a long run, so the curves of older rounds are thinned, and there is no timeline."
 _TERMS = {  # by the heading of a column
     "utilisation": "the share of the time in which the workers train, and do not wait",
-    "goodput": "the share of all sites' time whose work reaches the model, which outages lower",
+    "goodput": GOODPUT_MEANING,
     "consensus\nL2": "the mean squared distance between two workers' weights; 0: identical",
     "JS\ndistance": "how much the workers' predictions differ (Jensen-Shannon); 0: identical",
 }
@@ -204,12 +206,13 @@ class Page:
         return {"heading": self._heading(), "sites": self._sites(), "results": self._results()}
 
     def _heading(self) -> str:
-        """Return what is wrong and since when, and the state of each unfinished run, as HTML."""
+        """Return what is wrong, the state of each unfinished run, and the verdict, as HTML."""
         return _rendered(
             "heading.html",
             troubles=[self._named(h) + line for h in self.histories for line in h.troubles()],
             states={r.label: r.state for r in self.records if r.state != "finished"},
             progress=self.progress,
+            verdict=verdict_lines(self.records),
             histories=self.histories,
         )
 

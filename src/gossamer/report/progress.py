@@ -6,7 +6,7 @@ Nothing is shown for what takes less than two seconds.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rich.console import Console
@@ -86,6 +86,16 @@ class Display:
         """Print a message above the progress bars."""
         console = self._bars.console if self._bars is not None else self.console
         console.print(message, markup=False, highlight=False, soft_wrap=True)
+
+    def say_verdict(self, lines: Sequence[str]) -> None:
+        """Print a verdict, unless its run is one of several."""
+        if lines and self._num_runs == 1:
+            self.say("\n".join(lines))
+
+    @property
+    def has_shown_progress(self) -> bool:
+        """Return whether the work has lasted long enough for bars or lines."""
+        return self._bars is not None or self._last_line > self._begun
 
     def notify(self, code: str, text: str) -> None:
         """Pass a simulated run's warning on to the user."""

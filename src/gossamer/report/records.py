@@ -16,6 +16,7 @@ import numpy as np
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import ConfigError
 from gossamer.events import INCIDENTS
+from gossamer.measure.verdict import lines_in
 from gossamer.recipe.loading import flat
 from gossamer.report.comparison import Comparison, is_comparison, with_targets
 from gossamer.report.event_lines import IN_ORDER
@@ -360,6 +361,20 @@ def table_rows(records: Sequence[Record]) -> list[dict[str, Any]]:
     )
 
 
+def verdict_lines(records: Sequence[Record]) -> list[str]:
+    """Return the verdict of the one run that a report is about; a comparison has only its table.
+
+    Runs of one worker beside it are its baselines.
+    """
+    runs = [record for record in records if record.row["workers"] > 1] or records
+    if len(runs) != 1:
+        return []
+    lines = [printable(line) for line in lines_in(runs[0].row)]
+    if lines and len(records) > 1:
+        lines[0] = f"{runs[0].label} {lines[0]}"
+    return lines
+
+
 def pairs_by_run(records: Sequence[Record]) -> dict[str, list[Pair]]:
     """Return the pairs of each run that has some, by label; the workers of a run count as one."""
     found: dict[str, list[Pair]] = {}
@@ -446,7 +461,7 @@ def gathered_record(run: GatheredRun) -> Record:
     state = record.state
     if run.launcher is not None and (path / SUMMARY).is_file():
         summary = read_json_object(path / SUMMARY)  # it has what only the coordinator knew
-        row |= {key: summary.get(key) for key in ("goodput", "failure")}
+        row |= {key: summary.get(key) for key in ("goodput", "verdict", "failure")}
         state = "finished" if row["failure"] is None else f"failed: {row['failure']}"
     elif any(map(is_locked, paths if run.launcher is None else [path])):
         row["failure"], state = None, "running"

@@ -10,6 +10,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from gossamer.metrics import GOODPUT_MEANING
 from gossamer.report.fitted_table import FittedTable
 from gossamer.report.outcomes import plain_words
 from gossamer.utils.shell import printable
@@ -93,7 +94,7 @@ _COST = (
 )
 _LEGEND = {
     "utilization": "utilisation: the share of time spent training, not waiting",
-    "goodput": "goodput: the share of time spent on training that reached the model",
+    "goodput": f"goodput: {GOODPUT_MEANING}",
     "consensus_l2": "consensus L2: how far the workers' weights differ; 0 if they are equal",
     "js_distance": "JS distance: how far the workers' predictions differ (Jensen-Shannon)",
 }

@@ -12,6 +12,7 @@ from statistics import fmean, median, median_low
 from typing import NamedTuple
 
 from gossamer.comm.slow_links import SHARE_MIN
+from gossamer.measure.causes import STRAGGLER
 from gossamer.membership.protocol import ArithmeticTime, ModelSize, RoundSums
 from gossamer.methods.base import Method
 from gossamer.printing import with_machine
@@ -20,7 +21,6 @@ from gossamer.utils.units import format_duration, format_megabits
 
 PERIODS = 3
 _PERIOD_SHARE = 0.1  # of the rounds so far: in a long run, chance would fill three short periods
-_STRAGGLER = 1.3  # a round takes this many times as long as the others need
 _SLOW_LINK = 2.5  # the other links are this many times as fast
 _WASTED = 0.15  # of a learner's work, or of its merges
 _BUSY = 0.85  # of a process's time spent computing, from which it sets the pace of merges
@@ -91,6 +91,9 @@ class BottleneckWatch:
         found |= short_of_cores
         # A process without CPU time also sends and receives slowly.
         blames_links = not short_of_cores and "links" not in self._said
+        # Such merges shrink to fit a link, and are late only until they have. The verdict names it.
+        if any(own.sizes_merges for own in sums.values()):
+            blames_links = False
         known = rates() if blames_links else {}
         if known:
             if remedies.merges_fragments(self._method):
@@ -127,14 +130,14 @@ class BottleneckWatch:
         """Return the workers whose steps the others wait for, the slowest first."""
         order = sorted(rounds, key=lambda worker: -rounds[worker].train_s)
         middle_s = rounds[order[len(order) // 2]].train_s
-        fast = [own for own in rounds.values() if own.train_s < _STRAGGLER * middle_s]
+        fast = [own for own in rounds.values() if own.train_s < STRAGGLER * middle_s]
         usual = _Round(*map(fmean, zip(*fast, strict=True)))  # in gossip they wait by turns
         found: Findings = {}
         for worker in order:
             own = rounds[worker]
             more_s = own.train_s - usual.train_s
             is_awaited = usual.blocked_s - own.blocked_s >= more_s / 4
-            lengthens_rounds = own.time_s >= _STRAGGLER * (own.time_s - more_s)
+            lengthens_rounds = own.time_s >= STRAGGLER * (own.time_s - more_s)
             if is_awaited and lengthens_rounds:
                 found["speed", worker] = (
                     f"{self._name(worker)} is a straggler, and the others wait for it: its steps "
@@ -183,7 +186,7 @@ class BottleneckWatch:
         blocked_s = fmean(own.time_s for own in rounds.values()) - train_s
         present = {*rounds, *self._syncers}
         rates = {pair: rate for pair, rate in rates.items() if present.issuperset(pair)}
-        if not rates or blocked_s < (_STRAGGLER - 1) * train_s:
+        if not rates or blocked_s < (STRAGGLER - 1) * train_s:
             return {}
         rate = min(rates.values())
         slow = None
@@ -269,12 +272,12 @@ class BottleneckWatch:
         answered = min(own.sent_bytes for own in rounds.values()) / due_bytes
         if load > 1 - _WASTED and answered < 1 - _WASTED:
             return "merges fall behind"
-        goodput = fmean((own.train_s - own.discarded_s) / own.time_s for own in rounds.values())
+        useful = fmean((own.train_s - own.discarded_s) / own.time_s for own in rounds.values())
         discarded = fmean(own.discarded_s / own.train_s for own in rounds.values())
         waits = getattr(method, "waits", None) or getattr(method, "quorum", 1) > 1
-        wasted = 1 - goodput if waits else discarded  # other pauses are not the links'
+        wasted = 1 - useful if waits else discarded  # other pauses are not the links'
         if load > 0.5 and wasted > _WASTED:
-            return f"goodput is {max(0.0, goodput):.0%}"
+            return f"{min(1.0, wasted):.0%} of the recent rounds' time is wasted"
         if load > 0.1 and discarded > _WASTED and remedies.has_fixed_overlap(method):
             return f"{min(1.0, discarded):.0%} of the work is discarded"
         return None

@@ -17,7 +17,7 @@ from gossamer.comm.tags import Tag
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.membership.goodput import DISCARDED
 from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums, UpdateNorms
-from gossamer.metrics import EFFECTIVE_STEPS
+from gossamer.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL
 
 R = TypeVar("R")
 
@@ -132,6 +132,7 @@ class Progress(Activity):
         self._letter_waits = 0
         self.sums = RoundSums(rounds=0)
         self.aside_s = 0.0  # of the training time, in which a user's loop took no steps
+        self.own_work_s = 0.0  # of a user's program beside its steps, such as evaluation
         self._aside_before_s = 0.0  # at the last boundary
         self.arithmetic_s = 0.0  # on the wall clock, so with the waits for a core
         self._discarded_before_s = self.discarded_s()  # in a resumed simulation
@@ -158,6 +159,7 @@ class Progress(Activity):
                 sent_bytes=sums.sent_bytes + sum(sent),
                 pair_bytes=sums.pair_bytes + max(sent, default=0),
                 merges=(merges, merged_steps),
+                sizes_merges=LINK_SHORTFALL in self.records,
             )
         return times
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from gossamer.errors import Interrupted
+from gossamer.measure.verdict import verdict_of
+from gossamer.sim.costs import costs_of
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.run_state import RunState
 
@@ -72,7 +74,10 @@ class Ending:
             return
         saved = " and saved" if written else ""
         total = self._run.num_rounds
-        self.over.set_exception(Interrupted(f"stopped{saved} after round {index} of {total}"))
+        stop = Interrupted(f"stopped{saved} after round {index} of {total}")
+        if verdict := verdict_of(costs_of(self._run, self._run.loop.time(), index)):
+            stop.verdict_lines = tuple(verdict.lines())
+        self.over.set_exception(stop)
 
     def end_if_all_done(self) -> None:
         """End the run when its membership has ended, and every process with it."""

@@ -447,14 +447,19 @@ class RunState:
         """Return the goodput up to a time; see `gossamer.membership.goodput`."""
         if not all(stats.has_goodput for stats in self.stats):
             return None
-        time_s = 0.0
+        time_s = sum(self.site_times(until_s).values())
+        return SiteTime(useful_s=sum(s.useful_s() for s in self.stats), time_s=time_s).goodput
+
+    def site_times(self, until_s: float) -> dict[int, float]:
+        """Return the seconds for which each worker has belonged to the run."""
+        times = {}
         for worker in self.workers:
             stats = self.stats[worker]
             first_ns = 0 if worker < self.num_workers else stats.first_ns
             if first_ns is not None:
                 last_s = until_s if stats.drained_ns is None else stats.drained_ns / 1e9
-                time_s += max(0.0, last_s - first_ns / 1e9)
-        return SiteTime(useful_s=sum(s.useful_s() for s in self.stats), time_s=time_s).goodput
+                times[worker] = max(0.0, last_s - first_ns / 1e9)
+        return times
 
     def utilization(self) -> float:
         """Training time over elapsed time, mean over workers, up to now."""

@@ -19,6 +19,7 @@ from gossamer.events import Start
 from gossamer.measure.overshoot import overshoot_warning
 from gossamer.measure.replicas import averaged_state, is_measured_first, measure_replicas, sha256_of
 from gossamer.measure.settings import Measure
+from gossamer.measure.verdict import verdict_of
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FoundingSettings
 from gossamer.methods.auto_outer import outer_note, resolve_outer
 from gossamer.methods.base import Method, training_of
@@ -32,6 +33,7 @@ from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, pl
 from gossamer.sim.best_model import read_best
 from gossamer.sim.checkpoint import load_checkpoint, saved_method, saved_revision
 from gossamer.sim.compute import Timing
+from gossamer.sim.costs import costs_of
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener, NullListener, StopFlag
 from gossamer.sim.network.links import Network
@@ -466,6 +468,7 @@ def _summary(run: RunState) -> dict[str, Any]:
     unit = run.engine.unit
     weights = run.engine.data_weights
     weighting = {"data_weights": list(weights)} if weights else {}
+    verdict = verdict_of(costs_of(run, _ended_s(run), run.num_rounds))
     return {
         "schema_version": SCHEMA_VERSION,
         "method": run.method.name,
@@ -486,6 +489,7 @@ def _summary(run: RunState) -> dict[str, Any]:
         "blocked_time_s": (sum(alive_s) - sum(train_s)) / len(alive_s),
         "utilization": run.utilization(),
         "goodput": run.goodput(_ended_s(run)),
+        "verdict": verdict and verdict.model_dump(),
         "bytes_sent": round(total / len(stats)),
         "bytes_sent_total": total,
         "bytes_by_kind": run.ledger.by_kind(),

@@ -251,7 +251,7 @@ def test_a_released_store_keeps_its_content_and_gains_a_history(
         before = [db.execute(query).fetchall() for query in queries]
     run = Run(path)
     assert all(before) and [run.store.query(query) for query in queries] == before
-    assert run.store.query("PRAGMA user_version") == [(4,)]
+    assert run.store.query("PRAGMA user_version") == [(5,)]
     run.boxes[0].put("boundary", boundary(1), 0)
     assert len(run.read().of("boundary")) == 1
     run.store.close()
@@ -265,7 +265,7 @@ def test_a_store_of_version_2_changes_only_its_version(tmp_path: Path) -> None:
         before = [db.execute(query).fetchall() for query in queries]
     with closing(Store(path)) as store:
         assert all(before) and list(map(store.query, queries)) == before and store.load()
-        assert store.query("PRAGMA user_version") == [(4,)]
+        assert store.query("PRAGMA user_version") == [(5,)]
 
 
 def test_status_lists_only_the_newest_disagreement() -> None:

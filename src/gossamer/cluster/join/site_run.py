@@ -1011,6 +1011,8 @@ class SiteRun(Registration):
                     position=self._engine.setup.position,
                     loader_length=self._state.loader_length(),
                     has_own_data=self._has_own_data,
+                    batch_growth=float(self._engine.setup.plan.batch_growth),
+                    can_divide_batch=self._division.could_shrink,
                     used_rates=lambda: self._program.rates.used,
                     on_step_offset=self._set_step_offset,
                     read_bounds=proxy.read_bounds,

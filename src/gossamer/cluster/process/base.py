@@ -54,7 +54,7 @@ from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
 from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate, without_data
 from gossamer.events import Lost, ProcessTotals
-from gossamer.membership.protocol import Entry, ProgressReport, Status, View
+from gossamer.membership.protocol import Effort, Entry, ProgressReport, Status, View
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import FIRST_STEP_S
 from gossamer.membership.spec import NEWCOMERS_MAX
@@ -68,6 +68,7 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import describe_task, start_digest
 from gossamer.runtime.participant import Participant
 from gossamer.runtime.peers import Peers
+from gossamer.runtime.workload import tally_of
 from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import current_device, device_thread, numerics_of
 from gossamer.training.engine import Engine
@@ -397,12 +398,27 @@ class Process(Participant):
             with suppress(OutOfSync):
                 cause = self.cause_of(error)
                 reason = self._reason_for_others(error)
-                await self._client.leave(cause, reason, effort=self.progress.effort())
+                await self._client.leave(cause, reason, effort=self._effort())
             raise
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _effort(self) -> Effort | None:
+        """Return this process's times and tally; None before its first round."""
+        progress = self.progress
+        effort = progress.effort()
+        if effort is None:
+            return None
+        tally = tally_of(
+            progress,
+            self.job.method.inner_steps,
+            alive_s=effort.time_s,
+            bytes_sent=progress.ledger.total(),
+            transfer_s=self._rates.busiest_s(),
+        )
+        return effort.model_copy(update={"tally": tally})
 
     async def _report_finished(self, failure: str) -> None:
         """Tell the coordinator that this process has finished, waiting a while if it is restarting.
@@ -417,7 +433,7 @@ class Process(Participant):
             left_out=self.left_out,
             failure=failure,
             mixing=self.mixing,
-            effort=self.progress.effort(),
+            effort=self._effort(),
         )
         try:
             if await leave() or self._newest_view().phase == "ended":  # it ended earlier

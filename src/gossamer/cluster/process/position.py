@@ -138,9 +138,11 @@ class Position:
     Attributes:
         queue: the site's next steps. It is replaced whenever the worker joins the run, and is None
             before the first time.
+        missing: the positions that `check_coverage` has found untrained.
     """
 
     claims: DataClaims
+    missing = 0
     _done_at_entry: Ranges
 
     def __init__(
@@ -466,6 +468,7 @@ class Position:
         if not plan.shares_data:
             return None
         count = await self.claims.count_skipped(queue.sharers if queue else ())
+        self.missing = count
         if not count:
             return None
         # Only a site confirms its merges, so the model may have a lost site's last update.

@@ -25,6 +25,8 @@ class ProgramHooks(NamedTuple):
     position: Position | None = None  # if the program has given its length or its loader
     loader_length: int | None = None  # of a loader in `state=`
     has_own_data: bool = False  # see `Registration._has_own_data`
+    batch_growth: float = 1.0  # see `StepPlan`
+    can_divide_batch: bool = False  # see `Workload`
     used_rates: Callable[[], tuple[UsedRate, ...]] = tuple
     on_step_offset: Callable[[int], None] = lambda _: None
     read_bounds: Callable[[], tuple[list[str], Masks | None]] = lambda: ([], {})

@@ -46,6 +46,10 @@ class RateLog:
         """Return the routes to peers that have a bandwidth measurement, or are not direct."""
         return [r for r in self._transport.routes if r.achieved.seconds or r.path != "direct"]
 
+    def busiest_s(self) -> float:
+        """Return the longest time for which one peer's payloads have been under way to here."""
+        return max((route.achieved.seconds for route in self._routes()), default=0.0)
+
     def for_report(self) -> dict[str, Any]:
         """Return the `ProgressReport` fields with the bandwidth from the most notable peers."""
         worker = self._transport.worker

@@ -267,7 +267,7 @@ class SyncerProcess(Process):
                 busy=progress.busy_with(),
                 bytes_sent=progress.ledger.total(),
                 ages=progress.ages(),
-                effort=self.progress.effort(),
+                effort=self._effort(),
                 arithmetic=progress.arithmetic(cores=cores),
                 saves_at_signal=self._is_unsaved or self._is_large,
                 platform=self._platform,

@@ -125,6 +125,7 @@ class ProcessProgress(Progress):
         """
         work = Busy(number=next(self._numbers), reason=reason, at_most_s=at_most_s)
         began_s = time.monotonic()
+        is_own_work = self.began_s is not None and not (self.busy_works or is_step)
         counts_as_training = self.trainings > 0 and not (self.busy_works or is_step)
         self.busy_works[work] = began_s + at_most_s
         if counts_as_training:
@@ -133,6 +134,8 @@ class ProcessProgress(Progress):
             yield
         finally:
             del self.busy_works[work]
+            if is_own_work:
+                self.own_work_s += time.monotonic() - began_s
             if counts_as_training:
                 self._aside_since_s = None
                 self.aside_s += time.monotonic() - began_s

@@ -45,6 +45,7 @@ from gossamer.cluster.process.shutdown import (
 from gossamer.cluster.process.state_copies import CopiesAtCoordinator, CopiesAtSite, CopyStore
 from gossamer.cluster.process.state_source import SavedStates, StateFetcher, pack_for_joiner
 from gossamer.cluster.process.stranding import unless_stranded
+from gossamer.cluster.process.workload import program_workload
 from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
@@ -55,11 +56,13 @@ from gossamer.comm.state import shared_tensors
 from gossamer.comm.syncers.messages import RoundPassed
 from gossamer.errors import Interrupted, OutOfSync
 from gossamer.events import Boundary, Joined, SettingsChanged
+from gossamer.measure.costs import Workload
 from gossamer.membership.lineage import ALL_SITES, whole_round
 from gossamer.membership.protocol import (
     PEERS_SHOWN,
     Busy,
     CheckpointPlan,
+    Effort,
     Entry,
     LeaveCause,
     ModelSize,
@@ -82,6 +85,7 @@ from gossamer.runtime.state_transfer import Donation, digest, share_start
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.runtime.worker import Worker
+from gossamer.runtime.workload import recipe_workload
 from gossamer.training.engine import Engine
 from gossamer.training.trial_export import check_export
 from gossamer.utils.checkpoint_folders import remove
@@ -115,6 +119,7 @@ class WorkerProcess(Process, Worker):
     _saver: Saver | None = None  # of those checkpoints
     _evaluator: Evaluator  # of the method's present run
     _running_state: MethodState | None = None  # while the method runs
+    _first_step: int | None = None  # see `Effort`
     _boundary_step = 0  # steps completed at the last boundary
     _held_out: float | None = None  # the newest loss
     _held_out_round = 0
@@ -502,7 +507,7 @@ class WorkerProcess(Process, Worker):
             bytes_sent=progress.ledger.total(),
             hidden_s=progress.hidden_s(),
             sent_to=progress.last_sent_to[:PEERS_SHOWN],
-            effort=progress.effort(),
+            effort=self._effort(),
             earlier=None if self._journal is None else self._journal.earlier_time,
             sums=progress.sums,
             arithmetic=progress.arithmetic(),
@@ -513,6 +518,39 @@ class WorkerProcess(Process, Worker):
             step_offset=self._step_offset,
             learning_rates=self._program.used_rates(),
             **self._rates.for_report(),
+        )
+
+    def _effort(self) -> Effort | None:
+        effort = super()._effort()
+        if effort is None:
+            return None
+        tally = effort.tally
+        step = self._replica.steps_completed
+        workload = self._workload()
+        is_program = not isinstance(self._engine, Engine)
+        if is_program and self.job.training.tokens is None:  # `num_samples` may count anything
+            examples = (self._steps_here() or 0) * workload.step_examples
+            tally = tally.model_copy(update={"examples": examples, "examples_s": tally.stepping_s})
+        steps = {"first_step": self._first_step or 0, "step": step}
+        return effort.model_copy(update={"tally": tally, "workload": workload, **steps})
+
+    def _workload(self) -> Workload:
+        """Return the run's planned work, of which an early end does only a share."""
+        training = self.job.training
+        share_done = max(0.0, self._share_done())
+        if self.progress.rounds_completed >= training.rounds:
+            share_done = 1.0
+        elif training.tokens is None:
+            share_done *= min(1.0, self._last_round / training.rounds)
+        if isinstance(self._engine, Engine):
+            return recipe_workload(self._engine, share_done)
+        run_steps = training.rounds * self._method.inner_steps + (self._step_offset or 0)
+        return program_workload(
+            self._program,
+            training,
+            run_steps=max(1, run_steps),
+            step=self._replica.steps_completed,
+            share_done=share_done,
         )
 
     async def _report_finished(self, failure: str) -> None:
@@ -588,6 +626,8 @@ class WorkerProcess(Process, Worker):
 
     async def _train(self, state: MethodState) -> None:
         self.progress.start_clock()
+        if self._first_step is None:
+            self._first_step = self._replica.steps_completed
         self.progress.starting = True
         self.shutdown.start_training()
         self._count_steps_from(state)

@@ -45,7 +45,7 @@ from gossamer.comm.syncers.fragment_record import (
 from gossamer.comm.syncers.learner import SENT, Learner, LearnerState, Take
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.link_estimates import observed_interval, transfer_steps
-from gossamer.comm.syncers.message_size import may_be_partial, time_of_a_rank
+from gossamer.comm.syncers.message_size import link_shortfall, may_be_partial, time_of_a_rank
 from gossamer.comm.syncers.messages import (
     WHOLE_RUN,
     Capacity,
@@ -67,7 +67,7 @@ from gossamer.comm.syncers.precision import (
     precise_codec,
 )
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.metrics import OVERWRITTEN_STEPS
+from gossamer.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
 from gossamer.migrations.releases import is_before
 from gossamer.mixing.anchored_average import kept_age_max
 from gossamer.mixing.costs import NOT_COMPILED, MergeWork
@@ -456,6 +456,7 @@ class DefaultLearner(Learner):
             return
         self.state.dense_ms = pull.dense_ms
         self.state.partial = list(pull.partial)
+        self.ctx.record(LINK_SHORTFALL, link_shortfall(pull, self._interval, self._step_s))
         if pull.partial and pull.version and self.ctx.worker == 0:
             text = (
                 "the links are too slow for frequent dense merges, so merges send low-rank factors "

@@ -59,6 +59,12 @@ def budget_for(*, wanted_steps: int, step_s: float, dense_s: float, rank_s: floa
     return Budget(target_s / max(dense_s, target_s), min(rank, RANK_MAX))
 
 
+def link_shortfall(pull: Pull, wanted_steps: int, step_s: float) -> float:
+    """Return how many times as fast the links would have to be for this pull to be dense."""
+    dense_s = (pull.dense_ms or 0) / 1000 if pull.partial else 0.0
+    return 1 / budget_for(wanted_steps=wanted_steps, step_s=step_s, dense_s=dense_s, rank_s=0).size
+
+
 def time_of_a_rank(merge_time: float, rank: int) -> float:
     """Return the time that one more rank would add to a partial merge that has taken this long."""
     return merge_time / (_FIXED_RANKS + rank)

@@ -99,8 +99,12 @@ class SimNetwork:
     def estimate_ns(self, src: int, dst: int, num_bytes: int) -> int:
         """Time of a transfer that shares its links with nobody, latency included."""
         path = self._paths[src, dst]
-        moving_ns = -(-num_bytes * WORK_PER_BYTE // path.rate)
+        moving_ns = self.moving_ns(src, dst, num_bytes)
         return path.wait_ns(num_bytes, after_pause=True) + moving_ns + path.latency_ns
+
+    def moving_ns(self, src: int, dst: int, num_bytes: int) -> int:
+        """Time for which so many bytes fill a path."""
+        return -(-num_bytes * WORK_PER_BYTE // self._paths[src, dst].rate)
 
     def is_up(self, first: int, second: int) -> bool:
         """Return whether bytes can move between two workers now, both ways."""

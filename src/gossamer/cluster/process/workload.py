@@ -1,0 +1,57 @@
+"""The workload of a user's program, for the run's verdict."""
+
+from __future__ import annotations
+
+from gossamer.cluster.process.position import DataPlan
+from gossamer.cluster.process.program_hooks import ProgramHooks
+from gossamer.measure.costs import Workload
+from gossamer.training.settings import Training
+
+
+def program_workload(
+    program: ProgramHooks, training: Training, *, run_steps: int, step: int, share_done: float
+) -> Workload:
+    """Return a program's workload.
+
+    Args:
+        run_steps: the steps in the run's rounds.
+        step: the run's step, as this site knows it.
+        share_done: of the rounds, or of a token budget.
+    """
+    if training.tokens is not None:
+        planned = training.tokens
+        return Workload(unit="samples", planned=planned, share_done=share_done, is_shared=True)
+    position = program.position
+    if position is None:
+        return Workload(
+            unit="batches",
+            planned=run_steps * training.workers,
+            planned_per_step=training.workers,
+            share_done=share_done,
+        )
+    data = position.data_plan
+    steps = data.steps or run_steps
+    if data.steps is None:
+        step = round(share_done * steps)
+    planned = _examples_in(data, steps)
+    counts_steps = data.steps is not None and not data.is_by_epochs
+    return Workload(
+        unit="examples" if data.has_loader and not data.counts_batches else "batches",
+        planned=planned,
+        step_examples=data.size * data.examples_per_place,
+        planned_per_step=0 if data.is_by_epochs else _examples_in(data, 1),
+        share_done=min(1.0, _examples_in(data, step) / planned),
+        is_shared=data.shares_data or (data.is_asynchronous and not data.has_loader),
+        missing=position.missing * data.examples_per_place,
+        surplus=max(1.0, program.batch_growth) if counts_steps else 1.0,
+        can_divide=program.can_divide_batch,
+    )
+
+
+def _examples_in(data: DataPlan, steps: int) -> int:
+    """Return the examples in so many steps of all sites; an epoch's last step may be short."""
+    batching = data.batching
+    step_size = sum(batching.sizes)
+    epoch_size = min(batching.examples, batching.epoch_steps * step_size)
+    epochs, further_steps = divmod(steps, batching.epoch_steps)
+    return (epochs * epoch_size + further_steps * step_size) * data.examples_per_place

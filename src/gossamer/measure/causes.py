@@ -1,0 +1,142 @@
+"""The one thing that cost a run most, with its remedy.
+
+The ideal run has all sites as fast as the fastest, always training, and only on the examples of the
+program alone. Each cause is charged the sites' time by which it keeps the run from that.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from gossamer.measure.costs import RunCosts, SiteCosts, Tally
+
+Kind = Literal["undivided_batch", "slow_site", "slow_link", "absence", "waiting"]
+
+STRAGGLER = 1.3  # a slow site takes this many times as long as the others
+_NOTABLE = 0.1  # of the sites' time
+_SHORTFALL = 1.5  # links that are too slow by less than this factor change little
+_FEWER_PARAMETERS = "train fewer parameters, as with LoRA"
+
+
+class Cause(NamedTuple):
+    """A cost in seconds of the sites' time, in words, and its remedy if one is known."""
+
+    kind: Kind
+    seconds: float
+    text: str
+    remedy: str | None = None
+
+
+def seconds_at_fastest(run: RunCosts) -> float:
+    """Return the time that the fastest site needs for the steps that have reached the model."""
+    seconds = sum(site.useful_s * speed for site, speed in _with_speeds(run))
+    return max(0.0, seconds - sum(syncer.discarded_s for syncer in run.syncers))
+
+
+def main_cause(run: RunCosts) -> Cause | None:
+    """Return what has cost most; None for a healthy run."""
+    total_s = sum(site.time_s for site in run.sites)
+    slow_site, awaited_s = _slow_site(run)
+    causes = [_undivided_batch(run), slow_site, _absence(run), _waiting(run, awaited_s)]
+    largest = max(causes, key=lambda cause: cause.seconds)
+    if largest.seconds <= _NOTABLE * total_s:
+        return _thin_merges(run)
+    share = min(1.0, largest.seconds / total_s)
+    return largest._replace(text=f"{largest.text} ({share:.0%} of the machine time)")
+
+
+def _with_speeds(run: RunCosts) -> list[tuple[SiteCosts, float]]:
+    """Return the sites that have trained, each with its speed as a share of the fastest's."""
+    fastest = max(site.tally.speed for site in run.sites)
+    return [(site, site.tally.speed / fastest) for site in run.sites if site.tally.speed]
+
+
+def _undivided_batch(run: RunCosts) -> Cause:
+    work = run.workload
+    text = "an undivided batch, as the program counts steps and each site takes them all"
+    remedy = "Set train.global_batch=keep"
+    if not work.can_divide:
+        remedy = "Take fewer steps; train.global_batch=keep divides a prepared loader's batches"
+    return Cause("undivided_batch", seconds_at_fastest(run) * (1 - 1 / work.surplus), text, remedy)
+
+
+def _present_s(site: SiteCosts) -> float:
+    return max(site.time_s - site.away_s, site.tally.stepping_s, 1e-9)
+
+
+def _idle_s(site: SiteCosts) -> float:
+    return max(0.0, _present_s(site) - site.tally.stepping_s - site.tally.own_work_s)
+
+
+def _slow_site(run: RunCosts) -> tuple[Cause, float]:
+    """Return the cost of slow sites, and the part of it in which the others have waited."""
+    slow = [(site, speed) for site, speed in _with_speeds(run) if STRAGGLER * speed <= 1]
+    if not slow:
+        return Cause("slow_site", 0.0, ""), 0.0
+    slowest, speed = min(slow, key=lambda pair: pair[1])
+    common_idling = _idle_s(slowest) / _present_s(slowest)
+    awaited_s = sum(
+        max(0.0, _idle_s(site) - common_idling * _present_s(site)) for site in run.sites
+    )
+    awaited_s = min(awaited_s, (len(run.sites) - 1) * (1 - speed) * slowest.tally.stepping_s)
+    slower_s = sum(site.useful_s * (1 - share) for site, share in slow)
+    text = f"a slow site, as {slowest.name} has {speed:.0%} of the fastest's speed"
+    remedy = "Replace it by a faster machine"
+    if awaited_s > slower_s / 2:
+        text += ", and the others wait for it"
+        remedy += ", or give it a smaller batch (train.batch_sizes)"
+    return Cause("slow_site", slower_s + awaited_s, text, remedy), awaited_s
+
+
+def _absence(run: RunCosts) -> Cause:
+    undone_s = sum(
+        max(0.0, site.tally.stepping_s - site.tally.discarded_s - site.useful_s)
+        for site in run.sites
+    )
+    away_s = sum(site.away_s for site in run.sites)
+    longest = max(run.sites, key=lambda site: site.away_s)
+    text = f"the absence of {longest.name}"
+    if undone_s > away_s:
+        text = "steps that a stop, crash or rollback has undone"
+    elif longest.away_s < 2 / 3 * away_s:
+        text = "the absence of several sites"
+    return Cause("absence", away_s + undone_s, text)
+
+
+def _tallies(run: RunCosts) -> list[Tally]:
+    return [*(site.tally for site in run.sites), *run.syncers]
+
+
+def _transfer_s(run: RunCosts) -> float:
+    return max(tally.transfer_s for tally in _tallies(run))
+
+
+def _waiting(run: RunCosts, awaited_s: float) -> Cause:
+    """Return the time without useful steps, which is the links' if they explain half of it."""
+    idle_s = sum(map(_idle_s, run.sites)) - awaited_s
+    discarded_s = sum(tally.discarded_s for tally in _tallies(run))
+    seconds = idle_s + discarded_s
+    if _transfer_s(run) >= seconds / len(run.sites) / 2 or _thin_merges(run):
+        remedy = f"Use faster links, or {_FEWER_PARAMETERS}"
+        if not run.syncers:
+            remedy = "Use faster links, or the preset `recommended`, which trains while it sends"
+        return Cause("slow_link", seconds, "slow links", remedy)
+    if discarded_s > idle_s:
+        return Cause("waiting", seconds, "steps that the method has discarded")
+    return Cause("waiting", seconds, "pauses between steps, as for exchanges and checkpoints")
+
+
+def _thin_merges(run: RunCosts) -> Cause | None:
+    """Return the slow links of a run that merges less because of them, and does not wait."""
+    total = sum((site.tally for site in run.sites), Tally())
+    shortfall = total.shortfall_sum / max(1, total.sized_merges)
+    rounds = total.merged_rounds / max(1, total.merges)
+    if shortfall >= _SHORTFALL:
+        text = "slow links, on which merges were partial"
+        remedy = f"For dense ones use links about {shortfall:.0f} times as fast"
+    elif rounds >= _SHORTFALL and _transfer_s(run) >= run.time_s / 3:
+        text = f"slow links, on which merges came only every {rounds:.1f} rounds"
+        remedy = "Use faster links"
+    else:
+        return None
+    return Cause("slow_link", 0.0, text, f"{remedy}, or {_FEWER_PARAMETERS}")

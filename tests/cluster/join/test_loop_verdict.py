@@ -1,0 +1,83 @@
+"""The verdict on a run of programs, against the examples that their loops have seen."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import gossamer as gm
+from gossamer.measure.verdict import Verdict
+from gossamer.report.followed import read_runs
+from gossamer.report.page import Page
+from gossamer.report.records import whole_runs
+from harnesses.joining import coordinator
+
+EXAMPLES, BATCH = 102, 4
+METHOD = gm.DiLoCo(inner_steps=5)
+
+
+def train(
+    folder: Path, *, steps: int = 0, shard: bool = True, end_at: int = 0, batch: str | None = None
+) -> tuple[Verdict, int]:
+    """Train two epochs or some steps; return the report's verdict, and the examples seen."""
+
+    def loop(worker: int) -> int:
+        model = torch.nn.Linear(1, 1)
+        data = torch.arange(EXAMPLES if shard else 40 + 80 * worker)
+        seen = []
+        with gm.join(address, model=model, worker=worker, folder=folder) as run:
+            loader = run.prepare(DataLoader(data, batch_size=BATCH), shard=shard)
+            endless = (examples for _ in range(99) for examples in loader)
+            if steps:
+                batches = (next(endless) for _ in run.steps(steps))
+            else:
+                batches = (examples for _ in run.epochs(2) for examples in loader)
+            for examples in batches:
+                seen.append(len(examples))
+                run.step(1.0 + worker)
+                if len(seen) == end_at:
+                    run.end_early()
+        return sum(seen)
+
+    with (
+        coordinator(folder, METHOD, workers=2, rounds=None, global_batch=batch) as address,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        num_seen = sum(threads.map(loop, range(2)))
+    (record,) = whole_runs(read_runs([folder])[0])
+    verdict = Verdict(**record.row["verdict"])
+    assert record.row["goodput"] == verdict.goodput
+    assert f"{verdict.trained} of {verdict.planned} planned" in Page("run", [record])._heading()
+    return verdict, num_seen
+
+
+def test_epochs_count_their_short_last_batches(tmp_path: Path) -> None:
+    verdict, seen = train(tmp_path)
+    assert verdict.trained == verdict.planned == seen == 2 * EXAMPLES
+    assert verdict.alone_share == 1 and verdict.is_whole and verdict.is_finished
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("batch", "share"), [(None, 0.5), ("keep", 1)])
+def test_a_program_that_counts_steps_would_train_less_alone(
+    tmp_path: Path, batch: str | None, share: float
+) -> None:
+    verdict, seen = train(tmp_path, steps=10, batch=batch)
+    assert verdict.trained == verdict.planned == seen == 10 * BATCH / share
+    assert verdict.alone_share == share
+
+
+@pytest.mark.extended
+def test_sites_with_their_own_data_count_it_all(tmp_path: Path) -> None:
+    verdict, seen = train(tmp_path, shard=False)
+    assert verdict.trained == verdict.planned == seen
+
+
+@pytest.mark.extended
+def test_an_early_end_keeps_the_plan(tmp_path: Path) -> None:
+    verdict, seen = train(tmp_path, end_at=2)
+    assert (verdict.trained, verdict.planned) == (seen, 2 * EXAMPLES)

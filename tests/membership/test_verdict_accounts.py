@@ -1,0 +1,77 @@
+"""The verdict from the coordinator's accounts, over stops and resumes."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from gossamer.measure.costs import Tally, Workload
+from gossamer.measure.verdict import Verdict, verdict_of
+from gossamer.membership.goodput import Accounts
+from gossamer.membership.protocol import Effort
+
+STEPS, BATCH = 100, 8
+
+
+def session(
+    stored: list[Any], first: int, last: int, sites: int = 2, **work: Any
+) -> tuple[Verdict, list[Any]]:
+    """Train in steps of a second and a byte; return the verdict and the stored accounts."""
+    accounts = Accounts(range(0))
+    accounts.load(stored)
+    steps = last - first
+    times = dict.fromkeys(("examples_s", "alive_s", "stepping_s", "bytes_sent"), steps)
+    workload = Workload(
+        unit="examples", planned=sites * STEPS * BATCH, step_examples=BATCH,
+        planned_per_step=sites * BATCH, share_done=last / STEPS, **work,
+    )  # fmt: skip
+    effort = Effort(
+        process=f"from {first}", time_s=steps, useful_s=steps, settled_s=steps, rounds=last,
+        round_s=1, tally=Tally(examples=steps * BATCH, **times), workload=workload,
+        first_step=first, step=last,
+    )  # fmt: skip
+    for site in range(sites):
+        accounts.note(site, effort, 5000.0, is_founder=site < 2)
+        accounts.end(site, "finished" if last == STEPS else "drained")
+    verdict = verdict_of(accounts.costs(str, is_finished=last == STEPS))
+    return verdict, json.loads(json.dumps(accounts.dump()))
+
+
+def test_a_stop_and_a_resume_change_no_figure() -> None:
+    stopped, stored = session([], 0, 30)
+    assert stopped.lines()[0].startswith("trained so far: about 480 of 1,600 planned examples")
+    assert (stopped.time_s, stopped.alone_s) == (30, 60)
+    assert session(stored, 30, STEPS)[0] == session([], 0, STEPS)[0]
+
+
+def test_an_undivided_batch_saves_no_time() -> None:
+    verdict, _ = session([], 0, STEPS, surplus=2, can_divide=True)
+    assert verdict.alone_s == verdict.time_s
+    assert "for 50% of the examples" in verdict.lines()[1]
+    assert (verdict.cause, verdict.remedy) == ("undivided_batch", "Set train.global_batch=keep")
+
+
+def test_steps_that_were_unreported_or_repeated_count_once() -> None:
+    _, stored = session([], 0, 30)
+    assert [session(stored, first, STEPS)[0].trained for first in (20, 40)] == [1600, 1600]
+
+
+def test_examples_that_the_end_finds_missing_are_not_trained() -> None:
+    assert session([], 0, STEPS, is_shared=True, missing=70)[0].trained == 1530
+
+
+def test_the_plan_follows_another_number_of_sites_from_the_resume_on() -> None:
+    _, stored = session([], 0, 30)
+    for sites in (1, 3):
+        verdict, _ = session(stored, 30, STEPS, sites)
+        assert verdict.trained == verdict.planned == (2 * 30 + sites * 70) * BATCH
+
+
+def test_without_earlier_tallies_the_times_count_from_the_resume() -> None:
+    effort = {"process": "a", "time_s": 30, "useful_s": 30, "settled_s": 30, "rounds": 30}
+    of_0_8 = {"effort": effort | {"round_s": 1}, "began_s": 0, "since_s": 0, "state": "drained"}
+    for stored in ([], [[0, of_0_8], [1, of_0_8]]):
+        verdict, _ = session(stored, 30, STEPS)
+        assert verdict.lines()[1].startswith("time since the resume")
+        assert (verdict.time_s, verdict.alone_s, verdict.bytes_sent) == (70, 140, 140)
+        assert (verdict.trained, verdict.cause) == (1600, None)
