@@ -106,22 +106,27 @@ def comparison(run: Path, alone: Path, longer: Path) -> str:
     from gossamer.report.run_folder import RunFolder
 
     ours, short, long = (RunFolder(folder).summary() for folder in (run, alone, longer))
-    workers = ours["workers"]
+    share = short["tokens"] / long["tokens"]
     return (
-        f"Loss on held-out text (lower is better):\n"
-        f"  {ours['eval_loss']:.3f}  {workers} workers, which divide the text and each batch\n"
-        f"  {short['eval_loss']:.3f}  one worker alone, in the same time: 1/{workers} of the text\n"
-        f"  {long['eval_loss']:.3f}  one worker alone, as much text: {workers} times as long\n"
-        f"All runs have the same seed, global batch and peak learning rate."
+        f"Loss on held-out text (lower is better), and wall-clock time from the first step:\n"
+        f"  {ours['eval_loss']:.3f}  {ours['workers']} workers, which divide the text and each "
+        f"batch: {ours['time_s']:.0f} s\n"
+        f"  {short['eval_loss']:.3f}  one worker alone, {share:.0%} of the text: "
+        f"{short['time_s']:.0f} s\n"
+        f"  {long['eval_loss']:.3f}  one worker alone, as much text: simulated, and would take "
+        f"{short['time_s'] / share:.0f} s\n"
+        f"All runs have the same seed, global batch and peak learning rate. Steps are slowed to\n"
+        f"one time per token, as if each worker had a machine of its own."
     )
 
 
 def main(changes: Sequence[str]) -> None:
     """Run the demo in the next free folder runs/first-N."""
-    say("Loading PyTorch. The demo takes about two minutes on two cores; Ctrl-C stops it.")
+    say("Loading PyTorch. The demo takes about three minutes on two cores; Ctrl-C stops it.")
     # The imports of this file that load PyTorch are late, so that the line above appears at once.
+    from gossamer.measure.verdict import lines_in
     from gossamer.recipe.loading import dump_recipe, load_recipe, with_changes, with_one_worker
-    from gossamer.report.run_folder import claim_next
+    from gossamer.report.run_folder import RunFolder, claim_next
 
     recipe = load_recipe(RECIPE, changes)
     if recipe.train.workers <= KILLED_WORKER:
@@ -138,15 +143,19 @@ def main(changes: Sequence[str]) -> None:
     budget = [f"train.tokens={tokens}"] if recipe.method.ends_by_tokens else []
     launch_with_crash(run, [*changes, *budget], train.rounds)
 
-    say("For comparison, one worker trains alone: on as much text, and for the same time.")
-    baseline = with_changes(with_one_worker(recipe), ["run.world=sim", "run.play=false"])
-    (file := folder / "alone.toml").write_text(dump_recipe(baseline))
-    unmeasured = "--set=measure.every=0"
-    with in_background(longer.with_suffix(".log"), "train", file, unmeasured, "--out", longer):
-        rounds = max(1, train.rounds // train.workers)
-        gossamer("train", file, f"--set=train.rounds={rounds}", "--out", alone)
+    summary = RunFolder(run).summary()
+    say("\n".join(["The run's verdict:", *lines_in(summary)]))
 
-        say("The report shows the crash, the return, and the rounds of one worker in that time.")
+    say("For comparison, one worker trains alone: on as much text, and for about as long.")
+    baseline = with_changes(with_one_worker(recipe), ["measure.every=1"])
+    (file := folder / "alone.toml").write_text(dump_recipe(baseline))
+    simulated = ("--set=measure.every=0", "--set=run.world=sim", "--set=run.play=false")
+    with in_background(longer.with_suffix(".log"), "train", file, *simulated, "--out", longer):
+        round_s = baseline.method.inner_steps * baseline.timing.step_time
+        rounds = min(train.rounds, max(1, round(summary["time_s"] / round_s)))
+        gossamer("launch", file, f"--set=train.rounds={rounds}", "--out", alone)
+
+        say("The report shows the crash, the return, and the one worker, on the wall clock.")
         gossamer("report", run, alone, "--out", page)
 
         say("The workers' model writes. A model this small learns short words, but no grammar.")

@@ -39,16 +39,18 @@ def test_the_demo_survives_its_kill_and_shows_the_results(
     has_returned = any(e["worker"] == 1 and e["time_s"] > died_s for e in run.events("activity"))
     assert "Worker 1 was killed, and " + "trained again" * has_returned in done.stdout
 
-    assert alone.summary()["tokens"] == 3 * 30 * 8 * 16 < run.summary()["tokens"]
+    rounds = alone.summary()["rounds"]  # of 30 steps of 60 ms, which last as long as the run
+    assert rounds == pytest.approx(min(6, run.summary()["time_s"] / 1.8), abs=0.51)
+    assert alone.summary()["world"] == run.summary()["world"]  # so they have one clock
     longer = RunFolder(folder / "alone-longer")
-    assert longer.summary()["tokens"] == 2 * alone.summary()["tokens"]
+    assert longer.summary()["tokens"] == 6 * 30 * 8 * 16
     assert run.summary()["tokens"] == pytest.approx(longer.summary()["tokens"], rel=0.2)
     # The workers divide the batch: together they train one worker's text in as many steps.
     lines = (folder / "together" / "metrics.jsonl").read_text()
     assert "with a global batch of 8 (the program alone: 180 steps, with a batch of 8)" in lines
     for label, result in (
         ("2 workers", run),
-        ("one worker alone, in the same time", alone),
+        (f"one worker alone, {rounds / 6:.0%} of the text", alone),
         ("one worker alone, as much text", longer),
     ):
         loss = result.summary()["eval_loss"]
@@ -61,7 +63,8 @@ def test_the_demo_survives_its_kill_and_shows_the_results(
     page = (folder / "report.html").read_text()
     assert "decoupled_diloco" in page and "local_sgd, one worker alone" in page
     assert "worker 1 lost" in page and ("worker 1 back" in page or not has_returned)
-    assert [event["round"] for event in alone.events("measure")][-2:] == [2, 3]
+    assert [event["round"] for event in alone.events("measure")][-2:] == [rounds - 1, rounds]
+    assert "machine-hours" in done.stdout and "machine-hours" in page
 
 
 @pytest.mark.scheduled
