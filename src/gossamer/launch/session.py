@@ -181,7 +181,7 @@ class Session(ABC):
                 failed.result()
             if self._stop.is_set():
                 notify("stopping", self.stopping, severity="info")
-                late = await self._supervisor.stop(STOP_GRACE_S, self._is_saving)
+                late = await self._supervisor.stop(STOP_GRACE_S, self._is_saving, self._needed)
                 if late:
                     names = ", ".join(self._name(peer_id) for peer_id in late)
                     notify("process_killed", f"{self.too_late}: {names}")
@@ -228,12 +228,23 @@ class Session(ABC):
 
     def _is_saving(self) -> bool:
         """Return whether a stopped worker may be completing its round, to save it."""
+        return bool(self._saving())
+
+    def _needed(self) -> set[int]:
+        """Return the syncers, while a stopped worker has yet to ask them for its last merge."""
+        seats = self._coordinator.membership.seats
+        workers = self._saving().intersection(self._workers)
+        if all(seats[worker].figures.get("ends_at_signal") for worker in workers):
+            return set()
+        return set(self._supervisor.workers).difference(self._workers)
+
+    def _saving(self) -> set[int]:
         membership = self._coordinator.membership
         running = [member for member in membership.seats if member.phase == "running"]
         saving = {
             s.worker for s in running if self._saves_at_stop or s.figures.get("saves_at_signal")
         }
-        return bool(saving.intersection(self._supervisor.alive).difference(membership.overdue))
+        return saving.intersection(self._supervisor.alive).difference(membership.overdue)
 
     def _let_end(self) -> None:
         """Kill the processes that hang when the run is over: they would never end."""

@@ -171,17 +171,25 @@ class Supervisor:
             else:
                 process.stop()
 
-    async def stop(self, grace_s: float, is_saving: Callable[[], bool] = bool) -> list[int]:
+    async def stop(
+        self,
+        grace_s: float,
+        is_saving: Callable[[], bool] = bool,
+        needed: Callable[[], Iterable[int]] = tuple,
+    ) -> list[int]:
         """End all processes; kill those that take longer than `grace_s`, and return them.
 
-        The grace begins when `is_saving` no longer returns True.
+        The grace begins when `is_saving` no longer returns True. A process is asked to end only
+        when it is no longer among the `needed`.
         """
         self._stopping.set()
-        for process in self._processes.values():
-            process.stop()
+        unasked = set(self._processes)
         loop = asyncio.get_running_loop()
         due = loop.time() + grace_s
         while self._processes and loop.time() < due:
+            for peer_id in sorted(unasked.intersection(self._processes).difference(needed())):
+                unasked.remove(peer_id)
+                self._processes[peer_id].stop()
             await asyncio.sleep(0.02)
             if is_saving():
                 due = loop.time() + grace_s

@@ -28,6 +28,7 @@ from torch import nn
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.job import StepEngine, SyncerWork
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.shutdown import MERGE_SHARE
 from gossamer.cluster.process.syncer_model import NoModel, blank_replica, check_room, copy_share
@@ -68,7 +69,7 @@ from gossamer.utils.run_files import syncer_folder
 from gossamer.utils.signals import grace_period_s
 
 EVENT_EVERY_S = 1.0  # the shortest time between two events with its totals
-_NOTICE_S = 1.5  # the time for learners that got the same signal to say so
+_NOTICE_S = 1.5  # the time for learners that got the same signal to say so, on idle links
 _POLL_S = 0.01
 
 
@@ -162,7 +163,9 @@ class SyncerProcess(Process):
             self._events("stopped", dict(self.totals()))
 
     def end_within(self, grace_s: float, stop: Callable[[], None]) -> None:
-        if not self._in_method:
+        # Learners count on it from its admission, while it still fetches or loads its weights.
+        is_admitted = self._view is not None and self.peer_id in self._view.running_syncers()
+        if not (self._in_method or is_admitted):
             stop()
         elif self._outliving is None:
             self._outliving = asyncio.create_task(self._outlive_learners(grace_s, stop))
@@ -180,7 +183,8 @@ class SyncerProcess(Process):
             ]
             stopping |= {m.sender: m.incarnation for m in read_all(self._transport, Stopping)}
             is_needed = any(stopping.get(p.worker) == p.incarnation for p in learners)
-            may_be_needed = waited_s < _NOTICE_S and any(p.worker not in stopping for p in learners)
+            unheard = [p.worker for p in learners if p.worker not in stopping]
+            may_be_needed = bool(unheard) and waited_s < grown(_NOTICE_S)
             is_blind = not self._client.connected and waited_s > grace_period_s()
             if is_blind or not (is_needed or may_be_needed):
                 break
