@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -18,8 +19,12 @@ import gossamer as gm
 from gossamer.cluster.process import shutdown
 from gossamer.cluster.process.final_exchanges import FinalExchanges
 from gossamer.cluster.process.late_sites import waiting_in
+from gossamer.cluster.process.user_syncer import UserSyncerProcess
+from gossamer.comm.syncers.message_size import MessageSizes
+from gossamer.commands.stop import stop
 from gossamer.errors import Interrupted
 from gossamer.exporting import export_run
+from gossamer.notices import notify_once
 from gossamer.utils.checkpoint_folders import complete
 from harnesses.joining import with_syncers
 from harnesses.launching import PATIENCE_S
@@ -28,10 +33,13 @@ from harnesses.polling import wait_for
 pytestmark = pytest.mark.extended
 
 # Worker 1 gets a round further than worker 0, and both go on when they have the signal.
+# They notice it late, as on a busy machine.
 PROGRAM = """
 import time, torch, gossamer as gm
 model = torch.nn.Linear(2, 1, bias=False)
 with gm.join(model=model, checkpoint_every=50) as run:
+    end_within = run._process.end_within
+    run._process.end_within = lambda _, stop: run._loop.call_later(2, end_within, 600, stop)
     while run.step(0.0):
         model.weight.data += 1 + run.worker
         if run.steps_completed == 5 + 4 * run.worker:
@@ -98,6 +106,72 @@ def test_a_learner_saves_in_time_although_its_syncer_is_silent(
             if run.steps_completed == 3:  # it would wait for the deadline, 20 s
                 run._in_network_thread(run._process.end_within, 20.0, lambda: run._stop(None))
     assert newest(tmp_path / "worker-000")["state.steps"].tolist() == [4]
+
+
+def test_a_syncer_that_is_signalled_as_it_starts_does_the_last_merge(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_signalled, first_state = threading.Event(), UserSyncerProcess._first_state
+
+    async def signalled_meanwhile(syncer, **options):
+        await asyncio.to_thread(is_signalled.wait, PATIENCE_S)
+        stopped = asyncio.Event()
+        syncer.end_within(600.0, stopped.set)
+        assert not stopped.is_set()
+        return await first_state(syncer, **options)
+
+    monkeypatch.setattr(UserSyncerProcess, "_first_state", signalled_meanwhile)
+    monkeypatch.setattr("gossamer.cluster.process.syncer._NOTICE_S", PATIENCE_S)
+    method, model = gm.DecoupledDiLoCo(inner_steps=2), torch.nn.Linear(2, 1)
+    with (
+        pytest.raises(Interrupted, match="gracefully"),
+        with_syncers(tmp_path, method, 1, 99) as (address, _),
+        gm.join(address, model=model, folder=tmp_path, checkpoint_every=50) as run,
+    ):
+        while run.step(0.0):
+            if run.steps_completed == 3:
+                run._in_network_thread(run._process.end_within, 600.0, lambda: run._stop(None))
+                is_signalled.set()
+    assert newest(tmp_path / "worker-000")["state.steps"].tolist() == [0]
+
+
+@pytest.mark.parametrize("by_signal", [False, True])
+def test_a_stopped_run_exports_what_partial_merges_have_not_sent(
+    by_signal: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notices
+) -> None:
+    monkeypatch.setattr(MessageSizes, "_dense_s", lambda *_: 1e4)
+    notify_once.cache_clear()
+    slope = torch.randn(800, 800, generator=torch.Generator().manual_seed(0))
+    model = torch.nn.ParameterDict({"weight": torch.zeros_like(slope)})
+    method = gm.build_method("recommended", {"inner_steps": 10, "merge_every": "auto"})
+    steps, is_stopping = 0, False
+    with (
+        pytest.raises(Interrupted, match="gracefully"),
+        with_syncers(tmp_path, method, 1, 30) as (address, _),
+        gm.join(address, model=model, folder=tmp_path, checkpoint_every=30) as run,
+    ):
+        while True:
+            model.weight.data += slope
+            steps += 1
+            run.step(0.0)
+            time.sleep(steps / 1000)  # so that the run outlasts a syncer's slow start
+            if not is_stopping and run._process.shutdown._last_merge_s:
+                is_stopping = True
+                if by_signal:
+                    run._in_network_thread(run._process.end_within, 600.0, lambda: run._stop(None))
+                else:
+                    stop(address)
+
+    def share_in(weights: torch.Tensor) -> float:
+        return float(weights.flatten() @ slope.flatten() / slope.square().sum() / steps)
+
+    export_run(tmp_path, tmp_path / "out")
+    exported = share_in(load_file(tmp_path / "out/model.safetensors")["weight"])
+    merged = share_in(newest(tmp_path / "worker-000")["state.anchor"])
+    assert 0.85 < exported < 1.5  # the slices get outer momentum
+    assert (merged < exported) == by_signal
+    assert bool(notices.texts("last_merge_skipped")) == by_signal
+    assert bool(notices.texts("long_last_merge")) != by_signal
 
 
 def test_a_site_that_is_restarted_after_the_last_step_gets_the_model(

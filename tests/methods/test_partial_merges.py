@@ -80,6 +80,13 @@ def test_a_stored_run_of_an_earlier_release_stays_dense(pulls: list[Pull]) -> No
     assert not pulls
 
 
+def test_sites_that_end_a_few_steps_apart_share_one_last_merge(pulls: list[Pull]) -> None:
+    timing = gm.Timing(step_time=1.0, parameters=10**9, ranks=8, speeds=(1, 0.85))
+    result = run(timing=timing, rounds=2, numerics="none")
+    assert sorted(pull.part for pull in pulls if not pull.partial) == [0, 1, 2, 3]
+    assert total(result, "merged_tokens") == pytest.approx(4 * result.summary["samples"])
+
+
 def test_few_cores_lower_the_rank(pulls: list[Pull]) -> None:
     timing = gm.Timing(step_time=1.0, parameters=2 * 10**9, ranks=8, syncer_cores=1)
     run(link="100Mbit/s", timing=timing, rounds=4, numerics="none")

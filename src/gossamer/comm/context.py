@@ -100,6 +100,10 @@ class MethodState:
         if "residual" in inspect.get_annotations(cls) and "residual" not in vars(cls):
             cls.residual = field()  # the subclass's own field, which inherits no default
 
+    def last_merge_s(self) -> float:
+        """Return the expected duration of a merge before the worker exits; 0 if none is known."""
+        return 0.0
+
     def note_rounded(self) -> None:
         """Note that the tensors were received from a donor in a format with fewer bits."""
 

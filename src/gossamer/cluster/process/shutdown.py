@@ -21,6 +21,7 @@ from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.comm.syncers.messages import Stopping, send
 from gossamer.notices import Channel
 from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
+from gossamer.utils.units import format_duration
 
 LEARNER_GRACE_S = 10.0  # beyond two rounds, where a signal sets no limit
 MERGE_SHARE = 0.6  # of the grace period, after which no last merge is awaited
@@ -57,6 +58,7 @@ class Shutdown:
     saver: Saver | None = None  # once the run, and so the folder, is known
     _grace_s: float = math.inf  # the grace period, once SIGTERM has come
     _merges_until_s: float = math.inf  # then the worker must save, even without its last merge
+    _last_merge_s: float = 0.0  # see `MethodState.last_merge_s`
     _boundary_s: float = math.inf  # when the last round ended
 
     @property
@@ -163,19 +165,35 @@ class Shutdown:
         elif not self.end_after_round():
             stop()
         elif math.isfinite(allowed_s):
-            self._merges_until_s = time.monotonic() + MERGE_SHARE * grace_s
-            loop.call_later(MERGE_SHARE * grace_s + _POLL_S, self.member().transport.notify)
+            self._limit_last_merge(MERGE_SHARE * grace_s, begins_in_s=max(0.0, left_s))
             loop.call_later(allowed_s, cut_short)
+
+    def _limit_last_merge(self, limit_s: float, *, begins_in_s: float) -> None:
+        """Await a last merge for `limit_s` from now, or not at all if it would end later.
+
+        Work whose update does not arrive stays in the checkpoint too, and would count twice.
+        """
+        if self._last_merge_s and begins_in_s + self._last_merge_s > limit_s:
+            limit_s = 0.0
+            duration = format_duration(self._last_merge_s)
+            self.notices.notify(
+                "last_merge_skipped",
+                f"there is no time for a last merge of about {duration}, so the unsent progress "
+                f"stays in this worker's checkpoint (`gossamer stop` would wait for that merge)",
+            )
+        self._merges_until_s = time.monotonic() + limit_s
+        asyncio.get_running_loop().call_later(limit_s + _POLL_S, self.member().transport.notify)
 
     def start_training(self) -> None:
         """Reset the round timer when training starts, so that earlier time counts for no round."""
         self._boundary_s = math.inf
 
-    def pass_boundary(self) -> None:
-        """Record the duration of the round that has just ended.
+    def pass_boundary(self, last_merge_s: float) -> None:
+        """Record the duration of the round that has just ended, and that expected of a last merge.
 
         If the worker is exiting after a signal, tell the syncers that it needs no further merge.
         """
+        self._last_merge_s = last_merge_s
         now_s = time.monotonic()
         self.round_s, self._boundary_s = max(0.0, now_s - self._boundary_s), now_s
         if self.saves_and_ends:

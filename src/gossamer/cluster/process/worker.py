@@ -807,7 +807,7 @@ class WorkerProcess(Process, Worker):
         Raises `Interrupted` if this worker is to leave the run after this round.
         """
         index = state.rounds_completed
-        self.shutdown.pass_boundary()
+        self.shutdown.pass_boundary(state.last_merge_s())
         self._schedule.time_round(self.shutdown.round_s)
         self._boundary_step = self._replica.steps_completed
         self._expect_exchanges()

@@ -45,6 +45,7 @@ from gossamer.comm.syncers.fragment_record import (
 from gossamer.comm.syncers.learner import SENT, Learner, LearnerState, Take
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.link_estimates import observed_interval, transfer_steps
+from gossamer.comm.syncers.merge_policy import ROUNDS_SILENT
 from gossamer.comm.syncers.message_size import link_shortfall, may_be_partial, time_of_a_rank
 from gossamer.comm.syncers.messages import (
     WHOLE_RUN,
@@ -78,9 +79,11 @@ from gossamer.notices import notify_once
 from gossamer.training.layout import gather, length_of
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn, Write
+from gossamer.utils.units import format_duration
 
 _REPORT_S = 0.3  # between progress reports; a syncer tolerates a second without one
 _LOST_QUIETLY_S = 5.0  # of training, which a busy machine's stall may cost
+_WAIT_QUIETLY_S = 10.0
 _COUNTS_PER_ROUND = 8  # minimum, if the run's token count sets the learning rate and the end
 
 
@@ -104,6 +107,7 @@ class DefaultLearner(Learner):
         self._is_idle = False  # True while the learner waits for its last merge
         self._is_last_round = False
         self._last_transfer_s = 0.0
+        self._postponed_until = [0] * len(fragments)  # the `state.step` of each one's next answer
         self._may_be_partial = may_be_partial(ctx, fragments)
         self._steps_here = 0  # steps since this learner object was created
         self._has_work = asyncio.Event()
@@ -199,15 +203,14 @@ class DefaultLearner(Learner):
         step_s = self._step_s
         idle_steps = math.ceil(_REPORT_S / step_s)
         patience_s = ctx.deadline + 3 * max(
-            self.merges.longest_s, self.rule.schedule.period * step_s, state.dense_ms / 1000
+            self.merges.longest_s, self.rule.schedule.period * step_s, state.last_merge_s()
         )
         asked: dict[int, int] = {}
         began_s = ctx.now()
         since_s = began_s
         seen = 0
         report_at_s = began_s + idle_steps * step_s
-        self._is_idle = True
-        self._last_transfer_s = self._transfer_s  # round trips count in steps, which now end
+        self._begin_waiting()
         while ctx.ends_at(boundary):
             tokens = int(state.tokens.sum())
             await self.receive()
@@ -231,7 +234,7 @@ class DefaultLearner(Learner):
             has_reason_to_wait = unmerged or others_train
             if not has_reason_to_wait or now_s > since_s + patience_s:
                 break
-            if now_s > since_s + ctx.deadline:
+            if now_s > since_s + ctx.deadline + state.last_merge_s():
                 text = f"worker {ctx.worker} waits up to {patience_s:.0f} s for its last merge"
                 ctx.warn_once("last merge", f"{text}: a syncer, or the link to it, is slow or down")
             if now_s >= report_at_s:  # a syncer measures its timeouts in reported steps
@@ -244,6 +247,16 @@ class DefaultLearner(Learner):
             seen = await ctx.mail(seen, max(report_at_s - now_s, 1e-6))
         self._is_idle = False
         ctx.record("last_merge_s", ctx.now() - began_s)
+
+    def _begin_waiting(self) -> None:
+        """Note that the learner waits for its last merge, and tell the user if that takes long."""
+        self._is_idle = True
+        self._last_transfer_s = self._transfer_s  # round trips count in steps, which now end
+        seconds = self.state.last_merge_s()
+        if self.state.held_steps and seconds > _WAIT_QUIETLY_S and self._awaited_versions():
+            duration = format_duration(seconds)
+            text = f"the last merge sends all unsent progress: about {duration} on these links"
+            notify_once("long_last_merge", text, severity="info")
 
     def _awaited_versions(self) -> dict[int, int]:
         """Map each fragment with unmerged steps and a connected syncer to its current version."""
@@ -448,6 +461,7 @@ class DefaultLearner(Learner):
             record = self.records[pull.part]
             record.pull = pull
             self._note_format(pull)
+            self._postponed_until[pull.part] = self.state.step + self._postponement(pull)
             if not record.is_busy:
                 record.release()
 
@@ -463,6 +477,20 @@ class DefaultLearner(Learner):
                 "and a slice of the rest (method.codec=ternary disables that)"
             )
             notify_once("partial_merges", text, severity="info")
+
+    def _postponement(self, pull: Pull) -> int:
+        """Return the steps for which an answer may wait for the end of this learner's training.
+
+        A learner that ends a little earlier makes a pull dense. Steps after the answer would need
+        a second dense merge, which takes far longer than they do.
+        """
+        state = self.state
+        follows_partial = not pull.partial and str(pull.part) in state.held_steps
+        if not follows_partial or not self.ctx.ends_at(state.rounds_completed + 1):
+            return 0
+        share = self.fragments[pull.part].numel / state.anchor.numel()
+        merge_steps = int(share * state.dense_ms / 1000 / self._step_s)
+        return min(merge_steps, int(ROUNDS_SILENT * self.rule.schedule.period))
 
     def _answerable_pulls(self) -> Iterator[tuple[Pull, int]]:
         """Yield each pending pull that can be answered, with the steps to train before answering.
@@ -480,6 +508,8 @@ class DefaultLearner(Learner):
                 steps_left = carried + fresh - self.state.new_steps(p)
                 if pull.partial:  # which never carries the newest step
                     steps_left = max(steps_left, 2 - int(self.state.steps[p]))
+                if self._postponed_until[p] > self.state.step:
+                    steps_left = max(steps_left, self._postponed_until[p] - self.state.step)
                 yield pull, 0 if self._is_idle else steps_left
             elif not record.update_step and record.sent is None:
                 # The update was sent before this learner came. Otherwise the pull has overtaken it.

@@ -111,6 +111,9 @@ class LearnerState(MethodState):
         """The format of the newest pull; None for a dense one."""
         return PartialFormat(*self.partial) if self.partial else None
 
+    def last_merge_s(self) -> float:
+        return 1.5 * self.dense_ms / 1000  # answers and updates travel together only in part
+
     def new_steps(self, p: int) -> int:
         """Return a fragment's steps that no merge has had, not even as factors."""
         return int(self.steps[p]) - self.held_steps.get(str(p), 0)

@@ -45,7 +45,7 @@ _WINDOW_LEAST = 2  # one answer travels while the next pull waits for a step's e
 _TRANSFER_STEPS = 0.25  # on average, in ages that are rounded down to whole steps
 _ROUNDS_MOVING = 2  # timeout in rounds for an answer that has begun to arrive
 _ROUNDS_MOVING_MAX = 4  # that timeout's limit, if earlier answers were slow
-_ROUNDS_SILENT = 0.5  # timeout in rounds for a report, or for an answer to begin
+ROUNDS_SILENT = 0.5  # timeout in rounds for a report, or for an answer to begin
 _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
 _STRAGGLER_MISSES = 2  # missed merges in a row; a single miss may be a lost message
@@ -425,14 +425,14 @@ class MergePolicy:
         if learner not in self._reached:
             return False
         silent = self._now - max(self._reached[learner], self._gap_ended) - _JITTER_STEPS
-        return silent <= _ROUNDS_SILENT * self._round_steps or silent <= self._jitter(learner)
+        return silent <= ROUNDS_SILENT * self._round_steps or silent <= self._jitter(learner)
 
     # -------------------------------------------------------------------------------- opening pulls
 
     def _awaits_first_reports(self) -> bool:
         """Return whether a newly started syncer still waits for some learners' first reports."""
         if self._early_until is None:
-            self._early_until = _ROUNDS_SILENT * self._round_steps
+            self._early_until = ROUNDS_SILENT * self._round_steps
             if self._now > max(self._early_until, _JITTER_STEPS):
                 # In mid-run, wait longer: a learner left out loses its work since the last merge.
                 self._early_until = self._now + self._round_steps + self._jitter()
@@ -534,7 +534,7 @@ class MergePolicy:
     def _timeouts(self, exchange: _Exchange) -> tuple[float, float]:
         """Return two timeouts, in steps since a pull: for an answer to begin, and to complete."""
         round_steps = self._round_steps
-        to_begin = _ROUNDS_SILENT * round_steps + 3 * exchange.previous_duration
+        to_begin = ROUNDS_SILENT * round_steps + 3 * exchange.previous_duration
         if exchange.age_at_half is None:
             # Each timeout sends the update anew, so a slow one would never arrive without doubling.
             return (round_steps + to_begin) * 2**exchange.timeouts, math.inf
