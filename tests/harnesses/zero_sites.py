@@ -171,6 +171,34 @@ def train_with_merges(plan: Plan, out: Path, **joining: Any) -> dict[str, Any]:
     return result
 
 
+def fit_identity(plan: Plan, out: Path, **joining: Any) -> float:
+    """Train a layer that is wide enough for partial merges; return its squared error."""
+    from torch.distributed.fsdp import fully_shard
+
+    torch.manual_seed(0)
+    model: Any = nn.Linear(701, 701)
+    basis = torch.randn(16, 701, dtype=DTYPES[plan.precision])
+    if plan.stage is None:
+        optimizer = optimizer_of(fully_shard(model))
+        joining |= {"optimizer": optimizer, "site": dist.group.WORLD}
+    else:
+        model = engine_of(model, plan)
+    run = gm.join(model=model, **joining)
+    for _ in run.steps(240):
+        inputs = basis[batch_of(run) % len(basis)]
+        loss = 0.1 * (model(inputs) - inputs).square().mean()
+        if plan.stage is None:
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        else:
+            model.backward(loss)
+            model.step()
+        run.step(loss, num_samples=len(inputs))
+    with torch.no_grad():
+        return float((model(basis) - basis).square().mean())
+
+
 def _be_rank(
     program: Callable[..., Any], plan: Plan, rank: int, out: Path, joining: dict[str, Any]
 ) -> None:

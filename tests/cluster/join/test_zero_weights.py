@@ -5,11 +5,14 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
+from gossamer.comm.syncers import downlink, partial_merge
+from gossamer.comm.syncers.message_size import MessageSizes
 from gossamer.methods import build_method
 from harnesses.tiers import scheduled
 from harnesses.zero_sites import (
@@ -19,6 +22,7 @@ from harnesses.zero_sites import (
     Plan,
     Tied,
     fine_tune,
+    fit_identity,
     held_out_loss,
     load_after_loop,
     run_sites,
@@ -165,6 +169,22 @@ def test_sharded_sites_train_alike_with_split_tensors(tmp_path: Path) -> None:
     torch.manual_seed(0)
     whole_gain, split_gain = held_out_loss(Tied()) - torch.tensor(losses)
     assert abs(split_gain - whole_gain) < 0.25 * whole_gain  # the merges' timing differs
+
+
+@pytest.mark.scheduled
+def test_sharded_sites_and_two_syncers_merge_by_factors(tmp_path: Path, monkeypatch) -> None:
+    merges = Mock(wraps=partial_merge.merge_answers)
+    monkeypatch.setattr(partial_merge, "merge_answers", merges)
+    monkeypatch.setattr(MessageSizes, "_dense_s", lambda *_: 1e4)
+    # A site asks for exact weights if its own differ from the syncer's by a bit.
+    monkeypatch.setattr(downlink, "ExactUpdate", None)
+    plans = [Plan(), PLANS["3-fp32"], PLANS["2-bf16"]]
+    errors = run_sites(tmp_path, build_method("recommended", {"syncers": 2}), plans, fit_identity)
+    assert {call.args[0].index for call in merges.call_args_list} == {0, 1}
+    fsdp, zero_3, zero_2 = map(load_file, sorted(tmp_path.glob("worker-*/model/model.safetensors")))
+    assert distance(fsdp, zero_3) == 0
+    assert distance({name: exact.bfloat16() for name, exact in fsdp.items()}, zero_2) == 0
+    assert max(map(max, errors)) < 0.01  # of 4 / 3 at first
 
 
 @pytest.mark.extended
