@@ -25,6 +25,7 @@ import gossamer as gm
 from gossamer.testing.namespaces import Hosts, shaped_hosts
 
 GOSSAMER = [sys.executable, "-m", "gossamer"]
+PORT = 7700  # the coordinator's
 
 
 def run_commands(hosts: Hosts, lines: list[tuple[int, list[str]]], folder: Path) -> None:
@@ -47,13 +48,25 @@ def run_commands(hosts: Hosts, lines: list[tuple[int, list[str]]], folder: Path)
 
 
 def site_commands(
-    hosts: Hosts, programs: list[list[str]], folder: Path
+    hosts: Hosts,
+    programs: list[list[str]],
+    folder: Path,
+    *,
+    settings: str = "",
+    attaches: bool = False,
 ) -> list[tuple[int, list[str]]]:
-    """Prepare a run with default settings, and return its commands with their hosts."""
-    prepare = f"prepare --workers {len(programs)} --coordinator {hosts.address(0)}:7700 --out files"
-    subprocess.run([*GOSSAMER, *prepare.split()], cwd=folder, stdout=subprocess.DEVNULL, check=True)
+    """Prepare a run with these further options, and return its commands with their hosts."""
+    address = f"{hosts.address(0)}:{PORT}"
+    prepare = f"prepare --workers {len(programs)} --coordinator {address} --out files"
+    subprocess.run(
+        [*GOSSAMER, *prepare.split(), *settings.split()],
+        cwd=folder,
+        stdout=subprocess.DEVNULL,
+        check=True,
+    )
     start = [*GOSSAMER, "start"]
-    sites = [(n, [*start, f"files/site-{n}.json", "--", *line]) for n, line in enumerate(programs)]
+    site = [*start, "--attach"] if attaches else start
+    sites = [(n, [*site, f"files/site-{n}.json", "--", *line]) for n, line in enumerate(programs)]
     return [(0, [*start, "files/coordinator.json"]), *sites]
 
 

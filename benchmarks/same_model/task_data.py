@@ -118,14 +118,20 @@ def _activations(name: str, layers: int, tokens: Tensor) -> Tensor:
     return load_file(path)["hidden"]
 
 
-@cache
-def intents(name: str, layers: int, count: int) -> Data:
-    """Return `count` queries of Banking77 with their intents, and 1000 of its test set."""
+def labelled_queries(name: str, count: int) -> tuple[Tensor, Tensor]:
+    """Return the tokens and intents of `count` queries of Banking77, and 1000 of its test set."""
     texts, labels = zip(*_queries("train")[:count], *_queries("test")[:1000], strict=True)
     encoded = _tokenizer(name)(list(texts), max_length=LENGTH, truncation=True, padding=True)
     classes = sorted(set(labels))
     targets = torch.tensor([classes.index(label) for label in labels])
-    data = _split(_activations(name, layers, torch.tensor(encoded.input_ids)), targets, count)
+    return torch.tensor(encoded.input_ids), targets
+
+
+@cache
+def intents(name: str, layers: int, count: int) -> Data:
+    """Return the `labelled_queries`, as inputs of the last layers."""
+    tokens, targets = labelled_queries(name, count)
+    data = _split(_activations(name, layers, tokens), targets, count)
     plays = _token_pieces(name, "plays", _OTHER_PIECES)[:, :-1]
     return data._replace(other=TensorDataset(_activations(name, layers, plays)))
 

@@ -83,6 +83,13 @@ class Hosts:
         """Restore a host's link to the hub."""
         _ip("-n", self.name(host), "link", "set", "eth0", "up")
 
+    def exempt(self, host: int, port: int) -> None:
+        """Let a TCP port's traffic pass a link of `shaped_hosts` at full speed."""
+        for inside, device in (self.name(host), "eth0"), (self.hub_name, f"p{host}"):
+            for side in "sport", "dport":
+                rule = f"parent 1: protocol ip u32 match ip {side} {port} 0xffff flowid 1:0"
+                _tc(inside, "filter", "add", "dev", device, *rule.split())
+
     def sent_bytes(self, host: int) -> int:
         """Return all bytes that have left a host through its cable, frames included."""
         path = "/sys/class/net/eth0/statistics/tx_bytes"
@@ -207,25 +214,20 @@ def _plug_in(hosts: Hosts, hub: str, host: int, mbit: float, mtu: int) -> None:
     _ip("-n", name, "link", "set", "eth0", "mtu", str(mtu))
     _ip("-n", hub, "link", "set", port, "mtu", str(mtu))
     _ip("-n", name, "link", "set", "eth0", "up")
-    rate = f"{mbit}mbit"
-    shape = [
-        "rate",
-        rate,
-        "ceil",
-        rate,
-        "burst",
-        "32k",
-        "cburst",
-        "32k",
-        "quantum",
-        str(max(3000, mtu)),
-    ]
+    queue_bytes = min(500 * 1024, max(10 * mtu, round(mbit * 1e6 / 8)))  # at most a second's
     for inside, device in ((name, "eth0"), (hub, port)):
         on = ["dev", device]
         _tc(inside, "qdisc", "add", *on, "root", "handle", "1:", "htb", "default", "10")
-        _tc(inside, "class", "add", *on, "parent", "1:", "classid", "1:10", "htb", *shape)
-        queue = ["handle", "10:", "bfifo", "limit", "500kb"]
+        _tc(inside, "class", "add", *on, "parent", "1:", "classid", "1:10", *_shape(mbit, mtu))
+        queue = ["handle", "10:", "bfifo", "limit", str(queue_bytes)]
         _tc(inside, "qdisc", "add", *on, "parent", "1:10", *queue)
+
+
+def _shape(mbit: float, mtu: int) -> list[str]:
+    rates = f"rate {mbit}mbit ceil {mbit}mbit"
+    # On a very slow link a large burst would let whole messages pass unshaped.
+    burst = min(32 * 1024, max(2 * mtu, round(0.1 * mbit * 1e6 / 8)))
+    return f"htb {rates} burst {burst} cburst {burst} quantum {max(3000, mtu)}".split()
 
 
 def _neighbour(hosts: Hosts, here: int, verb: str, there: int, *more: str) -> None:
