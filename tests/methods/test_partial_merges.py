@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from functools import cache
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import pytest
 import torch
 
 import gossamer as gm
+from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.message_size import MessageSizes
 from gossamer.comm.syncers.messages import Pull
 from gossamer.methods import PRESETS
 from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
 from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt, Outage
 from gossamer.sim.network.letters import SimLetters
-from gossamer.tasks.toy import TinyMLP
+from gossamer.sim.network.settings import WorkerLink
+from gossamer.tasks.toy import PureNoise, TinyMLP
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_runs import QUIET, mean, total
 from harnesses.stops import assert_same, interrupted
@@ -31,6 +34,7 @@ SETTINGS = PRESETS["recommended"][1] | {"fragments": 4}
 def run(method: gm.Method | None = None, link: str = "50Mbit/s", **more: Any) -> Any:
     """Return a run in which a dense merge takes 66 steps."""
     given = {
+        "task": TASK,
         "workers": 2,
         "rounds": 5,
         "timing": gm.Timing(step_time=1.0, parameters=10**9, ranks=8),
@@ -38,7 +42,7 @@ def run(method: gm.Method | None = None, link: str = "50Mbit/s", **more: Any) ->
         "training": gm.Training(learning_rate=0.003),
     }
     method = method or gm.DecoupledDiLoCo(**SETTINGS)
-    return gm.simulate(method=method, task=TASK, measure=QUIET, **given | more)
+    return gm.simulate(method=method, measure=QUIET, **given | more)
 
 
 undisturbed = cache(run)
@@ -85,6 +89,53 @@ def test_sites_that_end_a_few_steps_apart_share_one_last_merge(pulls: list[Pull]
     result = run(timing=timing, rounds=2, numerics="none")
     assert sorted(pull.part for pull in pulls if not pull.partial) == [0, 1, 2, 3]
     assert total(result, "merged_tokens") == pytest.approx(4 * result.summary["samples"])
+
+
+def test_a_slow_download_alone_makes_merges_partial(pulls: list[Pull]) -> None:
+    links = [WorkerLink(worker=1, download="50Mbit/s")]
+    run(network=gm.Network(bandwidth="10Gbit/s", workers=links), rounds=3, numerics="none")
+    measured = [pull for pull in pulls if 50 < pull.step < 85]
+    assert len(measured) >= 8
+    assert all(pull.partial for pull in measured)
+
+
+class Slopes(PureNoise):
+    """A matrix whose gradient is constant for each worker, and of full rank."""
+
+    def build(self) -> Any:
+        layer = torch.nn.Linear(128, self.num_parameters // 128, bias=False)
+        torch.nn.init.zeros_(layer.weight)
+        return layer
+
+    def train_batch(self, worker: int, step: int) -> torch.Tensor:
+        return super().train_batch(worker, 0)
+
+    def loss(self, model: Any, batch: torch.Tensor) -> torch.Tensor:
+        return model.weight.flatten() @ batch
+
+
+def test_sites_count_by_their_data_weights() -> None:
+    task = Slopes(128 * 128)
+    sgd = {"optimizer": "sgd", "schedule": "constant", "clip_norm": 0, "weight_decay": 0}
+    training = gm.Training(learning_rate=1 / 150, data_weights=(0.75, 0.25), **sgd)
+    method = gm.DecoupledDiLoCo(**SETTINGS | {"fragments": 2, "step_factor": "off"})
+    moved = run(method, "100Mbit/s", task=task, training=training).averaged["weight"].flatten()
+    first, second = (float(moved @ task.train_batch(worker, 0)) for worker in range(2))
+    assert first / (first + second) == pytest.approx(0.75, abs=0.03)
+
+
+def test_the_outer_momentum_goes_by_the_steps_of_a_sweep(monkeypatch) -> None:
+    steps: list[int] = []
+    take_step = UpdateSender.take_partial_step
+
+    def noting_steps(sender: UpdateSender, *given: Any) -> None:
+        steps.append(sender._step.occasion.steps)
+        take_step(sender, *given)
+
+    monkeypatch.setattr(UpdateSender, "take_partial_step", noting_steps)
+    run(rounds=8, numerics="none")
+    # A sweep has the bytes of a dense merge, and factors, which are at most 70 % of a payload.
+    assert 66 < median(steps[-12:]) < 66 / 0.3
 
 
 def test_few_cores_lower_the_rank(pulls: list[Pull]) -> None:
