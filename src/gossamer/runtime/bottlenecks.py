@@ -23,7 +23,9 @@ PERIODS = 3
 _PERIOD_SHARE = 0.1  # of the rounds so far: in a long run, chance would fill three short periods
 _SLOW_LINK = 2.5  # the other links are this many times as fast
 _WASTED = 0.15  # of a learner's work, or of its merges
-_BUSY = 0.85  # of a process's time spent computing, from which it sets the pace of merges
+# Of a process's time spent computing, from which it sets the pace of merges. Partial merges choose
+# a rank that takes up to 0.9.
+_BUSY = 0.91
 _MERGE_S = 1.0  # a shorter merge waits for steps and messages, more than for arithmetic
 
 Rates = Mapping[tuple[int, int], float]  # bytes/s while under way, by source and destination
