@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 
+from gossamer.comm.slice_average import SliceAverage
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import Method, build_method
@@ -99,6 +100,16 @@ def test_the_model_nears_the_optimum_of_the_weighted_data() -> None:
     assert (result.averaged["weight"] - optimum).norm() < 0.15 * optimum.norm()
     apart = (result.parameters[0] - result.parameters[1]).norm()
     assert apart < 0.6 * (task.optima[0] - task.optima[1]).norm()
+
+
+@pytest.mark.parametrize(("step_factor", "outer_rate"), [("auto", 1.0), ("off", 0.7)])
+def test_momentum_lowers_the_outer_rate_if_the_inner_one_is_fixed(
+    step_factor: str, outer_rate: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps = []
+    monkeypatch.setattr(SliceAverage, "apply", lambda _, outer: steps.append(outer))
+    run(preset(step_factor=step_factor), rounds=30, numerics="none")
+    assert steps[-1] == pytest.approx((outer_rate, 0.5), abs=0.05)
 
 
 def test_a_slow_first_round_does_not_hide_slow_links() -> None:

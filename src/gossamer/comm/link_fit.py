@@ -54,6 +54,7 @@ class LinkFit:
     Args:
         vectors: returns how many the method sends in a round of so many members; None: the
             method does all its rounds itself.
+        scales_steps: the inner learning rate may be lowered for the momentum; else the outer is.
 
     Attributes:
         has_trained: the inner steps of the round that `takes_round` has left are done already.
@@ -65,11 +66,14 @@ class LinkFit:
         state: SliceState,
         inner_steps: int,
         vectors: Callable[[int], float] | None,
+        *,
+        scales_steps: bool,
     ) -> None:
         self._ctx = ctx
         self._state = state
         self._inner_steps = inner_steps
         self._vectors = vectors
+        self._scales_steps = scales_steps
         self.has_trained = False
 
     async def takes_round(self, round_: Round, point: Tensor) -> bool:
@@ -140,7 +144,9 @@ class LinkFit:
         ctx = self._ctx
         last = SliceRecord(*self._state.last_slice)
         run_steps = ctx.num_rounds * self._inner_steps
-        rule = IntervalRule.of_run(ctx.num_workers, run_steps, share_of_long_run=0, is_divided=True)
+        rule = IntervalRule.of_run(
+            ctx.num_workers, run_steps, share_of_long_run=0, is_divided=self._scales_steps
+        )
         ctx.replica.inner_share = rule.inner_share(self._inner_steps / last.share)
         async with ctx.task_group() as tasks:
             exchange = tasks.start(self._exchange(round_, point, last))

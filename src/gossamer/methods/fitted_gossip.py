@@ -32,4 +32,4 @@ class FittedGossip(OuterMethod):
 
     def _link_fit(self, ctx: Context, state: SliceState) -> LinkFit:
         vectors = self.sent_vectors if self.merge_every == "auto" else None
-        return LinkFit(ctx, state, self.inner_steps, vectors)
+        return LinkFit(ctx, state, self.inner_steps, vectors, scales_steps=self.scales_steps)
