@@ -1,6 +1,7 @@
 """The interval of the default method's merges between real processes, and what one merge costs.
 
     python benchmarks/merge_costs.py 30 300
+    python benchmarks/merge_costs.py 100 --partial
     python benchmarks/merge_costs.py 100 --torchft /path/to/venv/bin/python
 
 For each size, in millions of parameters, two workers of `round_costs.py` run on loopback with one
@@ -14,9 +15,15 @@ Beside the measured interval stand those of the simulator and of `gossamer plan`
 from __future__ import annotations
 
 import argparse
+import os
 import statistics
+import tempfile
 import time
 import timeit
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import patch
 
 import torch
 from round_costs import System, rounds_of, warm_rounds
@@ -30,13 +37,29 @@ from gossamer.plan.question import build_question
 
 WORKERS, RUN_ROUNDS = 2, 100
 DEFAULT = "recommended:merge_every=auto"  # `inner_steps` alone would end the frequent merges
+PARTIAL = "partial"
 SIMULATED_ROUNDS = 6
 LOOPBACK = "10Gbit/s"
 COPIED_VALUES = 100_000_000
+# No setting fixes the rank: a slow link's would follow this machine's speed.
+FIXED_FORMAT = """\
+import sys
+if "syncer" in sys.orig_argv:
+    from gossamer.comm.syncers.message_size import MessageSizes, PartialFormat
+    MessageSizes._fitting = lambda *_: PartialFormat(rank=32, num_slices=40)
+"""
 HEADER = """\
 | system | millions | step, s | steps between merges | simulated | planned | a worker, ns \
 | of these blocked | the syncer, ns | a copy, ns | a worker's peak, GB | the syncer's peak, GB |
 |---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|"""
+
+
+@contextmanager
+def partial_merges() -> Iterator[None]:
+    """Let the syncers that start meanwhile use `FIXED_FORMAT`."""
+    with tempfile.TemporaryDirectory() as folder, patch.dict(os.environ, PYTHONPATH=folder):
+        Path(folder, "sitecustomize.py").write_text(FIXED_FORMAT, "utf-8")
+        yield
 
 
 def copy_ns() -> float:
@@ -81,7 +104,8 @@ def modelled_cells(method: str, parameters: int, step_s: float) -> list[str]:
 
 
 def row_of(method: str, millions: float, given: argparse.Namespace) -> str:
-    system = System(method, WORKERS, round(millions * 1e6), RUN_ROUNDS)
+    launched = DEFAULT if method == PARTIAL else method
+    system = System(launched, WORKERS, round(millions * 1e6), RUN_ROUNDS)
     step_s = given.step_ms * millions / 1e3
     options = argparse.Namespace(**vars(given), step_s=step_s, minutes=0)
     rounds = rounds_of(system, options)[warm_rounds(system) :]
@@ -107,6 +131,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=2, help="measured, after warming up")
     parser.add_argument("--step-ms", type=float, default=5, help="for each million parameters")
     parser.add_argument("--torchft", metavar="PYTHON", help="an interpreter that has torchft 0.2")
+    parser.add_argument("--partial", action="store_true", help="also partial merges of rank 32")
     given = parser.parse_args()
     torch.set_num_threads(1)
     methods = [DEFAULT, "torchft"] if given.torchft else [DEFAULT]
@@ -114,6 +139,9 @@ def main() -> None:
     for millions in given.millions:
         for method in methods:
             print(row_of(method, millions, given), flush=True)
+        if given.partial:
+            with partial_merges():
+                print(row_of(PARTIAL, millions, given), flush=True)
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ Merges of the whole model are counted by each tensor's first row, which every st
 from __future__ import annotations
 
 import json
+import math
 import os
 import sys
 import time
@@ -17,7 +18,7 @@ from pathlib import Path
 import torch
 from contender_worker import OUTER_MOMENTUM, OUTER_RATE, torchft_manager
 
-INNER_STEPS, TENSORS, WIDTH = 24, 96, 256
+INNER_STEPS, TENSORS = 24, 96
 TORCHFT_FRAGMENTS = 8  # each has two steps to arrive
 
 
@@ -26,7 +27,8 @@ class PacedLoop:
 
     def __init__(self, parameters: int, step_s: float, folder: str) -> None:
         torch.manual_seed(0)
-        first = torch.randn(parameters // TENSORS // WIDTH, WIDTH)
+        side = math.isqrt(parameters // TENSORS)
+        first = torch.randn(side, side)
         self.model = torch.nn.ParameterList(first.roll(i) for i in range(TENSORS))
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1e-3)
         self._step_s, self._folder = step_s, Path(folder)

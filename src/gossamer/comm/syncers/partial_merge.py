@@ -36,7 +36,7 @@ from gossamer.sharding import (
     placed,
 )
 from gossamer.sharding.borrowing import split_runs
-from gossamer.training.layout import blocks_of, in_one_piece, views_of
+from gossamer.training.layout import blocks_of, in_one_piece, new_like, views_of
 from gossamer.utils.cores import on_threads, thread_shares
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
@@ -131,7 +131,7 @@ def _pass_over(name: str, codec: PartialCodec, payload: Tensor, base: Runs, valu
 
 def _pass_here(name: str, codecs: list[TileCodec], body: Tensor, base: Runs, values: Runs) -> None:
     sizes = [codec.tile.numel for codec in codecs]
-    room = values[0].new_empty(max(sizes, default=0), dtype=torch.float32)
+    room = _new_room(values[0], sizes)
     on_device = body.to(room.device)
     payloads = torch.split(on_device, [codec.num_bytes for codec in codecs])
     by_tile = zip(codecs, payloads, split_runs(base, sizes), split_runs(values, sizes), strict=True)
@@ -141,6 +141,11 @@ def _pass_here(name: str, codecs: list[TileCodec], body: Tensor, base: Runs, val
         beat()
     if name == "encode":
         body.copy_(on_device)
+
+
+def _new_room(like: Tensor, sizes: Sequence[int]) -> Tensor:
+    """Return fp32 memory for the largest tile, whose pages the next pass can use again."""
+    return new_like(like.new_empty(()).expand(max(sizes, default=0)), torch.float32)
 
 
 @contextmanager
@@ -216,24 +221,31 @@ def merge_answers(
     outer.clear_if_stale(part.slices)
 
     def merge_tiles(indices: slice) -> None:
-        rooms = error.new_empty((2, max(sizes)), dtype=torch.float32)
+        rooms = _new_room(error, sizes), _new_room(error, sizes)
         for index in range(len(sizes))[indices]:
             tile_codec = codec.of_tiles[index]
             given = answers_by_tile[index]
-            step, sent = rooms[:, : sizes[index]]
+            step, sent = (room[: sizes[index]] for room in rooms)
             step.copy_(errors[index])
             tile_codec.add_products(given, [plain.rate * share for share in shares], step)
             mean = _dense_mean(tile_codec, given, shares)
             rule = plain if tile_codec.tile.kind == TileKind.THIN else rare
             _add_dense_step(step, tile_codec.dense, mean, rule, momentum[index])
             tile_codec.encode(step, updates[index])
+            tile_codec.decode(updates[index], sent)
             with _contiguous(weights[index]) as values:
-                _subtract(tile_codec, updates[index], values, values, sent)
-            errors[index].copy_(step.sub_(sent))
+                _take_sent(values, errors[index], step, sent)
             beat()
 
     on_threads(merge_tiles, thread_shares(len(sizes)))
     return update
+
+
+def _take_sent(weights: Tensor, error: Tensor, step: Tensor, sent: Tensor) -> None:
+    """Subtract `sent` from the weights, and keep the rest of the step as the error."""
+    for values, kept, wanted, taken in blocks_of(weights, error, step, sent):
+        values.sub_(taken)
+        kept.copy_(wanted.sub_(taken))
 
 
 def _dense_mean(codec: TileCodec, answers: Sequence[Tensor], shares: Sequence[float]) -> Tensor:
