@@ -59,7 +59,7 @@ def figures(folder: Path) -> dict[str, Any]:
         raise RuntimeError(f"the sites ended with different models: see {folder}")
     began_s = min(float(own[0]) for own in starts)
     ended_s = max(end["ended_s"] for end in ends)
-    percent = re.findall(r"goodput (\d+)%", (folder / "coordinator.log").read_text())[-1]
+    percent = re.findall(r"goodput (?:of )?(\d+)%", (folder / "coordinator.log").read_text())[-1]
     return {
         "goodput": int(percent) / 100,
         "micro_batches": [len(own) for own in starts],

@@ -56,7 +56,8 @@ def _undivided_batch(run: RunCosts) -> Cause:
     text = "an undivided batch, as the program counts steps and each site takes them all"
     remedy = "Set train.global_batch=keep"
     if not work.can_divide:
-        remedy = "Take fewer steps; train.global_batch=keep divides a prepared loader's batches"
+        text = "a global batch above the program's, as it counts steps and each site takes them all"
+        remedy = "Take fewer steps"
     return Cause("undivided_batch", seconds_at_fastest(run) * (1 - 1 / work.surplus), text, remedy)
 
 

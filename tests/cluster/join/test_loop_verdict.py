@@ -21,7 +21,13 @@ METHOD = gm.DiLoCo(inner_steps=5)
 
 
 def train(
-    folder: Path, *, steps: int = 0, shard: bool = True, end_at: int = 0, batch: str | None = None
+    folder: Path,
+    *,
+    steps: int = 0,
+    shard: bool = True,
+    end_at: int = 0,
+    batch: str | None = None,
+    is_batched: bool = False,
 ) -> tuple[Verdict, int]:
     """Train two epochs or some steps; return the report's verdict, and the examples seen."""
 
@@ -30,7 +36,8 @@ def train(
         data = torch.arange(EXAMPLES if shard else 40 + 80 * worker)
         seen = []
         with gm.join(address, model=model, worker=worker, folder=folder) as run:
-            loader = run.prepare(DataLoader(data, batch_size=BATCH), shard=shard)
+            given = DataLoader(data.split(BATCH), None) if is_batched else DataLoader(data, BATCH)
+            loader = run.prepare(given, shard=shard)
             endless = (examples for _ in range(99) for examples in loader)
             if steps:
                 batches = (next(endless) for _ in run.steps(steps))
@@ -75,6 +82,13 @@ def test_a_program_that_counts_steps_would_train_less_alone(
 def test_sites_with_their_own_data_count_it_all(tmp_path: Path) -> None:
     verdict, seen = train(tmp_path, shard=False)
     assert verdict.trained == verdict.planned == seen
+
+
+@pytest.mark.extended
+def test_a_dataset_of_whole_batches_is_counted_in_batches(tmp_path: Path) -> None:
+    verdict, seen = train(tmp_path, is_batched=True)
+    assert seen == 2 * EXAMPLES
+    assert (verdict.trained, verdict.planned, verdict.unit) == (52, 52, "batches")
 
 
 @pytest.mark.extended

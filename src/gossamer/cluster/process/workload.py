@@ -38,14 +38,19 @@ def program_workload(
     return Workload(
         unit="examples" if data.has_loader and not data.counts_batches else "batches",
         planned=planned,
-        step_examples=data.size * data.examples_per_place,
+        step_examples=data.size * _place_size(data),
         planned_per_step=0 if data.is_by_epochs else _examples_in(data, 1),
         share_done=min(1.0, _examples_in(data, step) / planned),
         is_shared=data.shares_data or (data.is_asynchronous and not data.has_loader),
-        missing=position.missing * data.examples_per_place,
+        missing=position.missing * _place_size(data),
         surplus=max(1.0, program.batch_growth) if counts_steps else 1.0,
         can_divide=program.can_divide_batch,
     )
+
+
+def _place_size(data: DataPlan) -> int:
+    """Return the examples at a position of the data order; a batch of unknown size counts as 1."""
+    return data.examples_per_place or 1
 
 
 def _examples_in(data: DataPlan, steps: int) -> int:
@@ -54,4 +59,4 @@ def _examples_in(data: DataPlan, steps: int) -> int:
     step_size = sum(batching.sizes)
     epoch_size = min(batching.examples, batching.epoch_steps * step_size)
     epochs, further_steps = divmod(steps, batching.epoch_steps)
-    return (epochs * epoch_size + further_steps * step_size) * data.examples_per_place
+    return (epochs * epoch_size + further_steps * step_size) * _place_size(data)

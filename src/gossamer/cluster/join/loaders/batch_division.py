@@ -119,6 +119,11 @@ class BatchDivision:
         self.micro_batch = Lowered(size, self.share_of(size))
         return self.micro_batch.site
 
+    @property
+    def would_gain_by_keep(self) -> bool:
+        """True if "keep" would lower this site's batch, and its steps' time with it."""
+        return self.could_shrink and not self.is_offloaded
+
     def note(self, plan: StepPlan, accumulate: int) -> str:
         """Return the opening line's remark: what was lowered, and what would keep more steps.
 
