@@ -83,12 +83,20 @@ class Hosts:
         """Restore a host's link to the hub."""
         _ip("-n", self.name(host), "link", "set", "eth0", "up")
 
+    def set_rate(self, host: int, mbit: float, *, mtu: int = 9000) -> None:
+        """Change the rate of a link of `shaped_hosts`, each way."""
+        for inside, device in self._link_ends(host):
+            _tc(inside, "class", "change", "dev", device, "classid", "1:10", *_shape(mbit, mtu))
+
     def exempt(self, host: int, port: int) -> None:
         """Let a TCP port's traffic pass a link of `shaped_hosts` at full speed."""
-        for inside, device in (self.name(host), "eth0"), (self.hub_name, f"p{host}"):
+        for inside, device in self._link_ends(host):
             for side in "sport", "dport":
                 rule = f"parent 1: protocol ip u32 match ip {side} {port} 0xffff flowid 1:0"
                 _tc(inside, "filter", "add", "dev", device, *rule.split())
+
+    def _link_ends(self, host: int) -> list[tuple[str, str]]:
+        return [(self.name(host), "eth0"), (self.hub_name, f"p{host}")]
 
     def sent_bytes(self, host: int) -> int:
         """Return all bytes that have left a host through its cable, frames included."""
