@@ -64,14 +64,14 @@ def test_the_pages_have_the_tables_of_the_stored_runs() -> None:
 
 
 def test_the_pages_have_the_tables_for_slow_links() -> None:
-    printed = output_of(str(FOLDER / "slow_links.py"), "--show", "--seeds", "0")
+    printed = output_of(str(FOLDER / "slow_links.py"), "--show")
     default, alternatives = printed.strip().split("\n\n", 1)
     assert default in (ROOT / "docs" / "performance.md").read_text("utf-8")
     assert alternatives in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
 
 
 def test_a_page_has_the_table_of_the_presets_on_slow_links() -> None:
-    table = output_of(str(FOLDER / "presets.py"), "--show", "--seeds", "0").strip()
+    table = output_of(str(FOLDER / "presets.py"), "--show").strip()
     assert "bert_w128" in table
     assert table in (ROOT / "docs" / "performance.md").read_text("utf-8")
 

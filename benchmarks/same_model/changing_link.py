@@ -1,6 +1,6 @@
 """Two real sites with spread syncers, whose link becomes five times slower and then recovers.
 
-Prints the first syncer's merges in each period, and each site's error and sum of weights at the end.
+Prints the first syncer's merges in each period, and each site's final error and sum of weights.
 Sites are network namespaces, so this needs root.
 """
 

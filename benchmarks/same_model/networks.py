@@ -136,3 +136,37 @@ def cnn() -> nn.Module:
         nn.ReLU(),
         nn.Linear(192, 10),
     )
+
+
+class Gans(nn.Module):
+    """Independent generators of points in a plane, each with a discriminator.
+
+    One GAN's result is mostly chance, so the benchmark takes the mean of many.
+    """
+
+    def __init__(self, count: int, noise: int, width: int) -> None:
+        super().__init__()
+        self.generators = _perceptrons(count, noise, width, 2)
+        self.discriminators = _perceptrons(count, 2, width, 1)
+
+    def forward(self, noise: Tensor) -> Tensor:
+        return _outputs(list(self.generators), noise)
+
+    def loss(self, noise: Tensor, real: Tensor) -> Tensor:
+        """Return a sum that gives each of the two players the gradient of its own loss."""
+        made, judges = self(noise), list(self.discriminators)
+        fixed = [weight.detach() for weight in judges]
+        right = _outputs(judges, real), -_outputs(judges, made.detach()), _outputs(fixed, made)
+        return -functional.logsigmoid(torch.stack(right)).mean()
+
+
+def _perceptrons(count: int, inputs: int, width: int, outputs: int) -> nn.ParameterList:
+    """Return the weights of networks with one hidden layer; a matrix's last row is the bias."""
+    shapes = (count, inputs + 1, width), (count, width + 1, outputs)
+    return nn.ParameterList((2 * torch.rand(shape) - 1) / shape[1] ** 0.5 for shape in shapes)
+
+
+def _outputs(weights: list[Tensor], inputs: Tensor) -> Tensor:
+    first, second = weights
+    hidden = functional.leaky_relu(inputs @ first[:, :-1] + first[:, -1:], 0.2)
+    return hidden @ second[:, :-1] + second[:, -1:]

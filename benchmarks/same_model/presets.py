@@ -2,7 +2,8 @@
 
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/presets.py [TASK ...]
 
-The options and the *share* are those of `table.py`. The speed includes the final average.
+The options and the *share* are those of `table.py`. The speed includes the final average, and the
+planner's pauses for copies and arithmetic.
 """
 
 from __future__ import annotations
@@ -11,19 +12,40 @@ from itertools import product
 
 from runs import Run
 from slow_links import LINKS
-from table import PRESETS, parse_options, print_head, print_row
+from table import OUTCOME, PRESETS, outcome, parse_options, print_head, print_row
+
+from gossamer.plan.estimate import estimate
+from gossamer.plan.question import build_question
+
+_STEP_TOKENS = 2**16
+
+
+def pauses_s(run: Run, steps: int) -> float:
+    """Return the planner's time for a run's copies and arithmetic, which the simulator lacks."""
+    job = run.job
+    question = {
+        "parameters": job.parameters,
+        "sites": [{"gpus": f"{job.ranks}xH100"}] * run.sites,
+        "network": f"{job.bits_per_s:.0f}bit/s",
+        "step_time": job.step_s / run.sites,
+        "step_tokens": _STEP_TOKENS,
+        "tokens": steps * _STEP_TOKENS,
+    }
+    planned = estimate(build_question(question), run.method)
+    return planned.num_rounds * planned.pause_s
 
 
 def main() -> None:
     cells, names = parse_options(__doc__, ["bert_w128", "long_w128"])
-    print_head("task", "link", "preset", "steps between averages", "speed", "**share**")
+    print_head("task", "link", "preset", *OUTCOME, "**share**")
     for name, link, preset in product(names, LINKS, PRESETS):
-        run = Run(name, 4, preset, rate=cells.results.best_rate(name, cells.seeds), case=link)
+        run = Run(name, 4, preset, rate=cells.results.best_rate(name, cells.seeds[:1]), case=link)
         share = cells.text(cells.share, run)
         if share:
-            interval = cells.text(lambda each: cells.value(each, "interval"), run)
-            speed = cells.text(cells.speed, run, 1)
-            print_row(name, LINKS[link], f"`{preset}`", interval, speed, share)
+            steps = cells.value(cells.alone(run), "steps")
+            speed = steps * run.job.step_s / (cells.value(run, "seconds") + pauses_s(run, steps))
+            _, *losses = outcome(cells, run)
+            print_row(name, LINKS[link], f"`{preset}`", f"{speed:.1f}", *losses, share)
 
 
 if __name__ == "__main__":

@@ -36,6 +36,7 @@ class Run:
             others have the links of A, or end as in "on F". "constant" has a constant learning
             rate, and in "slow site" one site has half the speed. A "killed site" or "killed syncer"
             ends at 70 % of the run; the syncer returns. In "own data" each site has other classes.
+            In "whole batch" each site takes the program's batch.
             "real" runs between processes, whose links carry as many bits for each value and step,
             and "true size" simulates those.
     """
@@ -62,7 +63,7 @@ class Run:
     @property
     def batch_divisor(self) -> int:
         """The steps that a site takes on one of the program's batches."""
-        if self.method == GROW:
+        if self.method == GROW or self.condition == "whole batch":
             return 1
         parts = TASKS[self.task].accumulate
         return parts // math.ceil(parts / self.sites)

@@ -108,7 +108,10 @@ def run_sites(run: Run) -> gm.SimulationResult:
     settings: dict[str, Any] = {
         name: value for name, value in task.optimizer_type.keywords.items() if name != "fused"
     }
-    settings |= {"optimizer": "sgd"} if task.optimizer_type is SGD else {"beta2": 0.999}
+    if task.optimizer_type is SGD:
+        settings["optimizer"] = "sgd"
+    else:
+        settings["beta1"], settings["beta2"] = settings.pop("betas", (0.9, 0.999))
     if run.batch_divisor > 1:
         settings |= {"global_batch": "keep", "batch_size": run.batch_divisor}
     if program.owners:

@@ -2,8 +2,8 @@
 
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/slow_links.py [TASK ...]
 
-The options and the *share* are those of `table.py`. The first table has the default method. The
-second compares it with the rules of release 0.8.0. The third has harder cases, at 200 Mbit/s.
+The options and the *share* are those of `table.py`. The first table has the default method,
+beside the rules of release 0.8.0. The others have harder cases. The first seed chooses the rates.
 """
 
 from __future__ import annotations
@@ -12,54 +12,56 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from runs import DEFAULT, FORMER, Run
-from table import Cells, parse_options, print_head, print_row
+from table import OUTCOME, Cells, outcome, parse_options, print_head, print_row
 
 from tasks import WIDE
 
 LINKS = {"C": "1 Gbit/s", "F": "200 Mbit/s"}
-HARD_TASK = "bert_w128"
-HARD = "slow site", "own data", "killed site", "killed syncer"
+_HARD_TASK = Run("bert_w128", 4, DEFAULT, rate=1.0)
+HARD = {
+    "SGD": replace(_HARD_TASK, task="cnn_sgd_128", case="F"),
+    "other classes at each site": replace(_HARD_TASK, case="own data on F"),
+    "batch whole": replace(_HARD_TASK, case="whole batch on F"),
+    "a site of half the speed": replace(_HARD_TASK, case="slow site on F"),
+    "a site is killed": replace(_HARD_TASK, case="killed site on F"),
+    "the syncer is killed": replace(_HARD_TASK, case="killed syncer on F"),
+}
+GANS = replace(_HARD_TASK, task="gans", case="constant on F")
 
 
-def _runs(cells: Cells, names: Sequence[str]) -> Iterator[Run]:
-    for name in names:
-        rate = cells.results.best_rate(name, cells.seeds)
-        for link in LINKS:
-            yield Run(name, 4, DEFAULT, rate=rate, case=link)
+def _runs(cells: Cells, names: Sequence[str]) -> Iterator[tuple[str, Run]]:
+    for name in (name for name in names if name in WIDE):
+        rate = cells.results.best_rate(name, cells.seeds[:1])
+        for link, label in LINKS.items():
+            yield label, Run(name, 4, DEFAULT, rate=rate, case=link)
 
 
-def print_default(cells: Cells, names: Sequence[str]) -> None:
-    columns = "steps between merges", "speed", "loss", "one machine's", "**share**"
-    print_head("task", "link", *columns, "moved", "forgot")
-    for run in _runs(cells, names):
-        interval = cells.text(lambda each: cells.value(each, "interval"), run)
-        speed = cells.text(cells.speed, run, 1)
-        losses = [cells.text(cells.value, each, 3) for each in (run, cells.alone(run))]
+def print_runs(cells: Cells, heading: str, runs: Iterable[tuple[str, Run]]) -> None:
+    of_former = f"{FORMER}: times as fast", f"{FORMER}: share"
+    print_head("task", heading, *OUTCOME, "**share**", "moved", "forgot", *of_former)
+    for label, run in runs:
         share = cells.text(cells.share, run)
         ratios = [cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot")]
-        print_row(run.task, LINKS[run.case], interval, speed, *losses, share, *ratios)
+        before = ["", ""]
+        if not run.condition.startswith("killed"):  # those compare with the undisturbed run
+            former = replace(run, method=FORMER)
+            before = [outcome(cells, former)[0], cells.text(cells.share, former)]
+        print_row(run.task, label, *outcome(cells, run), share, *ratios, *before)
 
 
-def _print_comparison(cells: Cells, heading: str, runs: Iterable[tuple[str, Run]]) -> None:
-    print_head("task", heading, "**default**", "speed", f'`began_with = "{FORMER}"`', "speed")
-    for label, run in runs:
-        row = []
-        for other in run, replace(run, method=FORMER):
-            row += cells.text(cells.share, other), cells.text(cells.speed, other, 1)
-        if any(row):
-            print_row(run.task, label, *row)
-
-
-def print_alternatives(cells: Cells, names: Sequence[str]) -> None:
-    _print_comparison(cells, "link", ((LINKS[run.case], run) for run in _runs(cells, names)))
-    hard = [(case, Run(HARD_TASK, 4, DEFAULT, rate=1.0, case=f"{case} on F")) for case in HARD]
-    _print_comparison(cells, "case at 200 Mbit/s", hard if HARD_TASK in names else [])
+def print_gans(cells: Cells) -> None:
+    print_head("24 small GANs", "one machine", "four sites at 200 Mbit/s", FORMER)
+    runs = cells.alone(GANS), GANS, replace(GANS, method=FORMER)
+    print_row("distance from the data", *(cells.text(cells.value, run, 2) for run in runs))
 
 
 def main() -> None:
-    cells, names = parse_options(__doc__, list(WIDE))
-    print_default(cells, names)
-    print_alternatives(cells, names)
+    cells, names = parse_options(__doc__, [*WIDE, HARD["SGD"].task, GANS.task])
+    print_runs(cells, "link", _runs(cells, names))
+    hard = [(label, run) for label, run in HARD.items() if run.task in names]
+    print_runs(cells, "case at 200 Mbit/s", hard)
+    if GANS.task in names:
+        print_gans(cells)
 
 
 if __name__ == "__main__":

@@ -95,8 +95,10 @@ def _loss_text(cells: Cells, run: Run) -> str:
     return cells.text(cells.value, run, 3).partition("±")[0]
 
 
-def _outcome(cells: Cells, run: Run) -> list[str]:
+def outcome(cells: Cells, run: Run) -> list[str]:
     """Return the cells under `OUTCOME`."""
+    seeds = [seed for seed in cells.seeds if cells.value(replace(run, seed=seed)) is not None]
+    cells = replace(cells, seeds=seeds)  # both losses are means over the same ones
     speed = cells.text(cells.speed, run, 1).partition("±")[0]
     return [speed, _loss_text(cells, run), _loss_text(cells, cells.alone(run))]
 
@@ -114,7 +116,7 @@ def _print_batches(cells: Cells, heading: str, runs: list[tuple[object, Run]]) -
         divided = cells.text(cells.share, run)
         whole = cells.text(cells.share, replace(run, method=GROW))
         ratios = [cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot")]
-        print_row(run.task, label, *_outcome(cells, run), divided, whole, *ratios)
+        print_row(run.task, label, *outcome(cells, run), divided, whole, *ratios)
 
 
 def print_shares(cells: Cells, names: Sequence[str]) -> None:
@@ -127,7 +129,7 @@ def print_presets(cells: Cells, names: Sequence[str]) -> None:
     for name in (name for name in names if TASKS[name].job != "D"):
         for preset in PRESETS:
             run = replace(_fast_run(cells, name), method=preset)
-            print_row(name, f"`{preset}`", *_outcome(cells, run), cells.text(cells.share, run))
+            print_row(name, f"`{preset}`", *outcome(cells, run), cells.text(cells.share, run))
 
 
 def _hard_runs(run: Run) -> dict[str, Run]:

@@ -169,3 +169,11 @@ def clothes(count: int) -> Data:
         for part in find_images("fashion-mnist").load()
     )
     return Data(TensorDataset(*train[:count]), held_out)
+
+
+@cache
+def points(noise: int, count: int) -> Data:
+    """Return pairs of a generator's noise and a point of a normal distribution in a plane."""
+    drawn = torch.randn(2, count, noise + 2, generator=torch.Generator().manual_seed(0))
+    real = 1 + drawn[..., noise:] * torch.tensor([1.0, 0.5])
+    return Data(*map(TensorDataset, drawn[..., :noise], real))

@@ -121,6 +121,20 @@ class Task:
         return self.score(model) | {"moved": round(moved, 4), "forgot": round(float(forgot), 4)}
 
 
+class GanTask(Task):
+    """A program that trains `networks.Gans`."""
+
+    def loss(self, model: nn.Module, batch: tuple[Tensor, ...]) -> Tensor:
+        return model.loss(*batch)
+
+    @torch.no_grad()
+    def score(self, model: nn.Module) -> dict[str, float]:
+        """Return as the loss the samples' Wasserstein distance from the data, by coordinate."""
+        noise, real = self.data().held_out.tensors
+        made, wanted = (points.sort(dim=-2).values for points in (model(noise), real))
+        return {"loss": round(float(functional.l1_loss(made, wanted.expand_as(made))), 4)}
+
+
 def _intents(name: str, layers: int, count: int) -> partial[Task]:
     def network() -> nn.Module:
         return networks.Classifier(pretrained(name), layers, INTENTS)
@@ -197,5 +211,14 @@ WIDE = {
     "scratch_w256": _characters("plays", 256, 2, 19_200)(learning_rate=1e-3, **_LIKE_REAL_JOBS),
     "long_w128": _characters("plays", 128, 2, 76_800)(learning_rate=2e-3, **_LIKE_REAL_JOBS),
 }
-TASKS = SMALL | USUAL | WIDE
+GANS = GanTask(
+    network=partial(networks.Gans, count=24, noise=4, width=32),
+    data=partial(task_data.points, 4, 3200),
+    batch_size=16,
+    epochs=8,
+    learning_rate=2e-3,
+    optimizer_type=partial(ADAMW, betas=(0.5, 0.999), weight_decay=0.0),
+    job="C",
+)
+TASKS = SMALL | USUAL | WIDE | {"gans": GANS}
 TWO_MACHINES = _language("queries", 2, 1920)(batch_size=8, learning_rate=5e-5, job="A")
