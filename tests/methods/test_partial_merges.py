@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -188,3 +189,17 @@ def test_each_token_counts_once_and_the_model_is_good(case: str) -> None:
     assert total(result, OVERWRITTEN_STEPS) == 0 or case == "an outage"
     assert (total(result, "lost_tokens") > 0) == (case == "a lost site")
     assert loss_of(result) < 1.5 * loss_of(undisturbed())
+
+
+def test_a_site_catches_up_after_an_outage_while_the_others_merge(
+    pulls: list[Pull], notices
+) -> None:
+    # The exact weights of one fragment take over three merges' time, even on a free link.
+    faults = Faults(outages=[Outage(worker=2, start=30, duration=100)])
+    result = run(link="200Mbit/s", workers=3, rounds=25, faults=faults, numerics="none")
+    assert total(result, "exact_updates") == 4
+    assert len(notices.texts("catching_up")) == 1
+    afterwards = [pull for pull in pulls if 200 < pull.step < 740]
+    assert all(pull.partial for pull in afterwards)
+    assert max(later.step - pull.step for pull, later in pairwise(afterwards)) < 15
+    assert total(result, "merged_tokens") > 0.75 * 4 * result.summary["samples"]

@@ -16,7 +16,7 @@ from gossamer.comm.syncers.merge_policy import (
     Reason,
     Tick,
 )
-from gossamer.comm.syncers.messages import LastMergeRequest, Report
+from gossamer.comm.syncers.messages import LastMergeRequest, Report, WeightsReceipt, WeightsRequest
 from gossamer.comm.syncers.outer_step import MergeKind
 from gossamer.comm.syncers.reports import Joined, Left
 from gossamer.comm.syncers.rule import MergeRule
@@ -189,3 +189,31 @@ def test_a_large_models_open_pulls_are_bounded_by_their_bytes(
     """Beyond one fragment: a third of the values, or answers of half the weights' bytes."""
     policy = of_24_fragments(2**28, width, release=release)
     assert open_pulls(policy, range(1, 40), [2, 2]) == most
+
+
+REQUEST = WeightsRequest(sender=1, step=1, update_step=1)
+
+
+@pytest.mark.parametrize(
+    "release",
+    [WeightsReceipt(sender=1, step=2), Left(1), LastMergeRequest(sender=0, step=2, version=0)],
+)
+def test_a_fragment_is_not_pulled_while_its_weights_travel(policy: MergePolicy, release) -> None:
+    report(policy, 1)
+    policy.handle(REQUEST)
+    assert not report(policy, 3 * H)
+    policy.handle(release)
+    assert report(policy, 3 * H + 1)
+
+
+def test_weights_that_take_too_long_hold_up_a_fragment_only_once(policy: MergePolicy) -> None:
+    report(policy, 1)
+    policy.handle(REQUEST)
+    assert not report(policy, 451)
+    assert report(policy, 452)
+    (close,) = policy.handle(AnswersSeen(0, [], arrived=[0]))
+    assert close.missing == {1: Reason.BEHIND}
+    policy.handle(AnswersRead(0, {0: 452}, []))
+    policy.handle(WeightsReceipt(sender=1, step=2))
+    policy.handle(REQUEST)
+    assert report(policy, 452 + H)

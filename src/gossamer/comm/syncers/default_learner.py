@@ -27,7 +27,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from gossamer.codec.partial import is_partial
+from gossamer.codec.partial import DENSE, is_partial
 from gossamer.codec.registry import unshortened
 from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
@@ -50,11 +50,13 @@ from gossamer.comm.syncers.message_size import link_shortfall, may_be_partial, t
 from gossamer.comm.syncers.messages import (
     WHOLE_RUN,
     Capacity,
+    ExactUpdate,
     LastMergeRequest,
     Pull,
     Report,
     StepUpdate,
     Update,
+    WeightsReceipt,
     read_all,
     send,
 )
@@ -641,8 +643,26 @@ class DefaultLearner(Learner):
         record = self.records[part.index]
         record.enter(State.APPLYING)
         await super()._read_update(syncer, kind, part, take)
+        if kind == ExactUpdate.kind and self._may_be_partial:
+            send(self.ctx, syncer, WeightsReceipt(step=self.state.step, part=part.index))
+            if (record.unusable_step or 0) <= record.update_step:  # it has crossed the request
+                record.unusable_step = None
         if record.update is None:  # the update was outdated or unusable
             record.release()
+            if record.needs_weights:
+                self._explain_catching_up()
+
+    def _explain_catching_up(self) -> None:
+        numel = self.state.anchor.numel()
+        size_ratio = torch.float32.itemsize * numel / DENSE.num_bytes(numel)
+        seconds = size_ratio * self.state.dense_ms / 1000
+        if seconds > _WAIT_QUIETLY_S:
+            self.ctx.warn_once(
+                "catching up",
+                f"worker {self.ctx.worker} has missed updates, and fetches those weights "
+                f"uncompressed: about {format_duration(seconds)} for the whole model on these "
+                f"links. Until then only a part of its training counts",
+            )
 
     async def _decode(self, part: Fragment, update: Update, *, is_training: bool) -> None:
         """Store a syncer's update as the global weights, and queue the change to the parameters.

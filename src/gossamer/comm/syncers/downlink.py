@@ -257,10 +257,11 @@ class UpdateSender:
             "merged_tokens": int(state.merged_tokens[p, learner]) if is_known else 0,
         }
 
-    async def serve(self) -> None:
-        """Answer the learners' pending `WeightsRequest`s with uncompressed fragment weights."""
+    async def serve(self) -> list[WeightsRequest]:
+        """Send the uncompressed weights that learners ask for, and return those requests."""
         if not self._sends_steps:
-            return
+            return []
+        served = []
         ctx = self._ctx
         state = self._state
         payloads: dict[int, Tensor] = {}
@@ -274,6 +275,8 @@ class UpdateSender:
                 payloads[p] = await ctx.compute(gather, state.point, self._fragments[p].slices)
             fields = self._fields(learner, p, max(version, request.update_step))
             send(ctx, learner, ExactUpdate(**fields, payload=payloads[p]))
+            served.append(request)
+        return served
 
 
 class StepReceiver:
@@ -305,6 +308,9 @@ class StepReceiver:
         earlier = {ExactUpdate.kind, StepUpdate.kind} - {kind}
         if {(syncer, other, p) for other in earlier} & set(ctx.arriving()):
             return None  # this update has overtaken the weights that it follows from
+        may_have_weights = record.needs_weights and ctx.encoding.has_partial_merges
+        if may_have_weights and (syncer, ExactUpdate.kind, p) in ctx.arrived():
+            return None  # they have come while other messages were read
         update = read(ctx, UPDATES[kind], syncer, p)
         version = int(state.versions[p])
         if update is None or update.version <= version:
@@ -334,6 +340,13 @@ class StepReceiver:
             return None
         return merged if result % _CHECKSUMS == update.checksum else None
 
+    def _awaits_weights(self) -> bool:
+        if any(kind == ExactUpdate.kind for _, kind, _ in self._ctx.arriving()):
+            return True
+        # Partial updates come so often that one falls between most requests and their replies.
+        has_asked = any(record.has_asked_for_weights for record in self._records)
+        return has_asked and self._ctx.encoding.has_partial_merges
+
     def ask(self, syncers: Sequence[int], *, at_once: bool) -> None:
         """Request the uncompressed weights of fragments whose updates could not be applied.
 
@@ -348,7 +361,7 @@ class StepReceiver:
         steps = {r.index: r.unusable_step for r in self._records if r.unusable_step is not None}
         if not steps:
             return
-        if not at_once and any(kind == ExactUpdate.kind for _, kind, _ in ctx.arriving()):
+        if not at_once and self._awaits_weights():
             return
         # The fragment that was merged last has the most time until its next merge.
         order = sorted(steps, key=lambda p: (steps[p], str(p)))

@@ -113,6 +113,11 @@ class FragmentRecord:
         """True while the fragment is being copied or updated, so that new messages must wait."""
         return self.state in (State.COPYING, State.APPLYING)
 
+    @property
+    def has_asked_for_weights(self) -> bool:
+        """True from a request for the weights until they, or another unusable update, come."""
+        return self.state is State.NEEDS_WEIGHTS and self.unusable_step is None
+
     def enter(self, state: State) -> None:
         """Change the state. Raises `InvariantViolated` unless `TRANSITIONS` allows that."""
         text = f"fragment {self.index} cannot go from {self.state.value} to {state.value}"

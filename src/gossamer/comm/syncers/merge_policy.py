@@ -16,6 +16,7 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
   longer where the measured transfers are longer, or the link has a queue of seconds.
 - A learner that is too slow for that is a straggler. No merge waits for it until it has answered
   within a round. It gets ever fewer updates, as each would replace the one that is still under way.
+- A learner that has missed updates is not awaited either, while it catches up (`catch_up`).
 - With data weights the quorum is all learners, so no learner that reports is a straggler.
 - A learner that ends asks for a last merge, which makes a fragment due at once. That merge is a
   plain average, and so is an *overdue* one (`precision.overdue_after`), as after an outage.
@@ -30,7 +31,8 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.messages import LastMergeRequest, Report
+from gossamer.comm.syncers.catch_up import HELD_STEPS_MAX, CatchUp
+from gossamer.comm.syncers.messages import LastMergeRequest, Report, WeightsReceipt, WeightsRequest
 from gossamer.comm.syncers.outer_step import MergeKind, Occasion
 from gossamer.comm.syncers.precision import overdue_after
 from gossamer.comm.syncers.reports import Joined, Left
@@ -97,7 +99,7 @@ class AnswersRead(NamedTuple):
     steps: Mapping[int, int]  # in each valid answer, by learner
     begun: Container[int]
     is_partial: bool = False
-    lacks_weights: bool = False  # an answer was based on an older version
+    outdated: Container[int] = ()  # the learners whose answers were based on an older version
 
 
 class LateAnswer(NamedTuple):
@@ -123,8 +125,12 @@ class Reason(StrEnum):
     LEFT = "has left the run"
     SILENT = "has stopped reporting"
     STRAGGLER = "was too slow for earlier merges"
+    BEHIND = "lacks the fragment's weights"
     NOT_BEGUN = "has not begun its answer in time"
     UNFINISHED = "has not finished its answer in time"
+
+
+_NOT_AWAITED = Reason.LEFT, Reason.STRAGGLER, Reason.BEHIND
 
 
 class OpenPull(NamedTuple):
@@ -156,6 +162,8 @@ Event = (
     | Left
     | Report
     | LastMergeRequest
+    | WeightsRequest
+    | WeightsReceipt
     | Tick
     | AnswersSeen
     | AnswersRead
@@ -194,7 +202,6 @@ class _Exchange:
         usual_steps: the most steps of a learner in the previous merge, unless that was overdue.
         answered: when the newest pull was sent that any learner has answered.
         was_special: the previous merge was overdue, or a learner's last.
-        lacked_weights: see `AnswersRead`, of the previous merge.
     """
 
     pulled: int | None = None
@@ -211,7 +218,6 @@ class _Exchange:
     usual_steps: int = 0
     answered: int = 0
     was_special: bool = False
-    lacked_weights: bool = False
 
     def missed(self, learner: int) -> int:
         return self.misses.get(str(learner), 0)
@@ -266,6 +272,7 @@ class MergePolicy:
         self._early_until: float | None = saved.get("early_until")
         self._gap_ended: int = saved.get("gap_ended", 0)  # end of the last gap in all reports
         self._due: list[int] = list(saved.get("due", ()))  # fragments, the longest due first
+        self._catch_up = CatchUp(len(sizes), saved.get("catch_up", {}))
         self._is_requested = False  # a last merge has fallen due since the last `Tick`
         exchanges = saved.get("exchanges", [{}] * len(sizes))
         self._exchanges = [_Exchange.from_saved(exchange) for exchange in exchanges]
@@ -279,6 +286,7 @@ class MergePolicy:
             "gap_ended": self._gap_ended,
             "paces": [[learner, *pace] for learner, pace in self._paces.items()],
             "due": list(self._due),
+            "catch_up": self._catch_up.saved(),
             "reached": [list(item) for item in self._reached.items()],
             "exchanges": [exchange.saved() for exchange in self._exchanges],
         }
@@ -306,9 +314,13 @@ class MergePolicy:
                 self._adapt_window(event)
                 self._count_misses(event)
                 return [occasion]
-            case LateAnswer(p, learner, step):
-                if self._now - step <= self._round_steps + self._jitter():
-                    self._exchanges[p].forgive(learner)
+            case LateAnswer():
+                self._on_late_answer(event)
+            case WeightsRequest(part=p, sender=learner):
+                self._catch_up.note_sent(learner, p, self._now)
+                self._exchanges[p].forgive(learner)
+            case WeightsReceipt(part=p, sender=learner):
+                self._catch_up.note_received(learner, p, self._now)
             case Merged(step) if step > self._now:
                 self._now = step + 1
         return []
@@ -330,8 +342,8 @@ class MergePolicy:
         """Return whether a fragment's next merge must be dense, however slow the links are.
 
         That holds for a last merge, and after so long an outage that the replicas may be apart. It
-        also holds while a learner is silent or behind: each merge that it misses costs it a
-        fragment's exact weights, and frequent merges would outdate those on their way.
+        also holds while a learner is silent or too slow: each merge that it misses costs it a
+        fragment's exact weights.
         """
         exchange = self._exchanges[fragment]
         unmerged_steps = self._now - (exchange.answered or self._now)  # unknown after a restart
@@ -339,8 +351,8 @@ class MergePolicy:
         learners = self.learners()
         is_silent = not all(map(self._is_reporting, learners))
         misses = max((e.missed(m) for e in self._exchanges for m in learners), default=0)
-        is_behind = misses >= _STRAGGLER_MISSES or any(e.lacked_weights for e in self._exchanges)
-        return exchange.is_last or may_be_apart or is_silent or is_behind
+        is_too_slow = misses >= _STRAGGLER_MISSES or bool(self._catch_up.too_slow)
+        return exchange.is_last or may_be_apart or is_silent or is_too_slow
 
     def skips(self, learner: int, fragment: int) -> bool:
         """Return whether a slow learner is left out of a fragment's next update and pull.
@@ -356,6 +368,7 @@ class MergePolicy:
         learner = event.learner
         self._reached.pop(learner, None)
         self._connected.discard(learner)
+        self._catch_up.forget(learner)
         for exchange in self._exchanges:
             exchange.forgive(learner)
         if isinstance(event, Joined):
@@ -438,9 +451,24 @@ class MergePolicy:
                 self._early_until = self._now + self._round_steps + self._jitter()
         return self._now <= self._early_until and len(self._reached) < len(self._connected)
 
+    def _held_fragments(self) -> set[int]:
+        """Return the fragments whose next pull waits until a learner has their exact weights."""
+        held = set()
+        for (learner, p), sent in self._catch_up.awaited().items():
+            exchange = self._exchanges[p]
+            can_wait = self._now - (exchange.answered or sent) <= HELD_STEPS_MAX
+            if can_wait and self._is_reporting(learner) and not exchange.is_last:
+                held.add(p)
+        return held
+
     def _open_due(self, fragments: Container[int]) -> list[OpenPull]:
         pulls = []
+        held = self._held_fragments()
         for p in [p for p in self._due if self._exchanges[p].pulled is None]:
+            if p in held:
+                continue
+            if held and self.open_fragments():
+                break
             if not self._has_room_for(p, fragments):
                 break
             self._due.remove(p)
@@ -513,6 +541,8 @@ class MergePolicy:
                 missing[learner] = Reason.SILENT if learner in self._connected else Reason.LEFT
             elif has_quorum and exchange.missed(learner) >= _STRAGGLER_MISSES:
                 missing[learner] = Reason.STRAGGLER
+            elif has_quorum and self._catch_up.lacks(learner, seen.fragment):
+                missing[learner] = Reason.BEHIND
             else:
                 awaited.append(learner)
         if exchange.age_at_half is None and has_quorum:
@@ -526,7 +556,7 @@ class MergePolicy:
             if late <= begin_timeout or may_yet_end:
                 return []
             missing[learner] = Reason.NOT_BEGUN if late <= end_timeout else Reason.UNFINISHED
-        timed_out = [m for m, why in missing.items() if why not in (Reason.LEFT, Reason.STRAGGLER)]
+        timed_out = [m for m, why in missing.items() if why not in _NOT_AWAITED]
         if any(age * self.fastest_step_s() < seen.stall_s(m) for m in timed_out):
             return []
         return [ClosePull(seen.fragment, exchange.pulled, tuple(exchange.asked), missing)]
@@ -558,7 +588,7 @@ class MergePolicy:
         if answered:
             exchange.answered = exchange.pulled
         exchange.pulled = None
-        exchange.lacked_weights = read.lacks_weights
+        self._catch_up.note_merge(read.fragment, [m for m in answered if m not in read.outdated])
         exchange.previous_duration = exchange.age_at_newest
         has_timed_out = exchange.age_at_half is None
         if self._rule.has_data_weights:  # a silent learner must not lengthen later waits
@@ -566,12 +596,19 @@ class MergePolicy:
         exchange.timeouts = exchange.timeouts + 1 if has_timed_out else 0
         for learner in self._reached:
             missed = exchange.missed(learner)
-            if learner in answered or has_timed_out or not self._is_reporting(learner):
+            is_excused = has_timed_out or self._catch_up.lacks(learner, read.fragment)
+            if learner in answered or is_excused or not self._is_reporting(learner):
                 exchange.forgive(learner)
             elif missed or learner in exchange.asked:
                 exchange.misses[str(learner)] = missed + 1
                 if missed < _STRAGGLER_MISSES and learner in read.begun:
                     self._mark_straggler(learner, read.fragment)
+
+    def _on_late_answer(self, late: LateAnswer) -> None:
+        if self._now - late.step <= self._round_steps + self._jitter():
+            self._exchanges[late.fragment].forgive(late.learner)
+            if (late.learner, late.fragment) not in self._catch_up.awaited():
+                self._catch_up.note_current(late.learner, late.fragment)
 
     def _mark_straggler(self, learner: int, fragment: int) -> None:
         """Stop waiting for a slow learner on all fragments of at least half this one's size."""

@@ -372,6 +372,12 @@ class ExactUpdate(Update):
     is_exact = True
 
 
+class WeightsReceipt(Message):
+    """A learner's word, at its local `step`, that a fragment's `ExactUpdate` has arrived."""
+
+    kind = "receipt"
+
+
 @dataclass(frozen=True, kw_only=True)
 class RestoreRequest(Message):
     """A request for a learner's copy of the global weights, from a syncer that has lost merges."""

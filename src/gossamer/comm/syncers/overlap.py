@@ -16,7 +16,14 @@ from gossamer.comm.syncers import merge_policy
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.merge_policy import ClosePull, MergePolicy, OpenPull
 from gossamer.comm.syncers.message_size import MessageSizes
-from gossamer.comm.syncers.messages import LastMergeRequest, Pull, read_all, send
+from gossamer.comm.syncers.messages import (
+    LastMergeRequest,
+    Pull,
+    WeightsReceipt,
+    WeightsRequest,
+    read_all,
+    send,
+)
 from gossamer.comm.syncers.outer_step import Occasion
 from gossamer.comm.syncers.reports import Pulled, Reports
 from gossamer.comm.syncers.shards import ByFragment
@@ -68,6 +75,14 @@ class OverlappedPulls:
                 if pulled and (pulled.answers or self.policy.learners()):  # else no learner is left
                     return pulled
             await self.reports.wait()
+
+    def follow_weights(self, served: Sequence[WeightsRequest]) -> None:
+        """Tell the policy which exact weights have arrived, and which are newly on their way."""
+        for receipt in read_all(self.ctx, WeightsReceipt):
+            if receipt.part < len(self.fragments):
+                self.policy.handle(receipt)
+        for request in served:
+            self.policy.handle(request)
 
     def _pull_due(self) -> None:
         ctx = self.ctx
@@ -130,8 +145,8 @@ class OverlappedPulls:
             taken = [await shards.answer(m, part, close.step, form) for m in close.learners]
             answers = [answer for answer in taken if answer is not None]
             steps = {answer.sender: answer.steps for answer in answers}
-            lacks_weights = any(answer.version < shards.version(part) for answer in answers)
-            read = merge_policy.AnswersRead(p, steps, begun, form is not None, lacks_weights)
+            outdated = [own.sender for own in answers if own.version < shards.version(part)]
+            read = merge_policy.AnswersRead(p, steps, begun, form is not None, outdated)
             (occasion,) = self.policy.handle(read)
             assert isinstance(occasion, Occasion)
             occasion = occasion if ctx.rules.ends_with_merge else Occasion()

@@ -173,7 +173,9 @@ class SyncerFragments:
 
     async def _meanwhile(self) -> None:
         await self.shards.serve()
-        await self._updates.serve()
+        requests = await self._updates.serve()
+        if self._pulls and self._sizes:
+            self._pulls.follow_weights(requests)
         if self._rule.in_step:
             self._reports.warn_if_ahead(self._state.step, self._rule.schedule.period)
         if self._tally is not None:
