@@ -114,6 +114,8 @@ class Channel:
         self.is_closed = False
         self.listener: Callable[[str, dict[str, Any]], None] = lambda kind, fields: None
         """Gets a "warning" event for each problem that is shown."""
+        self.on_info: Callable[[NoticeRecord], None] = lambda notice: None
+        """Gets each notice of the severity "info", but no details."""
 
     def enter(self) -> None:
         """Take the notices of this thread or task from now on, and of the tasks that it starts."""
@@ -165,6 +167,8 @@ class Channel:
             receiver(notice)
         if notice.severity != "info":
             self.listener(*notice.event())
+        elif severity == "info":
+            self.on_info(notice)
 
     def flush_if_due(self) -> None:
         """Call `flush`, unless that was done a few seconds ago."""

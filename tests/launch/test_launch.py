@@ -711,6 +711,7 @@ def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(folder: 
     summary = run.summary()
     assert summary["workers"] == 3 and summary["rounds"] == rounds + 6
     assert summary["verdict"]["is_whole"]
+    assert "resumed" in [event["code"] for event in run.events("note")]  # a worker's notice
     told = [event["round"] for event in run.events("round")]
     assert told == list(range(1, rounds + 7))  # each round once, over both sessions
     assert run.worker_parameters().shape[0] in (2, 3)  # the third may have come too late

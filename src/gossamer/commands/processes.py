@@ -583,7 +583,9 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
 
     if not (tied or is_supervised()):  # else another process may have the same console
         process.show_progress = print_progress
-    if not tied:
+    if tied:
+        process.notices.on_info = _pass_to_launcher
+    else:
         show_detail(f"joining the run of the coordinator at {coordinator}", print_note)
     try:
         summary = asyncio.run(take_part(process, tied=tied))
@@ -655,6 +657,12 @@ def event_sink(job: Work, *, tied: bool) -> Events:
     workers, syncers = job.training.workers, job.method.num_syncers
     name = partial(describe_peer, num_workers=workers, num_syncers=syncers)
     return emit_to_launcher if tied else partial(print_event, name=name)
+
+
+def _pass_to_launcher(notice: NoticeRecord) -> None:
+    """Show a notice on the launcher's console, as this process's stderr goes to its log."""
+    if notice.code not in ("waits_for_run", "waits_for_peer", "auto_outer"):  # it says these itself
+        emit_to_launcher(*notice.event())
 
 
 def emit_to_launcher(kind: str, fields: dict[str, Any]) -> None:
