@@ -8,7 +8,10 @@ from typing import Any
 from gossamer.measure.costs import Tally, Workload
 from gossamer.measure.verdict import Verdict, verdict_of
 from gossamer.membership.goodput import Accounts
+from gossamer.membership.persistence import dump, take_lineage
 from gossamer.membership.protocol import Effort
+from gossamer.membership.spec import RunSpec, SharedSettings
+from gossamer.membership.state_machine import Membership
 
 STEPS, BATCH = 100, 8
 
@@ -75,3 +78,19 @@ def test_without_earlier_tallies_the_times_count_from_the_resume() -> None:
         assert verdict.lines()[1].startswith("time since the resume")
         assert (verdict.time_s, verdict.alone_s, verdict.bytes_sent) == (70, 140, 140)
         assert (verdict.trained, verdict.cause) == (1600, None)
+
+
+def test_a_syncer_that_takes_a_workers_peer_id_leaves_both_pasts_in_the_verdict() -> None:
+    before, stored = session([], 0, 30)
+    effort = Effort(process="s", time_s=30, useful_s=0, settled_s=0, rounds=0, round_s=0)
+    run = Membership(RunSpec(2, STEPS, SharedSettings(), 1), "run", now_s=0.0)
+    run.accounts.load(stored)
+    run.accounts.note(
+        2, effort.model_copy(update={"tally": Tally(bytes_sent=7)}), 0, is_founder=True
+    )
+    for workers in (1, 3):
+        saved = json.loads(json.dumps(dump(run)))
+        run = Membership(RunSpec(workers, STEPS, SharedSettings(), 1), "run", now_s=0.0)
+        take_lineage(run, saved, 0.0)
+        after = verdict_of(run.accounts.costs(str, is_finished=False))
+        assert after == before.model_copy(update={"bytes_sent": 60 + 7})

@@ -10,14 +10,14 @@ the last boundary, and a run that goes back to a checkpoint loses the rounds sin
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from pydantic import TypeAdapter
 
 from gossamer.measure.costs import RunCosts, SiteCosts, Tally
-from gossamer.membership.protocol import Effort, SiteTime
+from gossamer.membership.protocol import Effort, Role, SiteTime
 
 DISCARDED = "discarded_s"  # the metric by which a method reports training that it throws away
 
@@ -37,6 +37,7 @@ class _Account:
     replanned: float = 0.0  # see `RunCosts`
     has_first_step: bool = False  # its tallies reach back to the run's beginning
     untallied: SiteTime = field(default_factory=SiteTime)  # the part of its times before these
+    is_former_syncer: bool = False  # see `Accounts.load`
 
     @property
     def tally(self) -> Tally:
@@ -88,7 +89,7 @@ class Accounts:
     """
 
     def __init__(self, syncers: range) -> None:
-        self._syncers = syncers
+        self._syncers = set(syncers)
         self._accounts: dict[int, _Account] = {}
         self._without_past: set[int] = set()  # peers of which only one process is known
         self._time_s = 0.0
@@ -188,17 +189,18 @@ class Accounts:
         # A site that has left may know of an earlier plan, or of rounds that were undone since.
         finished = [w for w in workloads if is_finished and accounts[w].state == "finished"]
         newest = max(finished or workloads, key=lambda worker: accounts[worker].heard_s)
-        sites = [self._site_costs(worker, name(worker)) for worker in workloads]
+        sites = [self._site_costs(w, name(w) if w >= 0 else "a former site") for w in workloads]
+        first = min(finished or workloads, key=abs)
         is_whole = any(account.has_first_step for account in accounts.values())
         return RunCosts(
             workloads[newest],
             sites,
-            [accounts[syncer].tally for syncer in self._syncers if syncer in accounts],
+            [own.tally for peer_id, own in accounts.items() if peer_id in self._syncers],
             time_s=self._time_s if is_whole else max(site.time_s for site in sites),
             goodput=self.total().goodput,
             is_finished=is_finished,
             is_whole=is_whole,
-            replanned=accounts[min(finished or workloads)].replanned,
+            replanned=accounts[first].replanned,
         )
 
     def _site_costs(self, worker: int, name: str) -> SiteCosts:
@@ -216,10 +218,25 @@ class Accounts:
             [peer_id, _STORED.dump_python(account)] for peer_id, account in self._accounts.items()
         ]
 
-    def load(self, saved: list[Any]) -> None:
-        """Restore what `dump` returned."""
-        for peer_id, values in saved:
+    def load(self, saved: list[Any], moved: Mapping[int, Role] | None = None) -> None:
+        """Restore what `dump` returned.
+
+        Args:
+            moved: the former roles of peer ids that other processes have now. Their accounts are
+                closed, and get negative ids.
+        """
+        lowest_id = min([0, *dict(saved)])
+        for stored_id, values in saved:
             account = _STORED.validate_python(values)
+            peer_id = stored_id
+            if moved and stored_id in moved:
+                peer_id = lowest_id = lowest_id - 1
+                account.is_former_syncer = moved[stored_id] == "syncer"
             self._accounts[peer_id] = account
+            if account.is_former_syncer:
+                self._syncers.add(peer_id)
+            if peer_id < 0:
+                self.end(peer_id, "lost")
+                self.retire(peer_id)
             if peer_id not in self._syncers:
                 self._time_s = max(self._time_s, account.heard_s)

@@ -123,9 +123,9 @@ def stored_status(state: dict[str, Any]) -> Status:
 
 def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) -> None:
     """Take the places, the rollbacks, goodput, and the saved and planned rounds from a `dump`."""
+    take_accounts(membership, saved)
     saved = _without_moved_places(saved, membership.plan)
     _take_places(membership, saved, now_s)
-    take_accounts(membership, saved)
     membership.attendance.trained = dict(saved.get("trained", ()))
     if "checkpoints" in saved:
         membership.checkpoints = CheckpointPlan.model_validate(saved["checkpoints"], strict=False)
@@ -138,8 +138,10 @@ def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) ->
 
 def take_accounts(membership: Membership, saved: dict[str, Any]) -> None:
     """Continue the goodput of a `dump`; a site that is no longer planned stops counting."""
-    accounts = _without_moved_places(saved, membership.plan).get("accounts", [])
-    membership.accounts.load(accounts)
+    accounts = saved.get("accounts", [])
+    num_kept = len(_without_moved_places(saved, membership.plan)["seats"])
+    moved = {seat["worker"]: seat["role"] for seat in saved["seats"][num_kept:]}
+    membership.accounts.load(accounts, moved)
     known = {record.worker for record in membership.seats if record.incarnation}
     for peer_id in dict(accounts).keys() - known:
         membership.accounts.end(peer_id, "lost")
@@ -152,7 +154,7 @@ def _without_moved_places(saved: dict[str, Any], plan: RunSpec) -> dict[str, Any
     moved = [s["worker"] for s in saved["seats"] if s["role"] != plan.role_of(s["worker"])]
     if not moved:
         return saved
-    by_worker = saved.keys() & {"trained", "saved_rounds", "accounts"}
+    by_worker = saved.keys() & {"trained", "saved_rounds"}
     kept = {name: [pair for pair in saved[name] if pair[0] < moved[0]] for name in by_worker}
     return saved | kept | {"seats": saved["seats"][: moved[0]]}
 

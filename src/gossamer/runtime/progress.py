@@ -132,7 +132,6 @@ class Progress(Activity):
         self._letter_waits = 0
         self.sums = RoundSums(rounds=0)
         self.aside_s = 0.0  # of the training time, in which a user's loop took no steps
-        self.own_work_s = 0.0  # of a user's program beside its steps, such as evaluation
         self._aside_before_s = 0.0  # at the last boundary
         self.arithmetic_s = 0.0  # on the wall clock, so with the waits for a core
         self._discarded_before_s = self.discarded_s()  # in a resumed simulation
@@ -166,6 +165,10 @@ class Progress(Activity):
     def train_s(self) -> float:
         """Return the time in which it has trained."""
         return self.train_ns / 1e9
+
+    def own_work_s(self) -> float:
+        """Return the time of a user's program beside its steps, as for evaluation."""
+        return 0.0
 
     def discarded_s(self) -> float:
         """Return the training time whose work the method has discarded."""

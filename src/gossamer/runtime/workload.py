@@ -37,7 +37,7 @@ def tally_of(
         alive_s=alive_s,
         stepping_s=max(0.0, progress.useful_s() + progress.discarded_s() + progress.lost_s),
         discarded_s=progress.discarded_s(),
-        own_work_s=progress.own_work_s,
+        own_work_s=progress.own_work_s(),
         bytes_sent=bytes_sent,
         transfer_s=transfer_s,
         sized_merges=sized_merges,

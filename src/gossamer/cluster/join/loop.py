@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import cached_property
 from numbers import Real
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import torch
 from torch import Tensor
@@ -27,6 +27,9 @@ from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.notices import notify
 from gossamer.order.queue import StepQueue
 from gossamer.training.whole_batch import RecentParts
+
+if TYPE_CHECKING:
+    from gossamer.cluster.process.trainer import BusyKind
 
 T = TypeVar("T")
 
@@ -91,6 +94,10 @@ class Loops(ABC):
     @abstractmethod
     def busy(self, reason: str, *, at_most: float | str) -> AbstractContextManager[None]:
         """Return a context for long work between two steps, during which other workers wait."""
+
+    def _busy(self, reason: str, at_most_s: float, kind: BusyKind) -> AbstractContextManager[None]:
+        """Return the context of `ProcessProgress.busy`; a program that runs alone needs none."""
+        return nullcontext()
 
     @abstractmethod
     def use(self, *, scheduler: Any = None) -> None:
@@ -272,7 +279,7 @@ class Loops(ABC):
             exchange=self._site_data,
             queue=self._queue,
             on_draw=self._note_epoch_end,
-            busy=lambda reason: self.busy(reason, at_most=_READING_PAST_S),
+            busy=lambda reason: self._busy(reason, _READING_PAST_S, "overhead"),
             of_all_ranks=self._of_all_ranks,
             compares_ranks=self._compares_ranks,
             began_with=self._began_with() if ranks > 1 else NEWEST,

@@ -166,7 +166,7 @@ class Run(Loops):
 
         Raises `ConfigError` for an invalid `at_most`, or outside the run's `with`.
         """
-        with self._busy(reason, allowance_s(at_most)):
+        with self._busy(reason, allowance_s(at_most), "own work"):
             yield
 
     @property
@@ -263,9 +263,6 @@ class Run(Loops):
         """Count the optimizer's steps since the run's last one as the loop's own."""
         if self._after_loop is not None:
             self._after_loop.forget_training()
-
-    def _busy(self, reason: str, at_most_s: float) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext()
 
 
 __getattr__ = former_names(__name__)

@@ -65,6 +65,7 @@ from gossamer.cluster.join.watchdog.watchdog import NetworkThread, RankWatchdog
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.position import Position, reads_by_cursor
 from gossamer.cluster.process.program_hooks import ProgramHooks
+from gossamer.cluster.process.trainer import BusyKind
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.errors import ConfigError, Interrupted, without_data
 from gossamer.membership.protocol import HeldOutLoss
@@ -738,7 +739,7 @@ class SiteRun(Registration):
             averaging = self._process._client.average_metric(step, scheduler, value, patience_s)
             # The network thread may have ended, which the next step reports.
             with (
-                self._busy("waiting for the other sites' metric", 2 * patience_s),
+                self._busy("waiting for the other sites' metric", 2 * patience_s, "overhead"),
                 contextlib.suppress(RuntimeError, CancelledError, TimeoutError),
             ):
                 asked = asyncio.run_coroutine_threadsafe(averaging, self._loop)
@@ -825,12 +826,14 @@ class SiteRun(Registration):
         outcome = None if self._made_engine is None else self._made_engine.outcome
         return None if outcome is None else outcome.summary
 
-    def _busy(self, reason: str, at_most_s: float) -> contextlib.AbstractContextManager[None]:
+    def _busy(
+        self, reason: str, at_most_s: float, kind: BusyKind
+    ) -> contextlib.AbstractContextManager[None]:
         if self._phase in (_Phase.NEW, _Phase.LEFT):
             raise ConfigError("run.busy is for work between steps, inside `with gm.join(...)`")
         if self._process is None:
             return contextlib.nullcontext()
-        return self._process.progress.busy(reason[:256], at_most_s)
+        return self._process.progress.busy(reason[:256], at_most_s, kind)
 
     @contextlib.contextmanager
     def _training(self, steps: int, epochs: float | None) -> Iterator[None]:

@@ -99,7 +99,7 @@ class TrainableSiteRun(SiteRun, TrainableRun):
         """Return a context in which the other sites wait, and which counts as training time."""
         if self._process is None:
             return nullcontext()
-        return self._process.progress.busy(work, at_most_s, is_step=True)
+        return self._process.progress.busy(work, at_most_s, "step")
 
     def shared_model(self) -> AbstractContextManager[None]:
         """Return the context of `TrainerRun.shared_model`."""

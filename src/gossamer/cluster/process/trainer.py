@@ -23,7 +23,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
@@ -45,6 +45,7 @@ from gossamer.utils.host_memory import return_unused_memory
 from gossamer.utils.streams import used_here
 
 R = TypeVar("R")
+BusyKind = Literal["own work", "step", "overhead"]
 
 NAP_S = 0.25  # a paced step notices a stop request within this time
 MOMENT_S = 0.25  # own work that ends sooner is not reported
@@ -96,6 +97,8 @@ class ProcessProgress(Progress):
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began
     _aside_since_s: float | None = None  # when the user's non-training work within it began
+    _own_work_s: float = 0.0  # of the program's own work that has ended
+    _own_work_since_s: float | None = None
     _numbers: Iterator[int] = field(default_factory=itertools.count)  # ids for `Busy`
     busy_works: dict[Busy, float] = field(default_factory=dict)  # under way, with time limits
     _workings: list[_Working] = field(default_factory=list)  # the oldest first
@@ -118,16 +121,19 @@ class ProcessProgress(Progress):
         return {name: Age(seconds=time.monotonic() - at_s, count=n) for name, (at_s, n) in marks}
 
     @contextmanager
-    def busy(self, reason: str, at_most_s: float, *, is_step: bool = False) -> Iterator[None]:
+    def busy(self, reason: str, at_most_s: float, kind: BusyKind = "own work") -> Iterator[None]:
         """Mark a block as slow work, for which peers wait up to `at_most_s` instead of timing out.
 
-        It is the user's work between steps, such as evaluation, or with `is_step` a long step.
+        It is the program's own work between steps, such as evaluation, or a long step, or overhead
+        that the program alone would not have.
         """
         work = Busy(number=next(self._numbers), reason=reason, at_most_s=at_most_s)
         began_s = time.monotonic()
-        is_own_work = self.began_s is not None and not (self.busy_works or is_step)
-        counts_as_training = self.trainings > 0 and not (self.busy_works or is_step)
+        is_own_work = self.began_s is not None and not self.busy_works and kind == "own work"
+        counts_as_training = self.trainings > 0 and not self.busy_works and kind != "step"
         self.busy_works[work] = began_s + at_most_s
+        if is_own_work:
+            self._own_work_since_s = began_s
         if counts_as_training:
             self._aside_since_s = began_s
         try:
@@ -135,10 +141,15 @@ class ProcessProgress(Progress):
         finally:
             del self.busy_works[work]
             if is_own_work:
-                self.own_work_s += time.monotonic() - began_s
+                self._own_work_since_s = None
+                self._own_work_s += time.monotonic() - began_s
             if counts_as_training:
                 self._aside_since_s = None
                 self.aside_s += time.monotonic() - began_s
+
+    def own_work_s(self) -> float:
+        since_s = self._own_work_since_s
+        return self._own_work_s + (0.0 if since_s is None else time.monotonic() - since_s)
 
     def overhead_s(self) -> float:
         return round(self.taken_from_loop_s, 6)

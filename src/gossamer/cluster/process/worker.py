@@ -548,6 +548,7 @@ class WorkerProcess(Process, Worker):
         return program_workload(
             self._program,
             training,
+            site=self.worker,
             run_steps=max(1, run_steps),
             step=self._replica.steps_completed,
             share_done=share_done,

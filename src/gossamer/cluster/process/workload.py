@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from statistics import fmean
+
 from gossamer.cluster.process.position import DataPlan
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.measure.costs import Workload
@@ -9,7 +11,13 @@ from gossamer.training.settings import Training
 
 
 def program_workload(
-    program: ProgramHooks, training: Training, *, run_steps: int, step: int, share_done: float
+    program: ProgramHooks,
+    training: Training,
+    *,
+    site: int,
+    run_steps: int,
+    step: int,
+    share_done: float,
 ) -> Workload:
     """Return a program's workload.
 
@@ -26,6 +34,7 @@ def program_workload(
         return Workload(
             unit="batches",
             planned=run_steps * training.workers,
+            step_examples=_relative_batch(training, site),
             planned_per_step=training.workers,
             share_done=share_done,
         )
@@ -35,10 +44,11 @@ def program_workload(
         step = round(share_done * steps)
     planned = _examples_in(data, steps)
     counts_steps = data.steps is not None and not data.is_by_epochs
+    own_size = data.size if data.has_loader else _relative_batch(training, site)
     return Workload(
         unit="examples" if data.has_loader and not data.counts_batches else "batches",
         planned=planned,
-        step_examples=data.size * _place_size(data),
+        step_examples=own_size * _place_size(data),
         planned_per_step=0 if data.is_by_epochs else _examples_in(data, 1),
         share_done=min(1.0, _examples_in(data, step) / planned),
         is_shared=data.shares_data or (data.is_asynchronous and not data.has_loader),
@@ -46,6 +56,12 @@ def program_workload(
         surplus=max(1.0, program.batch_growth) if counts_steps else 1.0,
         can_divide=program.can_divide_batch,
     )
+
+
+def _relative_batch(training: Training, site: int) -> float:
+    """Return a site's batch as a multiple of the mean one, for a program without a loader."""
+    sizes = training.batch_sizes
+    return sizes[site % len(sizes)] / fmean(sizes) if sizes else 1.0
 
 
 def _place_size(data: DataPlan) -> int:

@@ -1,0 +1,31 @@
+"""What a program's process reports of its work, for the verdict."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from gossamer.cluster.process import trainer
+from gossamer.cluster.process.program_hooks import ProgramHooks
+from gossamer.cluster.process.workload import program_workload
+from gossamer.training.settings import Training
+
+
+def test_a_larger_batch_counts_for_more_also_without_a_loader() -> None:
+    training = Training(workers=2, batch_sizes=(6, 2))
+    given = {"run_steps": 10, "step": 0, "share_done": 0}
+    works = [program_workload(ProgramHooks(), training, site=site, **given) for site in (0, 1)]
+    assert [work.step_examples for work in works] == [1.5, 0.5]
+
+
+@pytest.mark.parametrize(("kind", "own_s"), [("own work", 5), ("step", 0), ("overhead", 0)])
+def test_only_the_programs_own_work_counts_for_a_run_alone(kind, own_s, monkeypatch) -> None:
+    now_s = 0
+    monkeypatch.setattr(trainer, "time", SimpleNamespace(monotonic=lambda: now_s))
+    progress = trainer.ProcessProgress(began_s=0.0)
+    with progress.busy("outer", 60, kind), progress.busy("inner", 60):
+        now_s = 5
+        assert progress.own_work_s() == own_s
+    now_s = 9
+    assert progress.own_work_s() == own_s
