@@ -191,12 +191,25 @@ def test_each_token_counts_once_and_the_model_is_good(case: str) -> None:
     assert loss_of(result) < 1.5 * loss_of(undisturbed())
 
 
+@pytest.mark.parametrize("case", ["plain", *scheduled("own data", "lost weights")])
 def test_a_site_catches_up_after_an_outage_while_the_others_merge(
-    pulls: list[Pull], notices
+    case: str, pulls: list[Pull], notices, monkeypatch
 ) -> None:
+    send = SimLetters.send
+    to_lose = {"exact"} if case == "lost weights" else set()
+
+    def lossy(letters: SimLetters, src: int, letter: Any, num_bytes: int) -> None:
+        if letter.tag.kind not in to_lose:
+            send(letters, src, letter, num_bytes)
+        to_lose.discard(letter.tag.kind)
+
+    monkeypatch.setattr(SimLetters, "send", lossy)
+    training = gm.Training(workers=3, data_weights=(1, 1, 1) if case == "own data" else None)
     # The exact weights of one fragment take over three merges' time, even on a free link.
     faults = Faults(outages=[Outage(worker=2, start=30, duration=100)])
-    result = run(link="200Mbit/s", workers=3, rounds=25, faults=faults, numerics="none")
+    result = run(
+        link="200Mbit/s", workers=3, rounds=25, training=training, faults=faults, numerics="none"
+    )
     assert total(result, "exact_updates") == 4
     assert len(notices.texts("catching_up")) == 1
     afterwards = [pull for pull in pulls if 200 < pull.step < 740]

@@ -217,3 +217,14 @@ def test_weights_that_take_too_long_hold_up_a_fragment_only_once(policy: MergePo
     policy.handle(WeightsReceipt(sender=1, step=2))
     policy.handle(REQUEST)
     assert report(policy, 452 + H)
+
+
+def test_a_learner_that_answers_after_all_is_awaited_and_not_too_slow(policy: MergePolicy) -> None:
+    report(policy, 1)
+    policy.handle(REQUEST)
+    report(policy, 452)
+    policy.handle(WeightsReceipt(sender=1, step=2))
+    assert policy.needs_dense(0)
+    assert not policy.handle(AnswersSeen(0, begun=[1], arrived=[0]))
+    policy.handle(AnswersRead(0, {0: 452, 1: 5}, []))
+    assert not policy.needs_dense(0)

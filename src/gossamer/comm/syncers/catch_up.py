@@ -67,6 +67,7 @@ class CatchUp:
         self._current.add((learner, fragment))
         self._lacking.discard((learner, fragment))
         self._sent_at.pop((learner, fragment), None)
+        self.too_slow &= {m for m, _ in self._lacking}
 
     def note_sent(self, learner: int, fragment: int, now: int) -> None:
         """Note weights that are sent; the learner likely lacks all whose merges it has missed."""

@@ -150,6 +150,7 @@ class DefaultLearner(Learner):
         while self.length.steps_left():  # the data order has new examples, as after an outage
             await self._train_round()
             await self._merge_rest(round_index + 1)
+        self._step_receiver.renew_requests()
 
     async def _train_round(self) -> None:
         self._has_buffers = self._buffers.have_come()
@@ -645,8 +646,6 @@ class DefaultLearner(Learner):
         await super()._read_update(syncer, kind, part, take)
         if kind == ExactUpdate.kind and self._may_be_partial:
             send(self.ctx, syncer, WeightsReceipt(step=self.state.step, part=part.index))
-            if (record.unusable_step or 0) <= record.update_step:  # it has crossed the request
-                record.unusable_step = None
         if record.update is None:  # the update was outdated or unusable
             record.release()
             if record.needs_weights:

@@ -288,6 +288,8 @@ class StepReceiver:
         self._ctx = ctx
         self._state = state
         self._records = records
+        # Partial updates come so often that some fall between a request and its reply.
+        self._tracks_requests = ctx.encoding.has_partial_merges
 
     async def take(self, syncer: int, kind: str, part: Fragment) -> Update | None:
         """Read a syncer's update, and return it with the fragment's new weights as its payload.
@@ -304,11 +306,14 @@ class StepReceiver:
             return await decode(ctx, read(ctx, Update, syncer, p), like)
         if kind == ExactUpdate.kind:
             ctx.record("exact_updates", 1.0)
-            return await decode(ctx, read(ctx, ExactUpdate, syncer, p), like)
+            exact = await decode(ctx, read(ctx, ExactUpdate, syncer, p), like)
+            if self._tracks_requests and exact and exact.step >= (record.unusable_step or 0):
+                record.unusable_step = None
+            return exact
         earlier = {ExactUpdate.kind, StepUpdate.kind} - {kind}
         if {(syncer, other, p) for other in earlier} & set(ctx.arriving()):
             return None  # this update has overtaken the weights that it follows from
-        may_have_weights = record.needs_weights and ctx.encoding.has_partial_merges
+        may_have_weights = record.needs_weights and self._tracks_requests
         if may_have_weights and (syncer, ExactUpdate.kind, p) in ctx.arrived():
             return None  # they have come while other messages were read
         update = read(ctx, UPDATES[kind], syncer, p)
@@ -343,9 +348,16 @@ class StepReceiver:
     def _awaits_weights(self) -> bool:
         if any(kind == ExactUpdate.kind for _, kind, _ in self._ctx.arriving()):
             return True
-        # Partial updates come so often that one falls between most requests and their replies.
-        has_asked = any(record.has_asked_for_weights for record in self._records)
-        return has_asked and self._ctx.encoding.has_partial_merges
+        if not self._tracks_requests:
+            return False
+        is_unread = any(kind == ExactUpdate.kind for _, kind, _ in self._ctx.arrived())
+        return is_unread or any(record.has_asked_for_weights for record in self._records)
+
+    def renew_requests(self) -> None:
+        """Let `ask` repeat the requests that have no reply yet, as either may have been lost."""
+        for record in self._records:
+            if self._tracks_requests and record.has_asked_for_weights:
+                record.unusable_step = record.update_step
 
     def ask(self, syncers: Sequence[int], *, at_once: bool) -> None:
         """Request the uncompressed weights of fragments whose updates could not be applied.

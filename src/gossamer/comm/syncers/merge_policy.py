@@ -541,7 +541,7 @@ class MergePolicy:
                 missing[learner] = Reason.SILENT if learner in self._connected else Reason.LEFT
             elif has_quorum and exchange.missed(learner) >= _STRAGGLER_MISSES:
                 missing[learner] = Reason.STRAGGLER
-            elif has_quorum and self._catch_up.lacks(learner, seen.fragment):
+            elif answered and self._is_behind(learner, seen):
                 missing[learner] = Reason.BEHIND
             else:
                 awaited.append(learner)
@@ -560,6 +560,12 @@ class MergePolicy:
         if any(age * self.fastest_step_s() < seen.stall_s(m) for m in timed_out):
             return []
         return [ClosePull(seen.fragment, exchange.pulled, tuple(exchange.asked), missing)]
+
+    def _is_behind(self, learner: int, seen: AnswersSeen) -> bool:
+        return self._catch_up.lacks(learner, seen.fragment) and learner not in seen.begun
+
+    def _can_answer(self, learner: int, fragment: int) -> bool:
+        return self._is_reporting(learner) and not self._catch_up.lacks(learner, fragment)
 
     def _timeouts(self, exchange: _Exchange) -> tuple[float, float]:
         """Return two timeouts, in steps since a pull: for an answer to begin, and to complete."""
@@ -592,12 +598,12 @@ class MergePolicy:
         exchange.previous_duration = exchange.age_at_newest
         has_timed_out = exchange.age_at_half is None
         if self._rule.has_data_weights:  # a silent learner must not lengthen later waits
-            has_timed_out = any(m not in answered and self._is_reporting(m) for m in exchange.asked)
+            able = [m for m in exchange.asked if self._can_answer(m, read.fragment)]
+            has_timed_out = any(m not in answered for m in able)
         exchange.timeouts = exchange.timeouts + 1 if has_timed_out else 0
         for learner in self._reached:
             missed = exchange.missed(learner)
-            is_excused = has_timed_out or self._catch_up.lacks(learner, read.fragment)
-            if learner in answered or is_excused or not self._is_reporting(learner):
+            if learner in answered or has_timed_out or not self._can_answer(learner, read.fragment):
                 exchange.forgive(learner)
             elif missed or learner in exchange.asked:
                 exchange.misses[str(learner)] = missed + 1
@@ -607,8 +613,8 @@ class MergePolicy:
     def _on_late_answer(self, late: LateAnswer) -> None:
         if self._now - late.step <= self._round_steps + self._jitter():
             self._exchanges[late.fragment].forgive(late.learner)
-            if (late.learner, late.fragment) not in self._catch_up.awaited():
-                self._catch_up.note_current(late.learner, late.fragment)
+        if (late.learner, late.fragment) not in self._catch_up.awaited():
+            self._catch_up.note_current(late.learner, late.fragment)
 
     def _mark_straggler(self, learner: int, fragment: int) -> None:
         """Stop waiting for a slow learner on all fragments of at least half this one's size."""
