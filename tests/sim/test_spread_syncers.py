@@ -62,3 +62,7 @@ def test_the_expected_traffic_of_200_merges(method: DecoupledDiLoCo, words: str)
     line = traffic_line(method, ModelSize(numel=250_000, num_bytes=1e6), 4, 100, 5)
     assert "every 5 steps" in line and words in line
     assert "To send less" not in line  # which is not worth a higher loss at this size
+    partial = traffic_line(
+        method, ModelSize(numel=250_000, num_bytes=1e6), 4, 400, 5, merge_size=0.25
+    )
+    assert partial == line

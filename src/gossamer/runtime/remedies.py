@@ -120,15 +120,17 @@ def traffic_line(
     interval: float,
     *,
     start_bytes: float = 0,
+    merge_size: float = 1,
 ) -> str:
     """Return what a run sends if it merges every `interval` steps, and how it can send less.
 
     Args:
         start_bytes: what the syncers have fetched from the sites before the first merge.
+        merge_size: the bytes of a merge, as a share of a dense one's.
     """
     syncers = method.num_syncers
-    num_merges = num_rounds * method.inner_steps / interval
-    up, down, across = (num_merges * part for part in cycle_bytes(method, size, num_workers))
+    dense_merges = merge_size * num_rounds * method.inner_steps / interval
+    up, down, across = (dense_merges * part for part in cycle_bytes(method, size, num_workers))
     up += start_bytes / num_workers / syncers
     if _is_across(method):
         sent = f"each site's syncer about {format_bytes((syncers - 1) * across)}"

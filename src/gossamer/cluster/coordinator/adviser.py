@@ -24,6 +24,13 @@ def _running(records: Sequence[MemberRecord]) -> list[int]:
     return [record.worker for record in workers_of(records) if record.phase == "running"]
 
 
+def _merge_size(report: Report) -> float:
+    """Return the usual bytes of a worker's merges, as a share of a dense one's."""
+    if report.effort is None or not report.effort.tally.shortfall_sum:
+        return 1.0
+    return report.effort.tally.sized_merges / report.effort.tally.shortfall_sum
+
+
 def _own_steps_per_counted(first: Report, last: Report) -> float:
     """Return a site's steps for each that the run counts: of shared data, a fast one takes more."""
     own = (last.steps_here or 0) - (first.steps_here or 0)
@@ -91,7 +98,15 @@ class Adviser:
         num_workers = max(1, len(view().running_workers()))
         start = 0 if view().has_one_start else size.num_bytes
         rounds = num_rounds * _own_steps_per_counted(first, report)
-        line = traffic_line(method, size, num_workers, rounds, steps / merges, start_bytes=start)
+        line = traffic_line(
+            method,
+            size,
+            num_workers,
+            rounds,
+            steps / merges,
+            start_bytes=start,
+            merge_size=_merge_size(report),
+        )
         notify("expected_traffic", line, severity="info")
 
     def compare(self, early: EarlyLosses) -> None:

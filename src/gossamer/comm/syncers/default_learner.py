@@ -772,6 +772,6 @@ class DefaultLearner(Learner):
             ctx.warn_once(
                 "steps overwritten",
                 f"worker {ctx.worker} has missed merges, and its last {steps} steps are now too "
-                f"old to be merged: its link to a syncer was down or too slow. On slow links take "
-                f"more inner steps",
+                f"old to be merged: its link to a syncer was down or too slow. "
+                f"{self.unmerged.link_advice}",
             )

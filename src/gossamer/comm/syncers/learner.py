@@ -216,7 +216,9 @@ class Learner(ABC):
             state.settled_s = []
         if not state.settled_s:
             state.settled_s = [state.train_s] * len(fragments)
-        self.unmerged = Unmerged(ctx, has_due_steps=rule.due_steps is not None)
+        self.unmerged = Unmerged(
+            ctx, has_due_steps=rule.due_steps is not None, is_frequent=rule.is_frequent
+        )
         self.merges = MergeWatch(ctx, rule.schedule.period)
         self.records = list(state.records())
         self._step_receiver = StepReceiver(ctx, state, self.records)

@@ -465,7 +465,9 @@ class MergePolicy:
         pulls = []
         held = self._held_fragments()
         for p in [p for p in self._due if self._exchanges[p].pulled is None]:
-            if p in held:
+            # A pull without answers would take the only place until its timeout.
+            would_block = held and not any(self._can_answer(m, p) for m in self._reached)
+            if p in held or would_block:
                 continue
             if held and self.open_fragments():
                 break

@@ -22,11 +22,20 @@ class _Merge(NamedTuple):
 
 
 class Unmerged:
-    """Warns the user if a learner's training is not being merged, at all or for one fragment."""
+    """Warns the user if a learner's training is not being merged, at all or for one fragment.
 
-    def __init__(self, ctx: LetterContext, *, has_due_steps: bool = True) -> None:
+    Args:
+        is_frequent: the interval follows the links, which given `inner_steps` would switch off.
+    """
+
+    def __init__(
+        self, ctx: LetterContext, *, has_due_steps: bool = True, is_frequent: bool = False
+    ) -> None:
         self._ctx = ctx
-        self._remedy = "Leave out method.due_steps" if has_due_steps else "Set more inner steps"
+        self.link_advice = "On slow links take more inner steps"
+        if is_frequent:
+            self.link_advice = "Measure the link with `gossamer probe`"
+        self._remedy = "Leave out method.due_steps" if has_due_steps else self.link_advice
         self._or_codec = ", or set a codec" if ctx.encoding.is_exact else ""
         self._rounds = 0
         self._since_s = ctx.now()
@@ -72,8 +81,8 @@ class Unmerged:
             ctx.warn_once(
                 "unmerged",
                 f"no update of worker {ctx.worker} was merged for {passed_s:.3g} s: a syncer is "
-                f"away, or the link to it is broken or too slow. On slow links take more inner "
-                f"steps{self._or_codec}",
+                f"away, or the link to it is broken or too slow. "
+                f"{self.link_advice}{self._or_codec}",
             )
 
 
