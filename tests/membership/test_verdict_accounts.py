@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from gossamer.measure.costs import Tally, Workload
+from gossamer.measure.costs import RunCosts, Tally, Workload
 from gossamer.measure.verdict import Verdict, verdict_of
 from gossamer.membership.goodput import Accounts
 from gossamer.membership.persistence import dump, take_lineage
@@ -94,3 +94,29 @@ def test_a_syncer_that_takes_a_workers_peer_id_leaves_both_pasts_in_the_verdict(
         take_lineage(run, saved, 0.0)
         after = verdict_of(run.accounts.costs(str, is_finished=False))
         assert after == before.model_copy(update={"bytes_sent": 60 + 7})
+
+
+def finished_after(*times_s: float) -> RunCosts:
+    """Return the costs of sites that each take all steps in their own time, and then leave."""
+    accounts = Accounts(range(0))
+    workload = Workload(unit="batches", planned=len(times_s) * STEPS, share_done=1)
+    for site, time_s in sorted(enumerate(times_s), key=lambda pair: pair[1]):
+        tally = Tally(examples=STEPS, examples_s=time_s, alive_s=time_s, stepping_s=time_s)
+        effort = Effort(
+            process="a", time_s=time_s, useful_s=time_s, settled_s=time_s, rounds=STEPS,
+            round_s=time_s / STEPS, tally=tally, workload=workload, step=STEPS,
+        )  # fmt: skip
+        accounts.note(site, effort, time_s, is_founder=True)
+        accounts.end(site, "finished")
+    return accounts.costs("site {}".format, is_finished=True)
+
+
+def test_the_slowest_of_several_slow_sites_is_named() -> None:
+    verdict = verdict_of(finished_after(100, 300, 400, 350))
+    assert f"site 2 has {100 / 400:.0%} of the fastest's speed" in verdict.cost
+
+
+def test_a_site_that_finishes_early_is_not_absent() -> None:
+    run = finished_after(100, 100, 400)
+    assert [(site.time_s, site.away_s) for site in run.sites] == [(400, 0)] * 3
+    assert verdict_of(run).cause == "slow_site"

@@ -7,8 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from gossamer.cluster.process import trainer
+from gossamer.cluster.process.position import DataPlan
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.workload import program_workload
+from gossamer.order.division import Batching
 from gossamer.training.settings import Training
 
 
@@ -29,3 +31,18 @@ def test_only_the_programs_own_work_counts_for_a_run_alone(kind, own_s, monkeypa
         assert progress.own_work_s() == own_s
     now_s = 9
     assert progress.own_work_s() == own_s
+
+
+def test_positions_that_are_batches_count_with_all_their_examples() -> None:
+    batches, batch_size, missing = 20, 8, 3
+    plan = DataPlan(
+        batching=Batching(batches, (1, 1)), size=1, prefetched=0, steps=10, rounds=2,
+        inner_steps=5, is_by_epochs=True, is_asynchronous=True, shares_data=True,
+        examples_per_place=batch_size,
+    )  # fmt: skip
+    position = SimpleNamespace(data_plan=plan, missing=missing)
+    program = SimpleNamespace(position=position, can_divide_batch=False)
+    given = {"site": 0, "run_steps": 10, "step": 10, "share_done": 1}
+    work = program_workload(program, Training(workers=2), **given)
+    assert (work.unit, work.step_examples) == ("examples", batch_size)
+    assert (work.planned, work.missing) == (batches * batch_size, missing * batch_size)

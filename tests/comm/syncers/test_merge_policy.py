@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from gossamer.comm.rules import Rules
+from gossamer.comm.syncers.catch_up import HELD_STEPS_MAX
 from gossamer.comm.syncers.merge_policy import (
     Action,
     AnswersRead,
@@ -228,3 +229,25 @@ def test_a_learner_that_answers_after_all_is_awaited_and_not_too_slow(policy: Me
     assert not policy.handle(AnswersSeen(0, begun=[1], arrived=[0]))
     policy.handle(AnswersRead(0, {0: 452, 1: 5}, []))
     assert not policy.needs_dense(0)
+
+
+def test_weights_that_arrive_in_time_again_end_the_dense_merges(policy: MergePolicy) -> None:
+    report(policy, step := 1)
+    for travel_steps, is_dense in ((int(HELD_STEPS_MAX) + 1, True), (1, False)):
+        policy.handle(REQUEST)
+        report(policy, step := step + travel_steps)
+        policy.handle(WeightsReceipt(sender=1, step=step))
+        assert policy.needs_dense(0) == is_dense
+
+
+@pytest.mark.parametrize(("outdated", "missing"), [([1], [{1: Reason.BEHIND}]), ([], [])])
+def test_an_outdated_answer_does_not_count_as_caught_up(
+    policy: MergePolicy, outdated: list[int], missing: list[dict[int, Reason]]
+) -> None:
+    report(policy, H)
+    policy.handle(REQUEST)
+    policy.handle(AnswersSeen(0, [], arrived=[0, 1]))
+    policy.handle(AnswersRead(0, {0: H, 1: H}, [], outdated=outdated))
+    assert report(policy, H + int(HELD_STEPS_MAX) + 1)
+    closes = policy.handle(AnswersSeen(0, [], arrived=[0]))
+    assert [close.missing for close in closes] == missing
