@@ -33,14 +33,14 @@ Update      The default rule, without `due_steps` (`gossamer.comm.syncers.merge_
             share_m / c_steps, a merge waits for all learners, and all learners end together.
 
 Symbols     paper    here                  unit / shape     default  where the default comes from
-            P        fragments             -                by size  the paper: 24
+            F        fragments             -                by size  the paper: 24
             H        inner_steps           steps            100      the paper: 24
             tau      due_steps             steps            measured the paper: 2
             K        quorum                learners         1        the paper, with grace
             gamma    grace                 share of slack   0.9      not published; below 1
             a        blend                 -                0        the paper: plain overwrite
             lr, mu   outer_learning_rate   -                0.7 0.9  not published; DiLoCo's
-            c        steps, tokens         [P]              -        since theta_p last received
+            c        steps, tokens         [F]              -        since theta_p last received
 
 Departures  The default rule is not the paper's, which loses work on links that need more than tau
             steps for a fragment. Where the paper's rule is chosen, these differences remain.
@@ -64,7 +64,7 @@ Syncers     one, or several that divide the fragments, also at the sites (`synce
             "int4". Those all-reduce outer gradients, and hold copies of one state
             (`gossamer.comm.syncers.shards`).
 
-Reduces to  diloco     when K = M, P = 1, tau = 0 and merge = "average", at equal speeds
+Reduces to  diloco     when K = M, F = 1, tau = 0 and merge = "average", at equal speeds
             itself with one syncer, where several divide the learners, with `due_steps`, no codec
 
 Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a report to each syncer;
@@ -188,7 +188,7 @@ class DecoupledDiLoCo(OuterMethod):
     fragmentation: Scheme = Field(
         "balanced",
         description='how tensors are grouped into fragments: "balanced": about equal sizes; '
-        '"layer": neighbouring layers; "strided": every P-th layer',
+        '"layer": neighbouring layers; "strided": the layers in turn',
     )
     due_steps: int | None = Field(
         None,

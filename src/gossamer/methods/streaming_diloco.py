@@ -15,7 +15,7 @@ Update      each step:      theta_i <- InnerOpt(theta_i)
                             theta_i,p <- a theta_i,p + (1 - a) anchor_p
 
 Symbols     paper    here                  unit / shape     default  where the default comes from
-            P        fragments             -                -        the paper: of 3 layers each
+            F        fragments             -                -        the paper: of 3 layers each
             H        inner_steps           inner steps      100      the paper
             t_p      Schedule.offset       step in a round  -        evenly spread; p = 0 at H
             tau      due_steps             inner steps      2        not published here
@@ -27,9 +27,9 @@ Symbols     paper    here                  unit / shape     default  where the d
 
 Departures  t_p is the step of a fragment's arrival, and it leaves tau steps earlier: so nothing is
             on its way at the end of a round, and what is saved or handed to a joiner is whole. Then
-            tau is at most H / P, and one fragment is on its way at a time.
+            tau is at most H / F, and one fragment is on its way at a time.
 
-Reduces to  diloco            when P = 1, tau = 0 and a = 0
+Reduces to  diloco            when F = 1, tau = 0 and a = 0
             decoupled_diloco  when its K = M, merge = "average", tau = 0 and a = 0, at equal speeds
 
 Cost        sent per worker and round: 2 (M-1)/M P values in as many parts as there are fragments,
@@ -91,10 +91,12 @@ class StreamingDiLoCo(OuterMethod):
     fragmentation: Scheme = Field(
         "strided",
         description='how tensors are grouped into fragments: "balanced": about equal sizes; '
-        '"layer": neighbouring layers; "strided": every P-th layer',
+        '"layer": neighbouring layers; "strided": the layers in turn',
     )
     due_steps: int = Field(
-        2, ge=0, description="tau, inner steps during which a fragment is averaged; at most H / P"
+        2,
+        ge=0,
+        description="tau, inner steps during which a fragment is averaged; at most H / fragments",
     )
     blend: float = Field(
         0.5,

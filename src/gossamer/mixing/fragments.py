@@ -67,11 +67,11 @@ def fragments_of(
 
     Args:
         layout: the layout of the flat vector.
-        count: P.
+        count: F, the number of fragments.
         scheme: "balanced" packs tensor by tensor, the largest first into the lightest fragment so
             far, equal ones by name: the heaviest fragment is at most 4/3 - 1/(3P) of the best
             possible (R. Graham, 1969). "layer" gives each fragment neighbouring layers; "strided"
-            layer l to fragment l mod P.
+            layer l to fragment l mod F.
 
     Raises `ConfigError` where there are fewer tensors or layers than fragments.
     """

@@ -59,7 +59,7 @@ PUBLISHED_UPTIME = _table(
 )
 
 _PARAMETERS = 5.04e9  # of the paper's main model; only its transfers depend on it
-_CYCLE = 24  # P = H, as in the paper
+_CYCLE = 24  # as many fragments as H, as in the paper
 
 
 @dataclass(frozen=True)
