@@ -85,7 +85,7 @@ def main() -> None:
     parser.add_argument("--job", choices="CF", default="F", help="1 Gbit/s, or 200 Mbit/s")
     parser.add_argument("--steps", type=int, default=160)
     parser.add_argument("--batch-s", type=float, default=3.2, help="a whole batch's seconds")
-    parser.add_argument("--learning-rate", type=float, default=5e-4)
+    parser.add_argument("--learning-rate", type=float, default=2e-3)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--source", type=Path)
     options = parser.parse_args()
