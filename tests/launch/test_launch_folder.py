@@ -22,6 +22,7 @@ from gossamer.errors import CheckpointError, TooLate
 from gossamer.launch.supervisor import parse_event
 from gossamer.membership.protocol import Status
 from gossamer.methods import build_method
+from gossamer.notices import Channel
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.tasks.toy import TinyMLP
@@ -182,6 +183,7 @@ class LateProcess:
     """A process that has come too late."""
 
     role, stopped = "worker", False
+    notices = Channel()
 
     async def run(self) -> dict[str, Any]:
         raise TooLate("the run has ended")
