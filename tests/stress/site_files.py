@@ -79,7 +79,7 @@ def start_all(sites: Sites, method: str) -> None:
     printed = output_of(sites, "coordinator", f"gossamer prepare {run} --out my-run").splitlines()
     for name, host in HOSTS.items():
         shutil.copy(sites.folder / f"coordinator/my-run/{name}.json", sites.folder / name)
-        (line,) = (line.strip() for line in printed if f"start {name}.json" in line)
+        line = next(line.strip() for line in printed if f"start {name}.json" in line)
         if host == 0:
             line = line.replace("-- python", "-- torchrun --nproc-per-node 2")
         print(f"  {line}", flush=True)
