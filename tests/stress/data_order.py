@@ -18,6 +18,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from harnesses import order_scenarios as scenarios
+from harnesses import warm_python
 from harnesses.order_scenarios import SYSTEMS
 
 GOSSIP, DECOUPLED = SYSTEMS[0], SYSTEMS[-1]
@@ -39,23 +40,31 @@ CASES: list[tuple[str, Callable[[Path, str], str], tuple[str, ...]]] = [
 ]
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("names", nargs="*", default=[""])
-    parser.add_argument("--keep", type=Path, help="a new folder for the runs")
-    options, has_failed = parser.parse_args(), False
+def run_cases(names: list[str], keep: Path | None) -> bool:
+    """Run the cases whose names contain one of these; return whether any has failed."""
+    has_failed = False
     for kind, scenario, methods in CASES:
         for method in methods:
             name = f"{kind}-{method.partition(':')[0]}"
-            if not any(part in name for part in options.names):
+            if not any(part in name for part in names):
                 continue
             with tempfile.TemporaryDirectory() as folder:
                 try:
-                    line = scenario((options.keep or Path(folder)).absolute() / name, method)
+                    line = scenario((keep or Path(folder)).absolute() / name, method)
                 except AssertionError as error:
                     line, has_failed = f"FAILED: {error}", True
             print(f"{name}: {line}", flush=True)
     return has_failed
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", default=[""])
+    parser.add_argument("--keep", type=Path, help="a new folder for the runs")
+    options = parser.parse_args()
+    with warm_python.also_importing("torch.distributed.fsdp") as python:
+        sys.executable = python
+        return run_cases(options.names, options.keep)
 
 
 if __name__ == "__main__":
