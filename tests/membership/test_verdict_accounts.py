@@ -96,6 +96,15 @@ def test_a_syncer_that_takes_a_workers_peer_id_leaves_both_pasts_in_the_verdict(
         assert after == before.model_copy(update={"bytes_sent": 60 + 7})
 
 
+def test_a_site_that_has_made_room_for_the_syncer_counts_once_after_its_return() -> None:
+    _, stored = session([], 0, 30)
+    for workers, former_role in ((1, "worker"), (2, "syncer")):
+        accounts = Accounts(range(workers, workers + 1))
+        accounts.load(stored, {1: former_role})
+        stored = accounts.dump()
+    assert session(stored, 30, STEPS)[0] == session([], 0, STEPS)[0]
+
+
 def finished_after(*times_s: float) -> RunCosts:
     """Return the costs of sites that each take all steps in their own time, and then leave."""
     accounts = Accounts(range(0))

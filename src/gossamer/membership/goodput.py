@@ -38,6 +38,7 @@ class _Account:
     has_first_step: bool = False  # its tallies reach back to the run's beginning
     untallied: SiteTime = field(default_factory=SiteTime)  # the part of its times before these
     is_former_syncer: bool = False  # see `Accounts.load`
+    former_worker: int | None = None  # likewise
 
     @property
     def tally(self) -> Tally:
@@ -89,6 +90,7 @@ class Accounts:
     """
 
     def __init__(self, syncers: range) -> None:
+        self._planned_workers = range(syncers.start)
         self._syncers = set(syncers)
         self._accounts: dict[int, _Account] = {}
         self._without_past: set[int] = set()  # peers of which only one process is known
@@ -223,15 +225,21 @@ class Accounts:
 
         Args:
             moved: the former roles of peer ids that other processes have now. Their accounts are
-                closed, and get negative ids.
+                closed, and get negative ids. A worker's is continued once its id is planned again.
         """
+        moved = moved or {}
+        free_ids = set(self._planned_workers) - (dict(saved).keys() - moved.keys())
         lowest_id = min([0, *dict(saved)])
         for stored_id, values in saved:
             account = _STORED.validate_python(values)
             peer_id = stored_id
-            if moved and stored_id in moved:
+            if stored_id in moved:
                 peer_id = lowest_id = lowest_id - 1
                 account.is_former_syncer = moved[stored_id] == "syncer"
+                account.former_worker = None if account.is_former_syncer else stored_id
+            elif account.former_worker is not None and account.former_worker in free_ids:
+                peer_id = account.former_worker
+                free_ids.remove(peer_id)
             self._accounts[peer_id] = account
             if account.is_former_syncer:
                 self._syncers.add(peer_id)
