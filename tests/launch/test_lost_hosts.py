@@ -16,9 +16,10 @@ import pytest
 
 from gossamer import cli
 from gossamer.cluster.coordinator.collector import not_delivered
+from gossamer.cluster.coordinator.store import Store
 from gossamer.commands import hosts_ending, launch_hosts
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.launch.site_file import read_site_file
+from gossamer.launch.site_file import STORE_FILE, read_site_file
 from gossamer.launch.ssh import address, host_watch, node, startup
 from gossamer.launch.ssh.host import folders, holdings, ports
 from gossamer.launch.ssh.host_list import parse_hosts
@@ -26,6 +27,9 @@ from gossamer.launch.ssh.host_watch import Change, HostWatch
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
+from gossamer.membership.persistence import dump
+from gossamer.membership.spec import RunSpec, SharedSettings
+from gossamer.membership.state_machine import Membership
 from harnesses import lost_hosts
 from harnesses.folder_hosts import FolderHosts
 from harnesses.notices import Notices
@@ -369,6 +373,22 @@ def test_a_model_that_was_not_delivered_comes_from_a_site(
     assert cli.run(["stop", "run"]) == 0
     assert (RUN / "worker-000/model/model.safetensors").read_text() == "weights"
     assert written["is_finished"] == is_finished
+
+
+@pytest.mark.parametrize("has_old_copy", [False, True])
+def test_a_finished_run_without_its_last_figures_says_why_it_has_no_verdict(
+    has_old_copy: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    if has_old_copy:
+        run = Membership(RunSpec(2, 9, SharedSettings()), "0" * 32, now_s=0.0)
+        identity = {"workers": 2, "rounds": 9, "syncers": 0}
+        with closing(Store(tmp_path / STORE_FILE)) as store:
+            store.save(1, {"identity": identity, "membership": dump(run)})
+    hosts_ending._give_verdict(tmp_path, is_finished=False)
+    assert not capsys.readouterr().err
+    hosts_ending._give_verdict(tmp_path, is_finished=True)
+    assert "no verdict and no summary.json" in capsys.readouterr().err
+    assert not (tmp_path / "summary.json").exists()
 
 
 @pytest.mark.usefixtures("hosts")

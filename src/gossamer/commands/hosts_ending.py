@@ -206,14 +206,13 @@ def _give_verdict(folder: Path, *, is_finished: bool) -> None:
     from gossamer.membership.persistence import stored_status
 
     state = peek_state(folder / STORE_FILE)
-    if state is None:
-        return
-    status = stored_status(state)
-    if is_finished and status.phase != "ended":  # an old copy, as the first host is lost
-        return
-    note_verdict(status)
-    if is_finished:
-        write_status_summary(folder, status)
+    status = None if state is None else stored_status(state)
+    if is_finished and (status is None or status.phase != "ended"):
+        print_note(f"no verdict and no {SUMMARY}: only the first host has the run's last figures")
+    elif status is not None:
+        note_verdict(status)
+        if is_finished:
+            write_status_summary(folder, status)
 
 
 def _export_model(folder: Path, *, is_finished: bool) -> str | None:
