@@ -114,7 +114,7 @@ def test_it_is_the_textbook_loop(fragments: int, tau: int, blend: float) -> None
 @pytest.mark.sampled
 @pytest.mark.parametrize(("megabits", "tau"), [(100, 4), (50, 4), (400, 1)])
 def test_it_hides_tau_steps_of_each_fragment(megabits: int, tau: int) -> None:
-    """A round takes H steps, and for each of P fragments what C / P is longer than tau steps."""
+    """A round takes H steps, and for each of F fragments what C / F is longer than tau steps."""
     timing = Timing(step_time=1.0, parameters=1e8, payload_dtype="bf16")
     method = StreamingDiLoCo(inner_steps=20, fragments=4, fragmentation="balanced", due_steps=tau)
     task = TinyMLP(num_inputs=256, num_hidden=256, num_outputs=256)

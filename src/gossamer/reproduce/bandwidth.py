@@ -33,8 +33,8 @@ class System:
     """A way to train, as a row of the table.
 
     Args:
-        fragments: P, parts of the model that take turns; None: data parallel, all in each step.
-        turn_steps: inner steps from one fragment to the next, so that H is P times as many.
+        fragments: F, parts of the model that take turns; None: data parallel, all in each step.
+        turn_steps: inner steps from one fragment to the next, so that H is F times as many.
         due_steps: tau, steps behind which a fragment is merged.
         codec: the compression of what is sent.
     """
