@@ -88,6 +88,30 @@ def test_one_pruned_column_of_a_large_matrix_is_found() -> None:
     assert slot == 1 and torch.equal(mask.bool(), weights[1] == 0)
 
 
+@pytest.mark.parametrize("prunes", [False, True])
+def test_zeros_from_the_start_count_only_if_the_loop_restores_them(prunes: bool) -> None:
+    """Otherwise the final model would lose the rows that only a lost site has trained."""
+    weights = {0: torch.zeros(4)}
+    masks = ZeroMasks(weights.copy)
+    for row in range(3):
+        if prunes:
+            weights[0][1:] = 0
+        masks.before_merge()
+        weights[0][row] = 1
+        masks.after_merge([0], trains_next=row < 2)
+    assert [mask.tolist() for mask in masks.collect(ALONE).values()] == [[0, 1, 1, 1]] * prunes
+
+
+def test_weights_that_begin_at_zero_may_be_trained_and_then_pruned() -> None:
+    weights = {0: torch.zeros(2)}
+    masks = ZeroMasks(weights.copy)
+    for step, values in enumerate(([1.0, 1.0], [1.0, 0.0])):
+        weights[0].copy_(torch.tensor(values))
+        masks.after_step(step, steps_left=1 - step)
+        masks.before_merge()
+    assert masks.collect(ALONE)[0].tolist() == [0, 1]
+
+
 def test_layers_that_are_pruned_later_in_the_run_are_found() -> None:
     weights = {0: torch.ones(4), 1: torch.ones(4)}
     masks = ZeroMasks(weights.copy)

@@ -9,7 +9,7 @@ step is not known in advance, so the masks are renewed before each merge.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from itertools import count
 from typing import Any
 
@@ -29,7 +29,8 @@ _SAMPLE_VALUES = 4096
 class ZeroMasks(WeightObserver):
     """Masks of the weights that are exactly zero after the latest step, as in a pruned model.
 
-    Only parameters in which a sample has shown a zero get a mask.
+    A parameter counts as pruned only if a sample has a zero that has had another value. Otherwise
+    its zeros may just be untrained, as in an embedding, and hide what another site has learned.
 
     Args:
         weights: returns the parameters by slot.
@@ -42,6 +43,8 @@ class ZeroMasks(WeightObserver):
         self._sparse_slots: list[int] = []
         self._found: Tensor | None = None  # has-zeros flags by slot, being copied from the device
         self._arrival: Any = None  # the device event that marks the end of that copy
+        self._is_pruned: dict[int, Tensor] = {}  # by slot of a mask; not read until the end
+        self._was_nonzero = {slot: _sample(weight) != 0 for slot, weight in weights().items()}
 
     def after_step(self, run_step: int, steps_left: float) -> None:
         self._steps_to_search -= 1
@@ -54,7 +57,7 @@ class ZeroMasks(WeightObserver):
         weights = self._weights()
         if self._steps_to_search <= 0 and self._found is None:
             self._steps_to_search = _SEARCH_EVERY_STEPS
-            flags = [_sample(weight).all() for weight in weights.values()]
+            flags = [self._note_nonzeros(slot, weight).all() for slot, weight in weights.items()]
             is_dense = torch.stack([flag.to(flags[0].device) for flag in flags])
             self._found = queue_copy(~is_dense, torch.device("cpu"))
             self._arrival = mark_queued(is_dense.device)
@@ -62,12 +65,31 @@ class ZeroMasks(WeightObserver):
             self._sparse_slots, self._found = self._found.nonzero().view(-1).tolist(), None
         self._masks.clear()
         self._masks.update({slot: local_part(weights[slot]) == 0 for slot in self._sparse_slots})
+        self._is_pruned = {
+            slot: (_sample(mask) & self._was_nonzero[slot]).any()
+            for slot, mask in self._masks.items()
+        }
+
+    @as_one_call
+    def after_merge(self, slots: Collection[int], *, trains_next: bool) -> None:
+        # Weights that were pruned before the run have other values only now.
+        if moved := self._masks.keys() & slots:
+            weights = self._weights()
+            for slot in moved:
+                self._note_nonzeros(slot, weights[slot])
+
+    def _note_nonzeros(self, slot: int, weight: Tensor) -> Tensor:
+        """Record and return which values of a parameter's sample are not zero."""
+        is_nonzero = _sample(weight) != 0
+        self._was_nonzero[slot] = self._was_nonzero[slot] | is_nonzero
+        return is_nonzero
 
     def collect(self, site: Site) -> dict[int, Tensor]:
         """Gather uint8 masks of the zero weights on rank 0, by parameter index; a collective."""
         weights = self._weights()
         masks = {}
-        for slot, ranks in enumerate(site.sum([slot in self._masks for slot in weights])):
+        is_pruned = [bool(self._is_pruned.get(slot)) for slot in weights]
+        for slot, ranks in enumerate(site.sum(is_pruned)):
             if ranks:
                 mask = _blank_mask(weights[slot])
                 local_part(mask).add_(self._masks.get(slot, 0))
