@@ -4,8 +4,8 @@
 
 A case of the matrix is HOST-MOMENT-WHO, such as gpu1-late-watched; `--list` prints all cases. A
 watched run gets no command, and an unwatched one a single `--resume`. Each must have all examples
-in its model, and leave no key on a host that answers. Its loss must not exceed that of the worst
-undisturbed run, of five seeds of the data. The files of a failed case are kept.
+in its model, and leave no key on a host that answers. Its loss may exceed the mean of five
+undisturbed runs by at most three of their standard deviations. The files of a failed case are kept.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from functools import partial
 from itertools import product
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
+from statistics import mean, stdev
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from harnesses import warm_python
@@ -206,8 +207,11 @@ def main() -> None:
     usual = [loss for name, loss in losses.items() if name.startswith("undisturbed")]
     if len(usual) < len(SEEDS):
         print("the losses were not judged, as that needs all undisturbed cases")
-    elif worse := [name for name, loss in losses.items() if loss > max(usual)]:
-        sys.exit(f"worse than {min(usual):.3f} to {max(usual):.3f}: {', '.join(worse)}")
+        return
+    # Not their maximum: by chance alone, one of so many other cases would usually exceed it.
+    bound = mean(usual) + 3 * stdev(usual)
+    if worse := [name for name, loss in losses.items() if loss > bound]:
+        sys.exit(f"a loss above {bound:.3f}: {', '.join(worse)}")
 
 
 if __name__ == "__main__":
