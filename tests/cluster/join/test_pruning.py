@@ -112,6 +112,16 @@ def test_weights_that_begin_at_zero_may_be_trained_and_then_pruned() -> None:
     assert masks.collect(ALONE)[0].tolist() == [0, 1]
 
 
+def test_a_pruned_model_that_resumes_for_one_turn_keeps_its_mask() -> None:
+    weights = {0: torch.tensor([1.0, 0.0])}
+    masks = ZeroMasks(weights.copy)
+    weights[0][1] = 0.1  # the checkpoint follows a merge
+    masks.after_merge([0], trains_next=True)
+    weights[0][1] = 0
+    masks.before_merge()
+    assert masks.collect(ALONE)[0].tolist() == [0, 1]
+
+
 def test_layers_that_are_pruned_later_in_the_run_are_found() -> None:
     weights = {0: torch.ones(4), 1: torch.ones(4)}
     masks = ZeroMasks(weights.copy)

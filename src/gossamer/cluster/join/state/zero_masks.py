@@ -45,6 +45,7 @@ class ZeroMasks(WeightObserver):
         self._arrival: Any = None  # the device event that marks the end of that copy
         self._is_pruned: dict[int, Tensor] = {}  # by slot of a mask; not read until the end
         self._was_nonzero = {slot: _sample(weight) != 0 for slot, weight in weights().items()}
+        self._may_have_zeros = set(self._was_nonzero)  # slots
 
     def after_step(self, run_step: int, steps_left: float) -> None:
         self._steps_to_search -= 1
@@ -66,14 +67,15 @@ class ZeroMasks(WeightObserver):
         self._masks.clear()
         self._masks.update({slot: local_part(weights[slot]) == 0 for slot in self._sparse_slots})
         self._is_pruned = {
-            slot: (_sample(mask) & self._was_nonzero[slot]).any()
+            slot: (_sample(mask) & self._was_nonzero[slot].to(mask.device)).any()
             for slot, mask in self._masks.items()
         }
+        self._may_have_zeros = set(self._masks)
 
     @as_one_call
     def after_merge(self, slots: Collection[int], *, trains_next: bool) -> None:
         # Weights that were pruned before the run have other values only now.
-        if moved := self._masks.keys() & slots:
+        if moved := self._may_have_zeros.intersection(slots):
             weights = self._weights()
             for slot in moved:
                 self._note_nonzeros(slot, weights[slot])
@@ -81,7 +83,7 @@ class ZeroMasks(WeightObserver):
     def _note_nonzeros(self, slot: int, weight: Tensor) -> Tensor:
         """Record and return which values of a parameter's sample are not zero."""
         is_nonzero = _sample(weight) != 0
-        self._was_nonzero[slot] = self._was_nonzero[slot] | is_nonzero
+        self._was_nonzero[slot] = self._was_nonzero[slot].to(is_nonzero.device) | is_nonzero
         return is_nonzero
 
     def collect(self, site: Site) -> dict[int, Tensor]:
