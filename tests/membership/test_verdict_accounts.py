@@ -105,6 +105,13 @@ def test_a_site_that_has_made_room_for_the_syncer_counts_once_after_its_return()
     assert session(stored, 30, STEPS)[0] == session([], 0, STEPS)[0]
 
 
+def test_an_added_site_keeps_its_account_when_the_plan_grows_past_it() -> None:
+    _, stored = session([], 0, 30, sites=3)
+    accounts = Accounts(range(3, 4))
+    accounts.load(stored, {1: "syncer", 2: "worker"})
+    assert [accounts.of(worker).useful_s for worker in range(3)] == [30, 0, 30]
+
+
 def finished_after(*times_s: float) -> RunCosts:
     """Return the costs of sites that each take all steps in their own time, and then leave."""
     accounts = Accounts(range(0))

@@ -237,7 +237,7 @@ class Accounts:
                 peer_id = lowest_id = lowest_id - 1
                 account.is_former_syncer = moved[stored_id] == "syncer"
                 account.former_worker = None if account.is_former_syncer else stored_id
-            elif account.former_worker is not None and account.former_worker in free_ids:
+            if account.former_worker is not None and account.former_worker in free_ids:
                 peer_id = account.former_worker
                 free_ids.remove(peer_id)
             self._accounts[peer_id] = account
