@@ -21,6 +21,7 @@ EXCEPTIONS = {
     ("sim/clock.py", "handle._callback"),
     *(("tasks/causal_lm.py", f"task.{name}") for name in ("_split", "_eval_batches", "_newcomers")),
 }
+_MAY_WRITE = (ast.Attribute, ast.Subscript, ast.AugAssign, ast.Call)  # `match` is slow
 
 
 def _names_in(*nodes: ast.AST) -> Iterator[str]:
@@ -58,9 +59,10 @@ def _write(node: ast.AST) -> tuple[ast.AST | None, list[str]]:
 def unchecked_writes(source: str) -> set[str]:
     """Return a module's writes to private attributes that none of its own classes has."""
     nodes = list(ast.walk(ast.parse(source)))
+    candidates = [node for node in nodes if isinstance(node, _MAY_WRITE)]
     writes = {
         (ast.unparse(owner), name)
-        for owner, names in map(_write, nodes)
+        for owner, names in map(_write, candidates)
         for name in names
         if owner and re.fullmatch(r"_\w*[^_]", name)
     }

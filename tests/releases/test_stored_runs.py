@@ -361,7 +361,7 @@ def test_a_launched_run_of_the_default_method_goes_on_and_replays_whole(
 
 
 @pytest.mark.standard("b6c101ea")
-@pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("release", [release for release, _ in stored("*/hosts")])
 @pytest.mark.skipif(not all(map(shutil.which, ("ssh", "rsync"))), reason="needs ssh and rsync")
 def test_a_run_on_hosts_goes_on(release: str, tmp_path: Path) -> None:
