@@ -116,7 +116,7 @@ def test_a_pruned_model_that_resumes_for_one_turn_keeps_its_mask() -> None:
     weights = {0: torch.tensor([1.0, 0.0])}
     masks = ZeroMasks(weights.copy)
     weights[0][1] = 0.1  # the checkpoint follows a merge
-    masks.after_merge([0], trains_next=True)
+    masks.after_merge([0], trains_next=False)
     weights[0][1] = 0
     masks.before_merge()
     assert masks.collect(ALONE)[0].tolist() == [0, 1]
