@@ -54,6 +54,29 @@ def test_the_final_model_has_the_first_sites_mask_or_else_the_common_zeros(
     assert (first == 0).sum(dim=1).tolist() == expected
 
 
+@pytest.mark.extended
+def test_a_model_that_was_pruned_before_the_run_stays_so(tmp_path: Path) -> None:
+    """This codec has no level for zero, and no step follows the only merge."""
+    method = gm.build_method("recommended", {"inner_steps": 6, "codec": "int2"})
+    width = 128
+    is_pruned = torch.rand(width, width) < 0.5
+
+    def program(join, worker):
+        model = layer(0, width)
+        model.weight.data[is_pruned] = 0
+        optimizer = torch.optim.Adam(model.parameters(), 1e-4)
+        with join(model=model, optimizer=optimizer) as run:
+            while not run.over:
+                optimizer.zero_grad()
+                (model(torch.eye(width)) - worker).square().mean().backward()
+                optimizer.step()
+                model.weight.data.numpy()[is_pruned] = 0  # which cannot be repeated
+                run.step(1.0)
+        return torch.equal(model.weight == 0, is_pruned)
+
+    assert all(at_two_sites(tmp_path, method, program, rounds=1))
+
+
 @pytest.mark.parametrize("overwrites", [False, True])
 @pytest.mark.parametrize("bound", [0.0, 0.5])
 def test_held_weights_are_no_sign_of_an_overwrite(bound: float, overwrites: bool) -> None:

@@ -78,7 +78,8 @@ class Queries:
                     self.weights.give_current()
                     return values.state_dict(tensors_to_save(values.model) | setup.ema.tensors())
             case ReadBounds():
-                return self.projections.names, self.zeros.collect(setup.program.site)
+                masks = self.zeros.collect(setup.program.site, self.projections.unrepeated_slots)
+                return self.projections.names, masks
             case SaveUserState():
                 return setup.user_state.take()
             case LoadUserState():

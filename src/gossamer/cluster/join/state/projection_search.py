@@ -95,6 +95,10 @@ class ProjectionSearch(Projections):
     def slots(self) -> set[int]:
         return _slots_of(self._known)
 
+    @property
+    def unrepeated_slots(self) -> set[int]:
+        return self._warned_of
+
     # ------------------------------------------------------------------------------------ recording
 
     def _is_in_loop(self) -> bool:

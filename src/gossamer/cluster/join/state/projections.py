@@ -79,6 +79,11 @@ class Projections(WeightObserver):
         """The indices of the parameters that `project` may change."""
         return ()
 
+    @property
+    def unrepeated_slots(self) -> Collection[int]:
+        """The indices of the parameters that the loop changes in a way that `project` cannot."""
+        return ()
+
     def project(self) -> None:
         """Bring the model's weights within their bounds."""
 

@@ -29,8 +29,9 @@ _SAMPLE_VALUES = 4096
 class ZeroMasks(WeightObserver):
     """Masks of the weights that are exactly zero after the latest step, as in a pruned model.
 
-    A parameter counts as pruned only if a sample has a zero that has had another value. Otherwise
-    its zeros may just be untrained, as in an embedding, and hide what another site has learned.
+    A parameter counts as pruned only if a sample has a zero that has had another value, or if the
+    loop is seen to change it. Otherwise its zeros may just be untrained, as in an embedding, and
+    hide what another site has learned.
 
     Args:
         weights: returns the parameters by slot.
@@ -86,12 +87,16 @@ class ZeroMasks(WeightObserver):
         self._was_nonzero[slot] = self._was_nonzero[slot].to(is_nonzero.device) | is_nonzero
         return is_nonzero
 
-    def collect(self, site: Site) -> dict[int, Tensor]:
-        """Gather uint8 masks of the zero weights on rank 0, by parameter index; a collective."""
+    def collect(self, site: Site, changed: Collection[int] = ()) -> dict[int, Tensor]:
+        """Gather uint8 masks of the zero weights on rank 0, by parameter index; a collective.
+
+        Args:
+            changed: the parameters that the loop changes after the optimizer's step.
+        """
         weights = self._weights()
         masks = {}
-        is_pruned = [bool(self._is_pruned.get(slot)) for slot in weights]
-        for slot, ranks in enumerate(site.sum(is_pruned)):
+        pruned = {slot for slot in self._masks if slot in changed or self._is_pruned[slot]}
+        for slot, ranks in enumerate(site.sum([slot in pruned for slot in weights])):
             if ranks:
                 mask = _blank_mask(weights[slot])
                 local_part(mask).add_(self._masks.get(slot, 0))
