@@ -15,7 +15,10 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
+from collections import Counter, defaultdict
 from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 # Read on import, here and in the tests' programs. Threads that spin take the other tests' cores.
@@ -174,6 +177,34 @@ def _accumulation_is_by_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep Trainers in threads apart: with one shared state, each would skip the other's steps."""
     if (state := sys.modules.get("accelerate.state")) is not None:
         monkeypatch.setattr(state.GradientState, "_shared_state", state.ThreadLocalSharedDict())
+
+
+@pytest.fixture(autouse=True)
+def _loaders_are_patched_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let sites in threads share Lightning's patch of `DataLoader`, or they race to undo it."""
+    connector = sys.modules.get("pytorch_lightning.trainer.connectors.data_connector")
+    if connector is None:
+        return
+    patched = connector._replace_dunder_methods
+    lock = threading.Lock()
+    users: Counter[type] = Counter()
+    patches: defaultdict[type, ExitStack] = defaultdict(ExitStack)
+
+    @contextmanager
+    def shared(base: type, *arguments: object) -> Iterator[None]:
+        with lock:
+            if not users[base]:
+                patches[base].enter_context(patched(base, *arguments))
+            users[base] += 1
+        try:
+            yield  # without the lock, as a site waits for the others here
+        finally:
+            with lock:
+                users[base] -= 1
+                if not users[base]:
+                    patches[base].close()
+
+    monkeypatch.setattr(connector, "_replace_dunder_methods", shared)
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ import json
 import re
 import threading
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 
 import pytest
@@ -123,7 +123,9 @@ def together(folder, fit, sites, *, method=METHOD, rounds=None, shards=None, **o
         coordinator_and_syncers(store, method, workers=len(sites), rounds=rounds) as address,
         ThreadPoolExecutor(len(sites)) as threads,
     ):
-        list(threads.map(train, range(len(sites)), timeout=PATIENCE_S))
+        running = [threads.submit(train, worker) for worker in range(len(sites))]
+        for ended in as_completed(running, PATIENCE_S):  # a waiting site must hide no error
+            ended.result()
     return sites
 
 
