@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Literal, NamedTuple, cast, get_args
 
-from gossamer.errors import ConfigError, Interrupted, RunFailed
+from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed
 from gossamer.notices import notify
 
 OUTCOME_VARIABLE = "GOSSAMER_OUTCOME"
@@ -46,6 +46,12 @@ class Outcome(NamedTuple):
 def is_supervised() -> bool:
     """Return whether `gossamer start` has started this process."""
     return bool(os.environ.get(OUTCOME_VARIABLE))
+
+
+def failed_end(failure: str) -> RunFailed:
+    """Return the error for a run that has ended with this failure."""
+    is_model_sound = failure.startswith(NOT_DELIVERED)
+    return RunFailed(failure if is_model_sound else f"{SPOILT}: {failure}")
 
 
 def is_launched() -> bool:

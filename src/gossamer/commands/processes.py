@@ -18,7 +18,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gossamer.cluster.outcome import RESTARTS, is_launched, is_supervised, report_outcome
+from gossamer.cluster.outcome import (
+    RESTARTS,
+    failed_end,
+    is_launched,
+    is_supervised,
+    report_outcome,
+)
 from gossamer.cluster.site_name import give_name
 from gossamer.commands.ending import note_verdict, write_status_summary
 from gossamer.commands.options import (
@@ -28,7 +34,7 @@ from gossamer.commands.options import (
     SetOption,
     print_json,
 )
-from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed, TooLate
+from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.notices import NoticeRecord, notify, show_detail
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
@@ -332,7 +338,7 @@ def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
         advice = "" if is_launched() else f"; the same command{but} continues the run from {store}"
         raise Interrupted(f"stopped{advice}")
     if status.failure:
-        raise RunFailed(f"{SPOILT}: {status.failure}")
+        raise failed_end(status.failure)
     if is_launched():
         return
     new = "--new-run" if is_supervised() else "another --store, or --begin-again"

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
+from gossamer.cluster.outcome import failed_end
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
-from gossamer.errors import SPOILT, ConfigError, RunFailed
+from gossamer.errors import ConfigError, RunFailed
 from gossamer.report.event_lines import event_line, is_routine
 from gossamer.utils.files import HOSTS_JSON, PROGRAM_JSON
 from gossamer.utils.shell import gossamer_command, printable
@@ -175,7 +176,7 @@ def _print_if_finished(run: str, *, json: bool) -> bool:
             printable(f"{name}the run has finished{rounds}{goodput} (read from {end.source})")
         )
     if end.failure:
-        raise RunFailed(f"{SPOILT}: {printable(end.failure)}")
+        raise failed_end(printable(end.failure))
     return True
 
 

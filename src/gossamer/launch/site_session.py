@@ -35,13 +35,14 @@ from gossamer.cluster.outcome import (
     RESTARTS,
     Outcome,
     clear_outcome,
+    failed_end,
     read_run_end,
     report_outcome,
     resuming_command,
 )
 from gossamer.cluster.program_fingerprint import JOB_IDS, of_command, record_outputs, record_program
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed
+from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.finished_run import (
     NEW_RUN_LOOKS,
     at_url,
@@ -115,7 +116,7 @@ def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]
             stamp = later.stamp
             notify("new_run", f"joining the new run {run_name(file.run, stamp)}", severity="info")
     if outcome.ending == "spoilt":
-        raise RunFailed(f"{SPOILT}: {outcome.message}")
+        raise failed_end(outcome.message)
     return site, outcome
 
 
@@ -457,7 +458,7 @@ class SiteSession:
             case Outcome("refused", message):
                 failure = ConfigError(f"{name}: {message}")
             case Outcome("spoilt", message):
-                failure = RunFailed(f"{SPOILT}: {message}")
+                failure = failed_end(message)
             case Outcome("stranded", message):
                 failure = RunFailed(message)
             case Outcome("finished") if code and not was_asked:
