@@ -678,7 +678,9 @@ def test_a_signal_saves_the_rounds_since_the_last_checkpoint(folder: Path) -> No
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
-def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(folder: Path) -> None:
+def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     log = folder / "log"
     # Paced: each round that passes during the restart is trained again by the replay.
     changes = "train.rounds=1000", "measure.every=0", "run.play=true", "timing.step_time=60ms"
@@ -712,6 +714,9 @@ def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(folder: 
     assert summary["workers"] == 3 and summary["rounds"] == rounds + 6
     assert summary["verdict"]["is_whole"]
     assert "resumed" in [event["code"] for event in run.events("note")]  # a worker's notice
+    said = capsys.readouterr().err
+    assert "worker 0 resumes after" in said
+    assert "worker 0 says: worker 0" not in said
     told = [event["round"] for event in run.events("round")]
     assert told == list(range(1, rounds + 7))  # each round once, over both sessions
     assert run.worker_parameters().shape[0] in (2, 3)  # the third may have come too late

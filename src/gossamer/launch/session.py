@@ -385,8 +385,11 @@ class Session(ABC):
             self._view.say(event_line(kind, fields, name=self._name))
         line = _LINES.get(kind)
         is_first_start = kind == "started" and fields["restarts"] == 0
-        if line is not None and not is_first_start:
-            self._view.say(f"{self._name(worker)} " + line.format(**fields))
+        name = self._name(worker)
+        if kind == "note" and fields["message"].startswith(f"{name} "):
+            self._view.say(fields["message"])
+        elif line is not None and not is_first_start:
+            self._view.say(f"{name} " + line.format(**fields))
 
 
 def follow(
