@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import shlex
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from gossamer.cluster.coordinator.programs import Programs
 from gossamer.cluster.program_fingerprint import (
     changes_since,
     of_command,
+    of_this_process,
     record_outputs,
     record_program,
     recorded_program,
@@ -138,3 +141,16 @@ def test_programs_without_a_length_are_compared_before_either_has_joined() -> No
         programs.admit(declared, is_finished=False, wants_new_run=False)
         warnings.append(programs.warning(declared, {}))
     assert not warnings[0] and "in train.py" in warnings[1]
+
+
+def test_a_lazy_module_counts_without_being_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("lazy.py").write_text("raise SystemExit('loaded')")
+    spec = importlib.util.spec_from_file_location("lazy", Path("lazy.py").resolve())
+    module = importlib.util.module_from_spec(spec)
+    importlib.util.LazyLoader(spec.loader).exec_module(module)
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "blocked", None)
+        patch.setitem(sys.modules, "lazy", module)
+        patch.setattr(sys, "argv", ["train.py"])
+        files = of_this_process().files
+    assert set(files) == {"train.py", "lazy.py"}

@@ -7,7 +7,6 @@ files and modules, which a shell or another wrapper may hide from the supervisor
 from __future__ import annotations
 
 import hashlib
-import inspect
 import os
 import re
 import shlex
@@ -185,7 +184,10 @@ def _own_modules() -> Iterator[tuple[str, str]]:
     root = Path.cwd() if getattr(main, "__spec__", None) else Path(sys.argv[0]).resolve().parent
     libraries = (f"{Path(os.__file__).parent}/", f"{Path(__file__).parents[1]}/")
     for module in list(sys.modules.values()):
-        path = str(inspect.getattr_static(module, "__file__", ""))  # which loads no lazy module
+        try:
+            path = str(object.__getattribute__(module, "__file__"))  # which loads no lazy module
+        except AttributeError:
+            continue
         if path.startswith(f"{root}/") and not (path.startswith(libraries) or "-packages/" in path):
             yield path.removeprefix(f"{root}/"), path
 
