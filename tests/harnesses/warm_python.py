@@ -165,7 +165,10 @@ def _keep(line: socket.socket) -> dict[str, Any]:
 def _take_over(request: dict[str, Any], handles: list[int]) -> None:
     """Make this process the one that was asked for."""
     os.setsid()
-    _enter_network_of(request["pid"])
+    try:
+        _enter_network_of(request["pid"])
+    except FileNotFoundError:  # its stand-in has been killed already
+        os._exit(1)
     for number in STREAMS:
         if number not in request["streams"]:
             os.close(number)

@@ -25,6 +25,7 @@ from harnesses.ssh_hosts import (
     python_with,
     ssh_hosts,
 )
+from harnesses.warm_python import COLD
 
 TRAIN = """
 import os, pathlib, sys, time, torch, gossamer as gm
@@ -134,7 +135,7 @@ def test_the_runs_key_gets_no_command_and_no_other_port(
 
 
 @pytest.mark.extended
-@pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
 def test_the_runs_key_is_gone_after_ctrl_c_and_after_the_clean_up_of_a_crash(
     hosts: SshHosts,
 ) -> None:
@@ -142,7 +143,8 @@ def test_the_runs_key_is_gone_after_ctrl_c_and_after_the_clean_up_of_a_crash(
     words = ["launch", "--hosts=gpu2,gpu3", "--out=run", *ACTIVATE]
     assert "add --tunnel" in hosts.gossamer(*words, "--", "sleep", "9999").output(2)
     put(hosts.work, {"version": "first"})
-    launcher = hosts.gossamer(*words, "--tunnel", "--", "sleep", "9999")
+    # Ctrl-C reaches the whole process group, which a warm Python's children are not in.
+    launcher = hosts.run(COLD, "-m", "gossamer", *words, "--tunnel", "--", "sleep", "9999")
     launcher.wait_for("Ctrl-C stops it")
     assert has_key(hosts)
     os.killpg(launcher.process.pid, signal.SIGINT)
