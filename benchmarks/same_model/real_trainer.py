@@ -28,6 +28,7 @@ from gossamer.testing.namespaces import shaped_hosts
 SETTINGS = {"alone": "", "default": "", "sparseloco": "--method sparseloco:inner_steps=15"}
 MODEL = "sentence-transformers/paraphrase-MiniLM-L3-v2"  # with the tokenizer of `MINILM`
 MTU = 1500
+JOB_BY_LINK = {"1Gbit/s": JOBS["C"], "200Mbit/s": JOBS["F"]}
 
 
 def write_task(folder: Path, steps: int, seed: int) -> int:
@@ -56,7 +57,7 @@ def write_task(folder: Path, steps: int, seed: int) -> int:
 
 def measure(name: str, options: argparse.Namespace) -> list[dict[str, float]]:
     """Return each site's held-out loss, and its seconds from its first step to the final model."""
-    job = JOBS[options.job]
+    job = JOB_BY_LINK[options.link]
     folder = Path(tempfile.mkdtemp(prefix="real-trainer-"))
     size = write_task(folder, options.steps, options.seed) / job.parameters
     mbit = job.bits_per_s / 1e6 * size * job.step_s / options.batch_s
@@ -82,7 +83,7 @@ def measure(name: str, options: argparse.Namespace) -> list[dict[str, float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("runs", nargs="+", choices=SETTINGS)
-    parser.add_argument("--job", choices="CF", default="F", help="1 Gbit/s, or 200 Mbit/s")
+    parser.add_argument("--link", choices=JOB_BY_LINK, default="200Mbit/s")
     parser.add_argument("--steps", type=int, default=160)
     parser.add_argument("--batch-s", type=float, default=3.2, help="a whole batch's seconds")
     parser.add_argument("--learning-rate", type=float, default=2e-3)
