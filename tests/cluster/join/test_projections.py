@@ -101,6 +101,12 @@ def loop(request: pytest.FixtureRequest):
     made.projections.close()
 
 
+def test_a_weight_decay_is_no_sign_of_pruning(loop: Loop) -> None:
+    loop.train(lambda weight: weight.data.mul_(0.99), steps=2)
+    loop.merge()
+    assert not loop.projections.unrecorded_slots
+
+
 @pytest.mark.parametrize("name", PROJECTIONS)
 def test_a_merge_is_followed_by_the_loops_own_code(name: str, loop: Loop, notices) -> None:
     loop.train(PROJECTIONS[name], steps=3)

@@ -125,6 +125,12 @@ def test_zeros_from_the_start_count_only_if_the_loop_restores_them(prunes: bool)
     assert [mask.tolist() for mask in masks.collect(ALONE).values()] == [[0, 1, 1, 1]] * prunes
 
 
+def test_a_change_of_one_tensor_does_not_make_the_others_pruned() -> None:
+    masks = ZeroMasks({0: torch.zeros(4), 1: torch.zeros(4)}.copy)
+    masks.before_merge()
+    assert set(masks.collect(ALONE, changed={1})) == {1}
+
+
 def test_weights_that_begin_at_zero_may_be_trained_and_then_pruned() -> None:
     weights = {0: torch.zeros(2)}
     masks = ZeroMasks(weights.copy)

@@ -78,7 +78,7 @@ class Queries:
                     self.weights.give_current()
                     return values.state_dict(tensors_to_save(values.model) | setup.ema.tensors())
             case ReadBounds():
-                masks = self.zeros.collect(setup.program.site, self.projections.unrepeated_slots)
+                masks = self.zeros.collect(setup.program.site, self.projections.unrecorded_slots)
                 return self.projections.names, masks
             case SaveUserState():
                 return setup.user_state.take()

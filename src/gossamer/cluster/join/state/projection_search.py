@@ -66,6 +66,7 @@ class ProjectionSearch(Projections):
         self._recorded: list[Projection] = []
         self._recorded_at: dict[int, int] = {}  # the step, by slot
         self._hidden: set[int] = set()  # slots with a change that cannot be repeated
+        self._ever_hidden: set[int] = set()  # at any rank
         self._warned_of: set[int] = set()
         self._merged: set[int] = set()
 
@@ -96,8 +97,8 @@ class ProjectionSearch(Projections):
         return _slots_of(self._known)
 
     @property
-    def unrepeated_slots(self) -> set[int]:
-        return self._warned_of
+    def unrecorded_slots(self) -> set[int]:
+        return self._ever_hidden
 
     # ------------------------------------------------------------------------------------ recording
 
@@ -247,6 +248,7 @@ class ProjectionSearch(Projections):
         # An older recording may only be out of date.
         current = {slot for slot in failed if self._recorded_at.get(slot) == self._step - 1}
         self._warn_of({*hidden, *current})
+        self._ever_hidden.update(hidden)
         self._hidden.clear()
 
     def _holds(self, projection: Projection) -> bool:

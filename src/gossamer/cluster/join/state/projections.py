@@ -80,8 +80,8 @@ class Projections(WeightObserver):
         return ()
 
     @property
-    def unrepeated_slots(self) -> Collection[int]:
-        """The indices of the parameters that the loop changes in a way that `project` cannot."""
+    def unrecorded_slots(self) -> Collection[int]:
+        """The indices of the parameters that the loop changes in a way that cannot be recorded."""
         return ()
 
     def project(self) -> None:

@@ -30,8 +30,8 @@ class ZeroMasks(WeightObserver):
     """Masks of the weights that are exactly zero after the latest step, as in a pruned model.
 
     A parameter counts as pruned only if a sample has a zero that has had another value, or if the
-    loop is seen to change it. Otherwise its zeros may just be untrained, as in an embedding, and
-    hide what another site has learned.
+    loop changes it in a way that cannot be recorded. Otherwise its zeros may just be untrained, as
+    in an embedding, and hide what another site has learned.
 
     Args:
         weights: returns the parameters by slot.
@@ -91,7 +91,7 @@ class ZeroMasks(WeightObserver):
         """Gather uint8 masks of the zero weights on rank 0, by parameter index; a collective.
 
         Args:
-            changed: the parameters that the loop changes after the optimizer's step.
+            changed: the parameters that the loop changes in a way that cannot be recorded.
         """
         weights = self._weights()
         masks = {}
