@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.coordinator.store import peek_state
+from gossamer.cluster.outcome import NOT_ARRIVED
 from gossamer.membership import persistence
 from gossamer.membership.drain import drain
 from gossamer.membership.protocol import Rollback
@@ -101,7 +102,10 @@ def test_status_reads_a_finished_run_from_its_folders(gossamer: Any) -> None:
     shutil.rmtree("site/worker-001")
     Path("site/site-1/worker-1.outcome").write_text("spoilt it diverged\n")
     outcome = gossamer("status", "site")
-    assert outcome.code == 3 and "it diverged" in outcome.error_line
+    assert outcome.code == 3 and "spoilt: it diverged" in outcome.error_line
+    Path("site/site-1/worker-1.outcome").write_text(f"spoilt {NOT_ARRIVED} the coordinator\n")
+    outcome = gossamer("status", "site")
+    assert outcome.code == 3 and "spoilt" not in outcome.error_line
 
 
 def test_status_of_a_site_file_reads_the_bucket(gossamer: Any) -> None:

@@ -29,6 +29,8 @@ CHANGED = "the run has finished, with another program"
 """The beginning of the refusal of a changed program."""
 NOT_DELIVERED = "the model was not delivered to the coordinator"
 """The beginning of a coordinator's failure after which the sites have a sound model."""
+NOT_ARRIVED = "training has finished, but the model has not reached"
+"""The beginning of the same failure at a site."""
 Ending = Literal["finished", "late", "spoilt", "stopped", "stranded", "refused"]
 
 
@@ -50,7 +52,7 @@ def is_supervised() -> bool:
 
 def failed_end(failure: str) -> RunFailed:
     """Return the error for a run that has ended with this failure."""
-    is_model_sound = failure.startswith(NOT_DELIVERED)
+    is_model_sound = failure.startswith((NOT_DELIVERED, NOT_ARRIVED))
     return RunFailed(failure if is_model_sound else f"{SPOILT}: {failure}")
 
 
