@@ -79,7 +79,7 @@ if TYPE_CHECKING:
     from gossamer.training.settings import Training
     from gossamer.training.task import Task
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 note_exit_codes()
 keep_old_paths()

@@ -38,9 +38,18 @@ from gossamer.order.messages import Answer, Claim
 from gossamer.printing import printable
 from gossamer.settings import explain
 
-PROTOCOL = 12  # raised with each release that changes a message
+PROTOCOL = 13  # raised with each release that changes a message
 # By protocol.
-_RELEASES = {"6": "0.3", "7": "0.4", "8": "0.5", "9": "0.6", "10": "0.7", "11": "0.8", "12": "0.9"}
+_RELEASES = {
+    "6": "0.3",
+    "7": "0.4",
+    "8": "0.5",
+    "9": "0.6",
+    "10": "0.7",
+    "11": "0.8",
+    "12": "0.9",
+    "13": "0.10",
+}
 MAX_MESSAGE_BYTES = 1 << 20
 LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided
 PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one message

@@ -24,6 +24,8 @@ _NOT_PLAYED: dict[str, tuple[str, str, str]] = {
     "delay": ("network", "latency", "0s"),
     "pace": ("timing", "step_time", "1ns"),
 }
+# The release that wrote each format of `config.toml`. Such a file names only an earlier release.
+_WRITERS = {4: "0.8.0", 5: "0.9.0"}
 _RATES = ("bandwidth", "upload", "download")
 
 _GASLOC_THEN = {"eta", "alpha", "gamma", "form", "weights"}
@@ -52,7 +54,7 @@ def upgrade_recipe(tables: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def upgrade_stored_method(tables: Mapping[str, Any], stored_format: int) -> dict[str, Any]:
-    """Return the tables of a run's own `config.toml` up to 0.8.0, with the defaults of then."""
+    """Return the tables of the `config.toml` of an earlier release's run, with its defaults."""
     method = tables.get("method")
     if not isinstance(method, dict) or not isinstance(method.get("inner_steps"), int):
         return dict(tables)
@@ -62,8 +64,8 @@ def upgrade_stored_method(tables: Mapping[str, Any], stored_format: int) -> dict
         method[FRAGMENTS] = count
     # Format 3 has this key only for a run of an earlier release.
     release = release_in({FORMER_RULES: stored_format < 3, **method})
-    if stored_format == 4 and release == "0.7.0":  # it names only an earlier release
-        release = method.get(BEGAN_WITH, "0.8.0")
+    if stored_format in _WRITERS and release == "0.7.0":
+        release = method.get(BEGAN_WITH, _WRITERS[stored_format])
     if release is not None:
         method[BEGAN_WITH] = release
     return {**tables, "method": method}

@@ -58,7 +58,7 @@ from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.migrations.checkpoints import is_unsealed
-from gossamer.migrations.releases import BEGAN_WITH, is_before, is_decoupled
+from gossamer.migrations.releases import BEGAN_WITH, is_decoupled
 from gossamer.migrations.schedules import CALLS
 from gossamer.migrations.states import upgrade_state
 from gossamer.notices import notify
@@ -92,8 +92,8 @@ _SINCE_MERGES = {"buffers_sent", "stale_steps", "speedup_percent", "step_factor"
 CALLS_VERSION = 8  # of a worker's with its schedulers' calls, or a data order that has a version
 SPLIT_VERSION = 8  # of Decoupled DiLoCo, which may split tensors and keep rounding errors
 BATCH_VERSION = 9  # of a run whose settings name its release, or train.global_batch
-RULES_VERSION = 10  # of a run with the rules of 0.9.0
-VERSIONS = tuple(range(SCHEMA_VERSION, RULES_VERSION + 1))
+RULES_VERSIONS = {"0.9.0": 10, "0.10.0": 11}  # of a run with the rules of each later release
+VERSIONS = tuple(range(SCHEMA_VERSION, max(RULES_VERSIONS.values()) + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.anchored_average`
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
@@ -377,8 +377,8 @@ class Checkpoints:
             document["schema_version"] = SPLIT_VERSION
         if BEGAN_WITH in method or "global_batch" in self.settings.get("train", {}):
             document["schema_version"] = BATCH_VERSION
-        if not is_before(method.get(BEGAN_WITH) or "0.8.0", "0.9.0"):
-            document["schema_version"] = RULES_VERSION
+        if method.get(BEGAN_WITH) in RULES_VERSIONS:
+            document["schema_version"] = RULES_VERSIONS[method[BEGAN_WITH]]
         try:
             with written_atomically(folder) as temporary:
                 known = {self.file: write_tensors(temporary / self.file, tensors)}
@@ -582,7 +582,7 @@ class SyncerCheckpoints(Checkpoints):
         MERGES_VERSION,
         SPLIT_VERSION,
         BATCH_VERSION,
-        RULES_VERSION,
+        *RULES_VERSIONS.values(),
     )
     remainder: Remainder | None = None  # the newest, which is saved with each merge
 
