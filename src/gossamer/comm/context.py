@@ -33,6 +33,7 @@ from gossamer.training.replica import TrainReport
 if TYPE_CHECKING:
     from gossamer.comm.coding import Encoding
     from gossamer.comm.tasks import TaskGroup
+    from gossamer.comm.transfers import Transfers
     from gossamer.training.replica import Replica
 
 P = ParamSpec("P")
@@ -233,6 +234,10 @@ class Context(Outlet, Protocol):
     @property
     def takes_means_early(self) -> bool:
         """Return `rules.takes_means_early`, under its name of release 0.3.0."""
+
+    @property
+    def transfers(self) -> Transfers:
+        """Return the process's transfers of weights, for `gossamer.comm.transfers.announced`."""
 
     def bytes_ahead(self) -> int:
         """Return how many bytes an average should have in flight to keep its links full.

@@ -618,6 +618,17 @@ class Age(Message):
     count: Counter
 
 
+class TransferState(Message):
+    """A transfer of weights that is under way; see `comm.transfers`."""
+
+    purpose: Text
+    num_bytes: Counter
+    moved_bytes: Counter
+    seconds: Seconds  # so far
+    left_s: Seconds | None  # None: unknown as yet
+    blocks: bool  # the process waits for it
+
+
 class Figures(Message):
     """A worker's statistics, which its reports carry and the status shows."""
 
@@ -640,6 +651,7 @@ class Figures(Message):
     checkpoint_every: Counter = 0
     gpus: Short = ""  # of its site, such as "8 x NVIDIA H100" or "none"
     update_norms: UpdateNorms | None = None
+    transfer: TransferState | None = None
 
 
 class Effort(Message):

@@ -313,6 +313,9 @@ def _worker_status(
 ) -> WorkerStatus:
     did_all = record.phase == "finished" and not record.came_late
     has_succeeded = did_all and not record.failure
+    figures = record.figures | {"ages": ages_of(record, now_s)}
+    if not record.alive:
+        figures["transfer"] = None
     return WorkerStatus(
         worker=record.worker,
         role=record.role,
@@ -327,7 +330,7 @@ def _worker_status(
         round=record.round_started,
         rounds_completed=num_rounds if did_all else record.rounds_completed,  # reports lag
         progress_age_s=max(0.0, now_s - record.last_progress_s),
-        **(record.figures | {"ages": ages_of(record, now_s)}),
+        **figures,
         donor=record.donor,
         joiners=joiners,
         why="" if record.alive or has_succeeded else record.reason,

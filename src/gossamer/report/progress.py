@@ -144,6 +144,7 @@ class RunProgress:
         self.is_over = False
         self._shown_at = 0.0
         self._warnings = 0
+        self._transfers = 0
 
     def on_start(self, total_steps: int, start_steps: int) -> None:
         self.total_steps = total_steps
@@ -167,6 +168,9 @@ class RunProgress:
         elif kind == "warning" and (self._warnings < WARNINGS_SHOWN or fields.get("is_advice")):
             self._warnings += 1
             self._display.notify(fields.get("code", "other"), fields["message"])
+        elif fields.get("code") == "transfer" and self._transfers < WARNINGS_SHOWN:
+            self._transfers += 1  # its progress is in virtual time, for which nobody waits
+            self._display.say(f"{fields['message']} (virtual)")
         if kind == "measure":
             for line in evaluation_lines(fields):
                 self._display.say(line)

@@ -226,6 +226,7 @@ class WorkerContext(Outlet, Mail):
         self.exchanges = Exchanges()
         self._recv_errors: dict[tuple[str, int], CommError] = {}  # of this round, by kind and peer
         self.progress = progress
+        self.transfers = progress.transfers
         self._ledger = ledger
         self._recorded = recorded
         self._connected = connected
@@ -870,9 +871,7 @@ class WorkerContext(Outlet, Mail):
         return await untaped.compute(checksum, self.replica.parameters)
 
     def record(self, name: str, value: float) -> None:
-        cell = self.progress.records.setdefault(name, [0.0, 0.0])
-        cell[0] += 1
-        cell[1] += value
+        self.progress.record(name, value)
         self._recorded(self.round_index, name, value)
 
 

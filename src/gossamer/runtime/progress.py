@@ -14,9 +14,10 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
 from gossamer.comm.tags import Tag
+from gossamer.comm.transfers import Transfers
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.membership.goodput import DISCARDED
-from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums, UpdateNorms
+from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums, TransferState, UpdateNorms
 from gossamer.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL
 
 R = TypeVar("R")
@@ -135,6 +136,28 @@ class Progress(Activity):
         self._aside_before_s = 0.0  # at the last boundary
         self.arithmetic_s = 0.0  # on the wall clock, so with the waits for a core
         self._discarded_before_s = self.discarded_s()  # in a resumed simulation
+        self.transfers = Transfers(self.record)
+
+    def record(self, name: str, value: float) -> None:
+        """Add a value to the records of a metric."""
+        cell = self.records.setdefault(name, [0.0, 0.0])
+        cell[0] += 1
+        cell[1] += value
+
+    def transfer(self) -> TransferState | None:
+        """Return the transfer of weights that holds the process up longest; None without any."""
+        states = [
+            TransferState(
+                purpose=transfer.purpose,
+                num_bytes=round(transfer.num_bytes),
+                moved_bytes=round(transfer.moved_bytes()),
+                seconds=transfer.seconds(),
+                left_s=transfer.left_s(),
+                blocks=transfer.blocks,
+            )
+            for transfer in self.transfers.under_way
+        ]
+        return max(states, key=lambda state: (state.blocks, state.left_s or 0.0), default=None)
 
     def count_failed_transfer(self) -> None:
         """Count a message that was awaited in vain, or a letter that was lost on its way."""

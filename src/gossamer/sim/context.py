@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 
 from gossamer.comm.context import MethodState, Outgoing
+from gossamer.comm.transfers import Observer
 from gossamer.membership.member_log import MemberLog
+from gossamer.notices import NoticeRecord
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.patience import Patience
 from gossamer.sim.boundaries import Boundaries
+from gossamer.sim.clock import to_ns
 from gossamer.sim.merge_clock import MergeClock
 from gossamer.sim.run_state import RunState
 from gossamer.sim.trainer import SimTrainer
@@ -55,10 +60,24 @@ def new_context(
         trains_on_cpu=bool(run.timing.trains_on_cpu),
         plain_bf16=bool(run.timing.plain_bf16),
     )
+    ctx.transfers.observer = _observer(run, peer_id)
     ctx.measured_rate = lambda sender: run.letters.link_rate(sender, peer_id)
     if not run.method.began_before("0.8.0"):  # a stored simulation keeps its clock
         ctx.modelled_work = MergeClock(run, peer_id).spend
     return ctx
+
+
+def _observer(run: RunState, peer_id: int) -> Observer:
+    def say(code: str, text: str) -> None:
+        kind, fields = NoticeRecord(code, text, "info").event()
+        run.emit(kind, {**fields, "time_s": run.loop.time()})
+
+    def call_later(delay_s: float, callback: Callable[[], None]) -> asyncio.Handle:
+        # Weakly, so that a transfer which can never end is still found to be a deadlock.
+        return run.loop.call_weakly_at_ns(run.loop.time_ns() + to_ns(delay_s), callback)
+
+    link_bytes = partial(run.network.link_bytes, peer_id)
+    return Observer(run.spec.name_of(peer_id), say, link_bytes, call_later, run.size_scale)
 
 
 def patience_of(

@@ -52,6 +52,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.rules import Rules
 from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
+from gossamer.comm.transfers import Observer
 from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate, without_data
 from gossamer.events import Lost, ProcessTotals
 from gossamer.membership.protocol import Effort, Entry, ProgressReport, Status, View
@@ -491,6 +492,8 @@ class Process(Participant):
         )
         name = f"{self.role} {self.index}"
         self._rates = RateLog(self._transport, name, partial(self._emit, "rates"))
+        say = partial(notify, severity="info")
+        self.progress.transfers.observer = Observer(name, say, self._transport.link_bytes)
         self._peers = Peers(self.peer_id, self._transport, self._tell_loss)
         bound = await self._transport.start()
         self._address = with_port_of(bound, advertise) or bound

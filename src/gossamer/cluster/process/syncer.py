@@ -271,6 +271,7 @@ class SyncerProcess(Process):
                 busy=progress.busy_with(),
                 bytes_sent=progress.ledger.total(),
                 ages=progress.ages(),
+                transfer=progress.transfer(),
                 effort=self._effort(),
                 arithmetic=progress.arithmetic(cores=cores),
                 saves_at_signal=self._is_unsaved or self._is_large,

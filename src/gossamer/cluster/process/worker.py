@@ -501,6 +501,7 @@ class WorkerProcess(Process, Worker):
             effective_inner_steps=progress.mean_of(EFFECTIVE_STEPS),
             share_done=self._share_done(),
             ages=progress.ages(),
+            transfer=progress.transfer(),
             checkpoint_every=self._schedule.every(self._checkpoint_plan),
             utilization=progress.utilization(),
             blocked_s=progress.blocked_s(),

@@ -382,6 +382,13 @@ class GrpcTransport(Transport, Mail):
         """See `LetterContext.stall_s`. The exchange may have to open a connection first."""
         return CONNECT_KEEPALIVES * self._peer(worker).keepalive.grown(0.0)
 
+    def link_bytes(self) -> tuple[int, int]:
+        """Return the bytes of payload received so far, and those that peers have confirmed."""
+        routes = self._peers.values()
+        received = sum(route.received.total_bytes for route in routes)
+        sent = sum(route.sent.total_bytes for route in routes)
+        return received, sent
+
     def link_rate(self, worker: int) -> float | None:
         """See `LetterContext.link_rate`."""
         return self._peer(worker).achieved.recent_rate

@@ -80,10 +80,12 @@ class Meter:
     def __init__(self) -> None:
         self.moved_at = float("-inf")
         self._recent_bytes = 0.0
+        self.total_bytes = 0
 
     def add(self, num_bytes: int, now: float) -> None:
         """Count bytes that have moved."""
         if num_bytes > 0:
+            self.total_bytes += num_bytes
             self._recent_bytes = self.recent_bytes(now) + num_bytes
             self.moved_at = now
 

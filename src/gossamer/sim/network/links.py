@@ -85,7 +85,8 @@ class SimNetwork:
         self._plan_requested = False
         self._links_change_ns: int | None = -1  # until when `_link_up` holds; None: for ever
         self._link_up: dict[tuple[int, int], bool] = {}
-        self._bytes_of_ended = [0] * num_workers  # by peer id
+        self._received_bytes = [0] * num_workers  # of ended flows, by peer id
+        self._sent_bytes = [0] * num_workers  # likewise
         self.rates = RateMeter()
         self.bytes_delivered = 0
         """Bytes of all flows that arrived undamaged."""
@@ -113,9 +114,19 @@ class SimNetwork:
 
     def bytes_moved(self, peer_id: int) -> int:
         """Return the bytes that have moved to or from a peer."""
+        return sum(self.link_bytes(peer_id))
+
+    def link_bytes(self, peer_id: int) -> tuple[int, int]:
+        """Return the bytes that have moved to a peer, and those from it."""
         now_ns = self._loop.time_ns()
-        own = (f for f in self._active if peer_id in (f.src, f.dst))
-        return self._bytes_of_ended[peer_id] + sum(flow.bytes_moved(now_ns) for flow in own)
+        received = self._received_bytes[peer_id]
+        sent = self._sent_bytes[peer_id]
+        for flow in self._active:
+            if flow.dst == peer_id:
+                received += flow.bytes_moved(now_ns)
+            elif flow.src == peer_id:
+                sent += flow.bytes_moved(now_ns)
+        return received, sent
 
     def active_flows(self) -> list[Flow]:
         """Flows whose `on_done` is still to come, in an order of their content."""
@@ -174,8 +185,8 @@ class SimNetwork:
             self._on_path.get((flow.src, flow.dst), set()).discard(flow)
         moved = flow.bytes_moved(self._loop.time_ns())
         self.rates.end(flow, self._loop.time_ns())
-        self._bytes_of_ended[flow.src] += moved
-        self._bytes_of_ended[flow.dst] += moved
+        self._sent_bytes[flow.src] += moved
+        self._received_bytes[flow.dst] += moved
 
     def _hold_back(self, flow: Flow) -> None:
         """Let a new flow wait for the startup of its path.
