@@ -4,7 +4,7 @@
 
 Two launched sites train with sleeping steps, so that they do not compete for cores. The same
 program then runs alone, at the speed of the faster site. The exit code is 1 if an estimate is off
-by more than 15 %, or a cause is wrong.
+by more than 15 % and its range does not hold the true time, or if a cause is wrong.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ BATCH = 16
 EPOCHS = 2
 STEPS = 120
 TOLERANCE = 0.15
+VALIDATE_EVERY = 20
 
 
 class Case(NamedTuple):
@@ -30,18 +31,21 @@ class Case(NamedTuple):
     cause: str | None
     counts_steps: bool = False
     example_s: float = 0.02
+    step_s: float = 0.0  # whatever the batch
+    validation_s: float = 0.0
     slowdown: float = 1.0
     rate: str | None = None
     options: tuple[str, ...] = ()
 
 
+KEEP = ("--set=train.global_batch=keep",)
 CASES = {
     "equal": Case(None),
     "unequal": Case("slow_site", slowdown=2.5),
     "counts-steps": Case("undivided_batch", counts_steps=True),
-    "divided": Case(
-        None, counts_steps=True, example_s=0.06, options=("--set=train.global_batch=keep",)
-    ),
+    "divided": Case(None, counts_steps=True, example_s=0.06, options=KEEP),
+    "unfilled-gpu": Case(None, counts_steps=True, example_s=0.005, step_s=0.3, options=KEEP),
+    "validates": Case("repeated_work", counts_steps=True, validation_s=4, options=KEEP),
     "slow-link": Case("slow_link", rate="1Mbit/s"),
 }
 
@@ -73,7 +77,10 @@ def train(case: Case) -> None:
         loss = (model(batch) - batch).square().mean()
         loss.backward()
         optimizer.step()
-        time.sleep(max(0.0, starts[-1] + len(batch) * example_s - time.monotonic()))
+        due_s = starts[-1] + case.step_s + len(batch) * example_s
+        time.sleep(max(0.0, due_s - time.monotonic()))
+        if len(starts) % VALIDATE_EVERY == 0:
+            time.sleep(case.validation_s)
         run.step(loss)
     print(time.monotonic() - starts[0])
 
@@ -87,12 +94,16 @@ def check(name: str, folder: Path) -> bool:
     verdict = json.loads((folder / "run" / "summary.json").read_text())["verdict"]
     alone_s = float(subprocess.check_output(program, cwd=folder))
     error = verdict["alone_s"] / alone_s - 1
+    least_s = verdict["alone_least_s"]
+    most_s = verdict["alone_most_s"]
     print(
         f"== {name}: together {verdict['time_s']:.1f} s; alone {alone_s:.1f} s, estimated "
-        f"{verdict['alone_s']:.1f} s ({error:+.1%}); cause: {verdict['cause']}",
+        f"{verdict['alone_s']:.1f} s ({error:+.1%}), between {least_s:.1f} and {most_s:.1f} s; "
+        f"cause: {verdict['cause']}",
         flush=True,
     )
-    return abs(error) <= TOLERANCE and verdict["cause"] == case.cause
+    is_true = abs(error) <= TOLERANCE or least_s <= alone_s <= most_s
+    return is_true and verdict["cause"] == case.cause
 
 
 def main(names: list[str]) -> None:

@@ -13,15 +13,17 @@ import pytest
 
 from gossamer.cluster.coordinator.store import peek_state
 from gossamer.cluster.outcome import NOT_ARRIVED
+from gossamer.measure.remedies import Facts, remedy_for
 from gossamer.membership import persistence
 from gossamer.membership.drain import drain
-from gossamer.membership.protocol import Rollback
+from gossamer.membership.protocol import ModelSize, Rollback
 from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import note_of
 from gossamer.methods import METHODS
+from gossamer.methods.base import Method
 from gossamer.recipe.loading import load_recipe
-from gossamer.runtime.remedies import for_straggler
+from gossamer.runtime.remedies import setup_of
 from gossamer.utils.units import parse_duration
 from harnesses.command_line import RECIPE
 from harnesses.relays import closed_address
@@ -58,10 +60,14 @@ def test_durations_take_clock_times(tmp_path: Path, written: str, seconds: int) 
 
 
 def test_advice_names_no_setting_that_is_on() -> None:
+    def for_straggler(method: Method, speed: float) -> str:
+        setup = setup_of(method, ModelSize(numel=1, num_bytes=4))
+        return remedy_for("slow_site", Facts(setup, awaited_speed=speed))
+
     assert "by_speed" not in for_straggler(METHODS["gasloc"](local_steps="by_speed"), 0.5)
     decoupled = METHODS["decoupled_diloco"]
     assert "quorum" not in for_straggler(decoupled(quorum=1), 0.5)
-    assert "With waits=false" in for_straggler(decoupled(quorum=1, waits=True), 0.5)
+    assert "Set waits=false" in for_straggler(decoupled(quorum=1, waits=True), 0.5)
 
 
 def test_a_stopping_run_says_why() -> None:

@@ -50,7 +50,7 @@ def test_a_stop_and_a_resume_change_no_figure() -> None:
 def test_an_undivided_batch_saves_no_time() -> None:
     verdict, _ = session([], 0, STEPS, surplus=2, can_divide=True)
     assert verdict.alone_s == verdict.time_s
-    assert "for 50% of the examples" in verdict.lines()[1]
+    assert "for 50% of the examples" in verdict.lines()[-1]
     assert (verdict.cause, verdict.remedy) == ("undivided_batch", "Set train.global_batch=keep")
 
 

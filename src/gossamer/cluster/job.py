@@ -78,6 +78,8 @@ class PartsEngine(Protocol):
     """False if the model's tensors are views of the flat vector after all."""
     loop_s: float
     """The time of the last training, without the copies and checks before and after its steps."""
+    loop_began_s: float
+    """When the steps of the present training began, on the monotonic clock."""
 
     def begin_method(self) -> None:
         """Note that the flat vector has the values to continue with, whatever the model has."""

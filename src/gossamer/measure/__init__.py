@@ -8,6 +8,8 @@
 - `overshoot`: the warning for a run that ends well above its lowest loss.
 - `site_shares`: each site's share of the samples, and the weight of its data.
 - `verdict`, `costs`, `causes`: what a run has bought, the sums behind that, and what cost most.
+- `alone`, `pauses`: the time on one site, and the work between a loop's steps.
+- `remedies`: what helps against each cause.
 - `round_complexity`: the rounds that convex methods need in theory.
 
 May import `mixing`, `training` and the layers below them; never `comm`.

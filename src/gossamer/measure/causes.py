@@ -6,38 +6,45 @@ program alone. Each cause is charged the sites' time by which it keeps the run f
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
+from gossamer.measure.alone import seconds_at_fastest
 from gossamer.measure.costs import RunCosts, SiteCosts, Tally
-
-Kind = Literal["undivided_batch", "slow_site", "slow_link", "absence", "waiting"]
+from gossamer.measure.remedies import Facts, Kind, remedy_for
 
 STRAGGLER = 1.3  # a slow site takes this many times as long as the others
 _NOTABLE = 0.1  # of the sites' time
 _SHORTFALL = 1.5  # links that are too slow by less than this factor change little
-_FEWER_PARAMETERS = "train fewer parameters, as with LoRA"
 
 
 class Cause(NamedTuple):
-    """A cost in seconds of the sites' time, in words, and its remedy if one is known."""
+    """A cost in seconds of the sites' time, in words, and with its measures among the `Facts`."""
 
     kind: Kind
     seconds: float
     text: str
-    remedy: str | None = None
+    awaited_speed: float | None = None
+    shortfall: float | None = None
 
-
-def seconds_at_fastest(run: RunCosts) -> float:
-    """Return the time that the fastest site needs for the steps that have reached the model."""
-    seconds = sum(site.useful_s * speed for site, speed in _with_speeds(run))
-    return max(0.0, seconds - sum(syncer.discarded_s for syncer in run.syncers))
+    def remedy(self, run: RunCosts) -> str | None:
+        """Return what would help this run, if that is known."""
+        work = run.workload
+        facts = Facts(work.setup, work.can_divide, self.awaited_speed, self.shortfall)
+        return remedy_for(self.kind, facts) or None
 
 
 def main_cause(run: RunCosts) -> Cause | None:
     """Return what has cost most; None for a healthy run."""
-    total_s = sum(site.time_s for site in run.sites)
+    total_s = run.span.machine_s
     slow_site, awaited_s = _slow_site(run)
-    causes = [_undivided_batch(run), slow_site, _absence(run), _waiting(run, awaited_s)]
+    causes = [
+        _undivided_batch(run),
+        _repeated_work(run),
+        slow_site,
+        _absence(run),
+        _lost_host(run),
+        _waiting(run, awaited_s),
+    ]
     largest = max(causes, key=lambda cause: cause.seconds)
     if largest.seconds <= _NOTABLE * total_s:
         return _thin_merges(run)
@@ -47,18 +54,29 @@ def main_cause(run: RunCosts) -> Cause | None:
 
 def _with_speeds(run: RunCosts) -> list[tuple[SiteCosts, float]]:
     """Return the sites that have trained, each with its speed as a share of the fastest's."""
-    fastest = max(site.tally.speed for site in run.sites)
+    fastest = run.top_speed
     return [(site, site.tally.speed / fastest) for site in run.sites if site.tally.speed]
 
 
 def _undivided_batch(run: RunCosts) -> Cause:
-    work = run.workload
-    text = "an undivided batch, as the program counts steps and each site takes them all"
-    remedy = "Set train.global_batch=keep"
-    if not work.can_divide:
-        text = "a global batch above the program's, as it counts steps and each site takes them all"
-        remedy = "Take fewer steps"
-    return Cause("undivided_batch", seconds_at_fastest(run) * (1 - 1 / work.surplus), text, remedy)
+    surplus = run.workload.surplus
+    text = f"as many steps as alone, with {surplus:.3g} times the batch"
+    return Cause("undivided_batch", seconds_at_fastest(run) * (1 - 1 / surplus), text)
+
+
+def _repeated_work(run: RunCosts) -> Cause:
+    beside_s = [site.tally.beside_steps_s for site in run.sites]
+    text = "pauses of the program at each site, as for validation"
+    return Cause("repeated_work", sum(beside_s) - max(beside_s), text)
+
+
+def _lost_host(run: RunCosts) -> Cause:
+    """Return the time that only the launcher has counted, less the training in it."""
+    counted_s = sum(site.time_s for site in run.sites)
+    trained_s = sum(site.useful_s + site.tally.own_work_s for site in run.sites)
+    untimed_s = trained_s / run.timed_share - trained_s
+    seconds = run.span.machine_s - counted_s - untimed_s
+    return Cause("lost_host", seconds, "the wait for a lost host, and the restart without it")
 
 
 def _present_s(site: SiteCosts) -> float:
@@ -82,11 +100,10 @@ def _slow_site(run: RunCosts) -> tuple[Cause, float]:
     awaited_s = min(awaited_s, (len(run.sites) - 1) * (1 - speed) * slowest.tally.stepping_s)
     slower_s = sum(site.useful_s * (1 - share) for site, share in slow)
     text = f"a slow site, as {slowest.name} has {speed:.0%} of the fastest's speed"
-    remedy = "Replace it by a faster machine"
+    cause = Cause("slow_site", slower_s + awaited_s, text)
     if awaited_s > slower_s / 2:
-        text += ", and the others wait for it"
-        remedy += ", or give it a smaller batch (train.batch_sizes)"
-    return Cause("slow_site", slower_s + awaited_s, text, remedy), awaited_s
+        cause = cause._replace(text=f"{text}, and the others wait for it", awaited_speed=speed)
+    return cause, awaited_s
 
 
 def _absence(run: RunCosts) -> Cause:
@@ -118,10 +135,7 @@ def _waiting(run: RunCosts, awaited_s: float) -> Cause:
     discarded_s = sum(tally.discarded_s for tally in _tallies(run))
     seconds = idle_s + discarded_s
     if _transfer_s(run) >= seconds / len(run.sites) / 2 or _thin_merges(run):
-        remedy = f"Use faster links, or {_FEWER_PARAMETERS}"
-        if not run.syncers:
-            remedy = "Use faster links, or the preset `recommended`, which trains while it sends"
-        return Cause("slow_link", seconds, "slow links", remedy)
+        return Cause("slow_link", seconds, "slow links")
     if discarded_s > idle_s:
         return Cause("waiting", seconds, "steps that the method has discarded")
     return Cause("waiting", seconds, "pauses between steps, as for exchanges and checkpoints")
@@ -134,10 +148,8 @@ def _thin_merges(run: RunCosts) -> Cause | None:
     rounds = total.merged_rounds / max(1, total.merges)
     if shortfall >= _SHORTFALL:
         text = "slow links, on which merges were partial"
-        remedy = f"For dense ones use links about {shortfall:.0f} times as fast"
-    elif rounds >= _SHORTFALL and _transfer_s(run) >= run.time_s / 3:
+        return Cause("slow_link", 0.0, text, shortfall=shortfall)
+    if rounds >= _SHORTFALL and _transfer_s(run) >= run.time_s / 3:
         text = f"slow links, on which merges came only every {rounds:.1f} rounds"
-        remedy = "Use faster links"
-    else:
-        return None
-    return Cause("slow_link", 0.0, text, f"{remedy}, or {_FEWER_PARAMETERS}")
+        return Cause("slow_link", 0.0, text)
+    return None

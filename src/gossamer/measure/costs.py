@@ -9,6 +9,22 @@ from pydantic import BaseModel, ConfigDict, Field
 _Amount = Annotated[float, Field(ge=0, lt=1e100)]
 
 
+class Setup(BaseModel):
+    """The properties of a run's method and model that decide which remedies apply.
+
+    Args:
+        merges_fragments: syncers merge parts of the model while the workers train.
+        without_waits: the settings with which nobody would wait for a slow site; may be empty.
+        is_mostly_frozen: most of the model is not trained, as with LoRA.
+    """
+
+    model_config = ConfigDict(frozen=True)
+
+    merges_fragments: bool = False
+    without_waits: Annotated[str, Field(pattern=r"^[\w=,:]{0,64}$")] = ""
+    is_mostly_frozen: bool = False
+
+
 class Workload(BaseModel):
     """The work that a run is to do, and how far it has come, as one site knows it.
 
@@ -19,9 +35,10 @@ class Workload(BaseModel):
         planned_per_step: of all sites, if the plan counts steps; 0 if it counts examples.
         is_shared: the sites make up for each other, so that `share_done` counts all their work.
         missing: examples that the run's end has found untrained.
-        surplus: `planned` divided by the examples of the program alone. It is above 1 if the
-            program counts steps, and each site takes its whole batch.
+        surplus: `planned` divided by the examples of the program alone. It is above 1 if each
+            site takes all of the program's steps, with more than its share of the batch.
         can_divide: `train.global_batch=keep` would divide that batch.
+        batch_divisor: see `StepPlan`.
     """
 
     model_config = ConfigDict(frozen=True, allow_inf_nan=False)
@@ -35,6 +52,12 @@ class Workload(BaseModel):
     missing: _Amount = 0
     surplus: Annotated[float, Field(gt=0)] = 1
     can_divide: bool = False
+    batch_divisor: Annotated[float, Field(ge=1)] = 1
+    setup: Setup = Setup()
+
+    def with_setup(self, setup: Setup) -> Workload:
+        """Return this workload for a run's method and model."""
+        return self.model_copy(update={"setup": setup})
 
 
 class Tally(BaseModel):
@@ -47,6 +70,7 @@ class Tally(BaseModel):
         stepping_s: in steps, including those whose examples are not counted yet.
         discarded_s: of steps that the method has discarded.
         own_work_s: in the program's other work, such as evaluation, which it would do alone too.
+        pauses_s: of `stepping_s`, in such work that the program has not declared; see `pauses`.
         transfer_s: for which its link has carried payloads.
         sized_merges: the merges whose size has followed the links.
         shortfall_sum: the sum of their `metrics.LINK_SHORTFALL`.
@@ -61,6 +85,7 @@ class Tally(BaseModel):
     stepping_s: _Amount = 0
     discarded_s: float = 0
     own_work_s: _Amount = 0
+    pauses_s: _Amount = 0
     bytes_sent: _Amount = 0
     transfer_s: _Amount = 0
     sized_merges: _Amount = 0
@@ -73,8 +98,19 @@ class Tally(BaseModel):
 
     @property
     def speed(self) -> float:
-        """The examples in a second of steps; 0 if that is unknown."""
-        return self.examples / self.examples_s if self.examples_s else 0.0
+        """The examples in a second of steps, without pauses; 0 if that is unknown."""
+        seconds = self.examples_s * self.steady_share
+        return self.examples / seconds if seconds else 0.0
+
+    @property
+    def steady_share(self) -> float:
+        """The share of the steps' time that is no pause."""
+        return 1 - self.pauses_s / self.stepping_s if self.pauses_s < self.stepping_s else 1.0
+
+    @property
+    def beside_steps_s(self) -> float:
+        """The time of the program's other work, declared or not."""
+        return self.own_work_s + self.pauses_s
 
 
 class SiteCosts(NamedTuple):
@@ -92,6 +128,19 @@ class SiteCosts(NamedTuple):
     tally: Tally
     unheard: float = 0.0
 
+    @property
+    def useful_examples(self) -> float:
+        """The examples of its useful time."""
+        return self.useful_s * self.tally.steady_share * self.tally.speed
+
+
+class Span(NamedTuple):
+    """A time, its sum over the sites, and their number."""
+
+    time_s: float
+    machine_s: float
+    sites: int
+
 
 class RunCosts(NamedTuple):
     """All that a verdict is made from.
@@ -100,6 +149,8 @@ class RunCosts(NamedTuple):
         time_s: from the first round on, without the time from a stop to its resume.
         is_whole: False if times and bytes are known only since a resume.
         replanned: corrects `Workload.planned` for earlier steps with other sites or batches.
+        total: by a launcher's clock, with the setup and the start of the hosts.
+        with_moves: by that clock without the setup, if the run has moved off a lost host.
     """
 
     workload: Workload
@@ -111,3 +162,32 @@ class RunCosts(NamedTuple):
     is_whole: bool = True
     replanned: float = 0.0
     is_simulated: bool = False
+    total: Span | None = None
+    with_moves: Span | None = None
+
+    @property
+    def top_speed(self) -> float:
+        """The `Tally.speed` of the fastest site."""
+        return max(site.tally.speed for site in self.sites)
+
+    @property
+    def span(self) -> Span:
+        """The time of the run's training."""
+        machine_s = sum(site.time_s for site in self.sites)
+        return self.with_moves or Span(self.time_s, machine_s, len(self.sites))
+
+    @property
+    def trained(self) -> float:
+        """The examples up to the run's position, less those that absent sites have left out."""
+        work = self.workload
+        counted = sum(site.tally.examples + site.unheard for site in self.sites)
+        reached = max(0.0, work.share_done * work.planned + self.replanned - work.missing)
+        return reached if work.is_shared else min(reached, counted)
+
+    @property
+    def timed_share(self) -> float:
+        """The share of the training in `span` whose tallies were not lost with a host."""
+        timed = sum(site.useful_examples for site in self.sites)
+        if self.with_moves is None or self.is_whole or not 0 < timed < self.trained:
+            return 1.0
+        return timed / self.trained

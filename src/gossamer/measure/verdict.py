@@ -1,6 +1,6 @@
 """The verdict on a run: what it has trained, what that took, and what cost most.
 
-Consoles, `summary.json` and reports all show this record. It says nothing of the model's quality.
+Consoles, `summary.json` and reports all show this record. It compares times, not models.
 """
 
 from __future__ import annotations
@@ -10,9 +10,13 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict
 
-from gossamer.measure.causes import Kind, main_cause, seconds_at_fastest
+from gossamer.measure.alone import time_alone
+from gossamer.measure.causes import main_cause
 from gossamer.measure.costs import RunCosts
+from gossamer.measure.remedies import Kind
 from gossamer.utils.units import format_bytes, format_duration
+
+_CLOSE = 1.1  # a range whose ends differ by less than this factor is shown as one figure
 
 
 class Verdict(BaseModel):
@@ -22,8 +26,12 @@ class Verdict(BaseModel):
         trained: of the planned examples; those that were trained again count once.
         machine_hours: the sum of the sites' times.
         alone_s: an estimate for the fastest site alone, at its speed in this run.
+        alone_least_s, alone_most_s: the range of that time; see `measure.alone`. Since 0.10.0.
         alone_share: the share of the examples that the program would train in that time.
+        total_s, total_machine_hours: with the setup and the start, if a launcher has counted them.
         bytes_sent: by all sites and syncers.
+        is_extrapolated: a lost host had the earlier figures. The bytes count from its loss, and
+            goodput and the time alone follow from the speeds since then.
         cause, cost: what has cost most, as a code and in words.
     """
 
@@ -37,43 +45,68 @@ class Verdict(BaseModel):
     machine_hours: float
     goodput: float | None
     alone_s: float
+    alone_least_s: float | None = None
+    alone_most_s: float | None = None
     alone_share: float
+    total_s: float | None = None
+    total_machine_hours: float | None = None
     bytes_sent: int
     cause: Kind | None
     cost: str | None
     remedy: str | None
     is_finished: bool
     is_whole: bool
+    is_extrapolated: bool = False
     is_simulated: bool
 
     def lines(self) -> list[str]:
-        """Return the verdict as three lines."""
-        cost = ". ".join(filter(None, (self.cost, self.remedy)))
-        return [self._work_line(), self._time_line(), f"largest cost: {cost or 'none stands out'}"]
+        """Return the verdict as lines of the form "subject: text"."""
+        lines = [self._work_line(), self._time_line()]
+        if self.total_s is not None and self.total_machine_hours is not None:
+            lines.append(f"with setup and start: {_bill(self.total_s, self.total_machine_hours)}")
+        lines.append(f"largest cost: {self.cost or 'none stands out'}")
+        if self.remedy:
+            lines.append(f"remedy: {self.remedy}")
+        if self.sites > 1:
+            lines.append(self._caveat_line())
+        return lines
 
     def _work_line(self) -> str:
         amount = f"{self.trained:,} of {self.planned:,} planned {self.unit}"
         line = f"trained: {amount}" if self.is_finished else f"trained so far: about {amount}"
         if self.goodput is not None:
             line += f", with a goodput of {self.goodput:.0%}"
-        return line
+        sent = "sent since the move" if self.is_extrapolated else "sent"
+        return f"{line}; {sent}: {format_bytes(self.bytes_sent)}"
 
     def _time_line(self) -> str:
         clock = "virtual time" if self.is_simulated else "time"
         if not self.is_whole:
             clock += " since the resume"
-        hours = f"{self.machine_hours:,.0f}"
-        if self.machine_hours < 10:
-            hours = f"{round(self.machine_hours, 4):.2g}"
-        parts = [f"{clock}: {format_duration(self.time_s)}, {hours} machine-hours"]
+        line = f"{clock}: {_bill(self.time_s, self.machine_hours)}"
         if self.sites > 1:
-            alone = f"the fastest of the {self.sites} sites alone, at its speed here: about "
-            alone += format_duration(self.alone_s)
-            if self.alone_share < 1:
-                alone += f", for {self.alone_share:.0%} of the {self.unit}"
-            parts.append(alone)
-        parts.append(f"sent: {format_bytes(self.bytes_sent)}")
-        return "; ".join(parts)
+            line += f"; the fastest of {self.sites} sites alone: {self._time_alone()}"
+        return line
+
+    def _time_alone(self) -> str:
+        least_s = self.alone_least_s or self.alone_s
+        most_s = self.alone_most_s or self.alone_s
+        if most_s <= _CLOSE * least_s:
+            return f"about {format_duration(self.alone_s)}"
+        return f"between {format_duration(least_s)} and {format_duration(most_s)}"
+
+    def _caveat_line(self) -> str:
+        amount = f"equal {self.unit}"
+        if self.alone_share < 1:
+            amount = f"{self.alone_share:.0%} of the {self.unit}"
+        return f"note: the time alone is for {amount}, not an equal model; compare held-out losses"
+
+
+def _bill(time_s: float, machine_hours: float) -> str:
+    hours = f"{machine_hours:,.0f}"
+    if machine_hours < 10:
+        hours = f"{round(machine_hours, 4):.2g}"
+    return f"{format_duration(time_s)}, {hours} machine-hours"
 
 
 def lines_in(summary: Mapping[str, Any]) -> list[str]:
@@ -84,36 +117,40 @@ def lines_in(summary: Mapping[str, Any]) -> list[str]:
 
 def verdict_of(run: RunCosts) -> Verdict | None:
     """Return the verdict on a run; None if no site has trained."""
-    machine_s = sum(site.time_s for site in run.sites)
-    if not machine_s or not any(site.tally.speed for site in run.sites):
+    span = run.span
+    if not span.machine_s or not run.top_speed:
         return None
     work = run.workload
     tallies = [site.tally for site in run.sites]
-    own_work_s = max(tally.own_work_s for tally in tallies)
+    alone = time_alone(run)
     cause = main_cause(run)
     return Verdict(
         unit=work.unit,
-        trained=round(_trained(run)),
+        trained=round(run.trained),
         planned=round(work.planned + run.replanned),
-        sites=len(run.sites),
-        time_s=run.time_s,
-        machine_hours=machine_s / 3600,
-        goodput=run.goodput,
-        alone_s=seconds_at_fastest(run) / work.surplus + own_work_s,
+        sites=span.sites,
+        time_s=span.time_s,
+        machine_hours=span.machine_s / 3600,
+        goodput=_goodput(run),
+        alone_s=alone.estimate_s,
+        alone_least_s=alone.least_s,
+        alone_most_s=alone.most_s,
+        total_s=run.total.time_s if run.total else None,
+        total_machine_hours=run.total.machine_s / 3600 if run.total else None,
         alone_share=1 / work.surplus,
         bytes_sent=round(sum(tally.bytes_sent for tally in (*tallies, *run.syncers))),
         cause=cause.kind if cause else None,
         cost=cause.text if cause else None,
-        remedy=cause.remedy if cause else None,
+        remedy=cause.remedy(run) if cause else None,
         is_finished=run.is_finished,
-        is_whole=run.is_whole,
+        is_whole=run.is_whole or run.with_moves is not None,
+        is_extrapolated=run.timed_share < 1,
         is_simulated=run.is_simulated,
     )
 
 
-def _trained(run: RunCosts) -> float:
-    """Return the examples up to the run's position, less those that absent sites have left out."""
-    work = run.workload
-    counted = sum(site.tally.examples + site.unheard for site in run.sites)
-    reached = max(0.0, work.share_done * work.planned + run.replanned - work.missing)
-    return reached if work.is_shared else min(reached, counted)
+def _goodput(run: RunCosts) -> float | None:
+    if run.with_moves is None:
+        return run.goodput
+    useful_s = sum(site.useful_s for site in run.sites) / run.timed_share
+    return min(1.0, useful_s / run.with_moves.machine_s)

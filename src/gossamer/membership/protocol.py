@@ -702,6 +702,7 @@ class ModelSize(Message):
 
     numel: Annotated[int, Field(gt=0)]
     num_bytes: Annotated[float, Field(gt=0)]
+    is_mostly_frozen: bool = False  # see `ParameterLayout`
 
 
 class SiteTime(Message):

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from gossamer.comm.slow_links import SHARE_MIN
 from gossamer.measure.causes import STRAGGLER
+from gossamer.measure.remedies import Facts, remedy_for
 from gossamer.membership.protocol import ArithmeticTime, ModelSize, RoundSums
 from gossamer.methods.base import Method
 from gossamer.printing import with_machine
@@ -88,8 +89,9 @@ class BottleneckWatch:
         rounds = self._end_period(sums)
         if not rounds:
             return []
-        found = self._stragglers(rounds)
-        short_of_cores = self._busy_process(rounds)
+        facts = self._facts(size)
+        found = self._stragglers(rounds, facts)
+        short_of_cores = self._busy_process(rounds, facts)
         found |= short_of_cores
         # A process without CPU time also sends and receives slowly.
         blames_links = not short_of_cores and "links" not in self._said
@@ -111,6 +113,9 @@ class BottleneckWatch:
                 lines.append(line)
         return lines
 
+    def _facts(self, size: ModelSize, fitting: str = "") -> Facts:
+        return Facts(remedies.setup_of(self._method, size), fitting=fitting)
+
     def _end_period(self, sums: Mapping[int, RoundSums]) -> dict[int, _Round]:
         """Return each worker's mean round since the last period; nothing if it is too early."""
         rounds = {}
@@ -128,7 +133,7 @@ class BottleneckWatch:
         self._before = sums
         return rounds
 
-    def _stragglers(self, rounds: Mapping[int, _Round]) -> Findings:
+    def _stragglers(self, rounds: Mapping[int, _Round], facts: Facts) -> Findings:
         """Return the workers whose steps the others wait for, the slowest first."""
         order = sorted(rounds, key=lambda worker: -rounds[worker].train_s)
         middle_s = rounds[order[len(order) // 2]].train_s
@@ -141,15 +146,16 @@ class BottleneckWatch:
             is_awaited = usual.blocked_s - own.blocked_s >= more_s / 4
             lengthens_rounds = own.time_s >= STRAGGLER * (own.time_s - more_s)
             if is_awaited and lengthens_rounds:
+                speed = usual.train_s / own.train_s
                 found["speed", worker] = (
                     f"{self._name(worker)} is a straggler, and the others wait for it: its steps "
                     f"of a round take {format_duration(own.train_s)}, the other workers' steps "
                     f"{format_duration(usual.train_s)}. "
-                    + remedies.for_straggler(self._method, usual.train_s / own.train_s)
+                    + remedy_for("slow_site", facts._replace(awaited_speed=speed))
                 )
         return found
 
-    def _busy_process(self, rounds: Mapping[int, _Round]) -> Findings:
+    def _busy_process(self, rounds: Mapping[int, _Round], facts: Facts) -> Findings:
         """Return the syncer or worker whose arithmetic sets the pace of the merges, if any."""
         shares = self._arithmetic_shares({*rounds, *self._syncers})
         if not shares or not remedies.merges_fragments(self._method):
@@ -164,7 +170,7 @@ class BottleneckWatch:
         line = (
             f"{self._name(peer_id)} lacks CPU time: it spends {min(1.0, shares[peer_id]):.0%} of "
             f"its time computing for merges{pace}. "
-            + remedies.for_cores(is_syncer=peer_id in self._syncers)
+            + remedy_for("busy_syncer" if peer_id in self._syncers else "busy_worker", facts)
         )
         return {("cores", peer_id): line}
 
@@ -207,18 +213,19 @@ class BottleneckWatch:
         hidden_s = fmean(own.hidden_s for own in rounds.values())
         exchange = remedies.RoundSeconds(train_s, blocked_s, hidden_s, transfer_s)
         fitting = remedies.for_exchanges(self._method, size, exchange)
+        remedy = remedy_for("slow_link", self._facts(size, fitting))
         times = (
             f"a round trains for {format_duration(train_s)} and waits for "
             f"{format_duration(blocked_s)}"
         )
         if slow is None:
-            return {("links", None): f"the links cannot carry this run: {times}. {fitting}"}
+            return {("links", None): f"the links cannot carry this run: {times}. {remedy}"}
         worker, usual = slow
         line = (
             f"{self._name(worker)} is a straggler by its link, and the others wait for it: "
             f"{times}, at {format_megabits(rate)} Mbit/s with worker {worker} and "
             f"{format_megabits(usual)} among the others. "
-            f"{remedies.for_slow_link(self._method, exchange)}. {fitting}"
+            f"{remedies.for_slow_link(self._method, exchange)}. {remedy}"
         )
         return {("links", worker): line}
 
@@ -250,12 +257,13 @@ class BottleneckWatch:
             down=max((x for (_, dst), x in loads.items() if dst in rounds), default=unmeasured),
             is_even=loads[pair] < _SLOW_LINK * median(loads.values()),
         )
+        fitting = remedies.for_merges(method, size, load, self._num_workers)
         line = (
             f"the links cannot carry this run: {symptom}. A round trains for "
             f"{format_duration(round_s)}, and its values need "
             f"{format_duration(loads[pair] * round_s)} from {self._name(pair[0])} to "
             f"{self._name(pair[1])}, at {format_megabits(rates[pair])} Mbit/s. "
-            + remedies.for_merges(method, size, load, self._num_workers)
+            + remedy_for("slow_link", self._facts(size, fitting))
         )
         return {("links", None): line}
 

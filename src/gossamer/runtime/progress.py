@@ -15,6 +15,7 @@ from typing import Any, Literal, TypeVar
 
 from gossamer.comm.tags import Tag
 from gossamer.comm.transfers import Transfers
+from gossamer.measure.pauses import LoopPauses
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.membership.goodput import DISCARDED
 from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums, TransferState, UpdateNorms
@@ -133,6 +134,7 @@ class Progress(Activity):
         self._letter_waits = 0
         self.sums = RoundSums(rounds=0)
         self.aside_s = 0.0  # of the training time, in which a user's loop took no steps
+        self.pauses = LoopPauses()  # in the rest of that time
         self._aside_before_s = 0.0  # at the last boundary
         self.arithmetic_s = 0.0  # on the wall clock, so with the waits for a core
         self._discarded_before_s = self.discarded_s()  # in a resumed simulation

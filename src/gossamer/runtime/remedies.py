@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from gossamer.codec import PLAIN, codec_of
 from gossamer.comm.slow_links import SHARE_MIN
+from gossamer.measure.costs import Setup
 from gossamer.membership.protocol import ModelSize
 from gossamer.methods.base import Method
 from gossamer.migrations.modules import former_names
-from gossamer.utils.cores import THREADS_MAX
 from gossamer.utils.units import format_bytes
 
 EACH_STEP = frozenset({"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"})
@@ -49,19 +49,24 @@ def merges_fragments(method: Method) -> bool:
     return hasattr(method, "syncers_divide")
 
 
-def for_straggler(method: Method, speed: float) -> str:
-    """Return what spares the others a worker that has this share of their speed."""
-    if getattr(method, "local_steps", None) == "equal":
-        return "With local_steps=by_speed it takes fewer steps"
-    shorten = f"Shorten its steps by giving it {speed:.2g} times its batch (train.batch_sizes)"
+def setup_of(method: Method, size: ModelSize) -> Setup:
+    """Return what `measure.remedies` needs to know of a run."""
+    return Setup(
+        merges_fragments=merges_fragments(method),
+        without_waits=_without_waits(method),
+        is_mostly_frozen=size.is_mostly_frozen,
+    )
+
+
+def _without_waits(method: Method) -> str:
+    """Return the settings that spare the others a slow worker; empty if the method has them."""
     if merges_fragments(method):
         waits = {"waits": False} if getattr(method, "waits", None) else {}  # unset: by the quorum
-        changes = _changes(method, quorum=1, **waits)
-        return f"With {changes} nobody waits" if changes else shorten
-    advice = f"{shorten}, or use the preset `recommended`"
-    if _changes(method, local_steps="by_speed"):
-        advice += " or gasloc:local_steps=by_speed"
-    return advice
+        return _changes(method, quorum=1, **waits)
+    local_steps = getattr(method, "local_steps", None)
+    if local_steps == "by_speed":
+        return ""
+    return "local_steps=by_speed" if local_steps == "equal" else "gasloc:local_steps=by_speed"
 
 
 def for_slow_link(method: Method, exchange: RoundSeconds) -> str:
@@ -152,7 +157,7 @@ def traffic_line(
     total_bytes = num_workers * syncers * (up + down)
     if total_bytes >= _NOTABLE_BYTES:
         # A limit on the bandwidth keeps the codec and the outer step; a fixed interval would not.
-        line += ". To send less, which can raise the loss, give `gossamer start` a --rate"
+        line += ". To send less, which can raise the loss, limit the sites with --rate"
     return line
 
 
@@ -184,20 +189,10 @@ def for_merges(method: Method, size: ModelSize, load: Load, num_workers: int) ->
             spread += _choices(method, size, lambda up, down: share * excess(up, down))[:1]
         choices.insert(
             0,
-            f"{','.join(spread)} (a new run with `gossamer prepare --spread-syncers`, if the "
+            f"{','.join(spread)} (a new run with --spread-syncers, if the "
             f"sites' links are as fast as the syncer's)",
         )
     return ". ".join(filter(None, (first, _sentence(choices))))
-
-
-def for_cores(*, is_syncer: bool) -> str:
-    """Return the advice for a process whose arithmetic makes merges rare."""
-    if is_syncer:
-        return (
-            f"Give it up to {THREADS_MAX} free cores, or divide the model among more syncers "
-            f"(a new run with `gossamer prepare --spread-syncers`)"
-        )
-    return "Leave a core free for each of its ranks, as with fewer workers in its data loaders"
 
 
 def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float]) -> list[str]:

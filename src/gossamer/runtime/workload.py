@@ -3,9 +3,20 @@
 from __future__ import annotations
 
 from gossamer.measure.costs import Tally, Workload
+from gossamer.membership.protocol import ModelSize
 from gossamer.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL
 from gossamer.runtime.progress import Progress
 from gossamer.training.engine import Engine
+from gossamer.training.layout import ParameterLayout
+
+
+def model_size(layout: ParameterLayout) -> ModelSize:
+    """Return the size of a model's trained part."""
+    return ModelSize(
+        numel=layout.numel,
+        num_bytes=layout.numel * layout.dtype.itemsize,
+        is_mostly_frozen=layout.is_mostly_frozen,
+    )
 
 
 def recipe_workload(engine: Engine, share_done: float) -> Workload:
@@ -22,6 +33,7 @@ def recipe_workload(engine: Engine, share_done: float) -> Workload:
         planned_per_step=0 if training.tokens else step_examples,
         share_done=share_done,
         is_shared=training.tokens is not None,
+        batch_divisor=training.batch_divisor,
     )
 
 
@@ -38,6 +50,7 @@ def tally_of(
         stepping_s=max(0.0, progress.useful_s() + progress.discarded_s() + progress.lost_s),
         discarded_s=progress.discarded_s(),
         own_work_s=progress.own_work_s(),
+        pauses_s=progress.pauses.total_s(),
         bytes_sent=bytes_sent,
         transfer_s=transfer_s,
         sized_merges=sized_merges,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 
 from gossamer.measure.costs import RunCosts, SiteCosts, Tally
+from gossamer.runtime.remedies import setup_of
 from gossamer.runtime.workload import recipe_workload, tally_of
 from gossamer.sim.run_state import RunState
 
@@ -18,8 +19,9 @@ def costs_of(run: RunState, until_s: float, rounds_done: int) -> RunCosts:
         tally = tallies[worker]
         away_s = max(0.0, time_s - tally.alive_s)
         sites.append(SiteCosts(f"worker {worker}", time_s, stats.useful_s(), away_s, tally))
+    workload = recipe_workload(run.engine, min(1.0, rounds_done / run.num_rounds))
     return RunCosts(
-        recipe_workload(run.engine, min(1.0, rounds_done / run.num_rounds)),
+        workload.with_setup(setup_of(run.method, run.model_size())),
         sites,
         [tallies[syncer] for syncer in run.syncers],
         time_s=until_s,

@@ -401,18 +401,23 @@ class RunState:
         """Warn of a bottleneck or a mistake in a method, which may cause other warnings."""
         self.notify(code, text, is_advice=True)
 
-    def warn_of_bottlenecks(self) -> None:
-        """Say what holds the run back, once that is certain."""
+    def model_size(self) -> ModelSize:
+        """Return the size of the model that the clock is simulated for."""
         layout = self.engine.layout
         numel = max(1, round(layout.numel * self.size_scale))
         width = self._bytes_per_value or layout.dtype.itemsize
-        size = ModelSize(numel=numel, num_bytes=numel * width)
+        return ModelSize(
+            numel=numel, num_bytes=numel * width, is_mostly_frozen=layout.is_mostly_frozen
+        )
+
+    def warn_of_bottlenecks(self) -> None:
+        """Say what holds the run back, once that is certain."""
         sums = {w: self.stats[w].sums for w in sorted({*self.connected(), *self._just_finished()})}
         rates = partial(self.network.rates.take, self.loop.time_ns())
         for peer_id in (*sums, *self.syncers):
             spent = ArithmeticTime(total_s=self.stats[peer_id].arithmetic_s, at_s=self.loop.time())
             self._bottlenecks.arithmetic[peer_id] = spent
-        for line in self._bottlenecks.look(sums, rates, size):
+        for line in self._bottlenecks.look(sums, rates, self.model_size()):
             self.advise("bottleneck", line)
         warning = self._balance.look({worker: self.work[worker] for worker in sums})
         if warning:

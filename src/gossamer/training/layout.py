@@ -76,6 +76,11 @@ class ParameterLayout:
     slots: tuple[Slot, ...]
     frozen_bytes: int = field(default=0, compare=False)  # of the model's other parameters
 
+    @property
+    def is_mostly_frozen(self) -> bool:
+        """True if the model's other parameters take more memory than the trained ones."""
+        return self.frozen_bytes > self.numel * self.dtype.itemsize
+
     @classmethod
     def of(cls, model: nn.Module) -> ParameterLayout:
         """The layout of a model's trainable parameters.

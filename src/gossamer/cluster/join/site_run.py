@@ -1015,6 +1015,7 @@ class SiteRun(Registration):
                     loader_length=self._state.loader_length(),
                     has_own_data=self._has_own_data,
                     batch_growth=float(self._engine.setup.plan.batch_growth),
+                    batch_divisor=float(self._engine.setup.plan.batch_divisor),
                     can_divide_batch=self._division.would_gain_by_keep,
                     used_rates=lambda: self._program.rates.used,
                     on_step_offset=self._set_step_offset,

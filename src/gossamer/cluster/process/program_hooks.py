@@ -26,6 +26,7 @@ class ProgramHooks(NamedTuple):
     loader_length: int | None = None  # of a loader in `state=`
     has_own_data: bool = False  # see `Registration._has_own_data`
     batch_growth: float = 1.0  # see `StepPlan`
+    batch_divisor: float = 1.0  # likewise
     can_divide_batch: bool = False  # see `Workload`
     used_rates: Callable[[], tuple[UsedRate, ...]] = tuple
     on_step_offset: Callable[[int], None] = lambda _: None

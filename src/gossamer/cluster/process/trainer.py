@@ -418,9 +418,11 @@ class ThreadTrainer:
         training is to stop.
         """
         due = time.monotonic()
+        time_step = self._step_timer()
 
         def step() -> None:
             nonlocal due
+            time_step()
             self._progress.counter += 1
             self._progress.starting = False
             if self.stopping:
@@ -432,6 +434,24 @@ class ThreadTrainer:
                     raise Stopped
 
         return step
+
+    def _step_timer(self) -> Callable[[], None]:
+        """Return a callback that times each step of a user's loop, without its declared work."""
+        parts = self._parts
+        if parts is None or self._step_time_s:
+            return lambda: None
+        progress = self._progress
+        ended_s = 0.0
+        aside_s = progress.aside_s
+
+        def time_step() -> None:
+            nonlocal ended_s, aside_s
+            began_s = max(ended_s, parts.loop_began_s)
+            ended_s = time.monotonic()
+            progress.pauses.add_step(ended_s - began_s - (progress.aside_s - aside_s))
+            aside_s = progress.aside_s
+
+        return time_step
 
     async def _train(self, num_steps: int) -> TrainReport:
         steps = partial(self._engine.train, self._replica, num_steps, on_step=self._pacer())

@@ -65,7 +65,6 @@ from gossamer.membership.protocol import (
     Effort,
     Entry,
     LeaveCause,
-    ModelSize,
     OwnData,
     ProgressReport,
     SiteTime,
@@ -81,11 +80,12 @@ from gossamer.runtime.data_balance import DatasetSize, activity_with_work
 from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard.judge import is_guarded
 from gossamer.runtime.patience import Patience
+from gossamer.runtime.remedies import setup_of
 from gossamer.runtime.state_transfer import Donation, digest, share_start
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.runtime.worker import Worker
-from gossamer.runtime.workload import recipe_workload
+from gossamer.runtime.workload import model_size, recipe_workload
 from gossamer.training.engine import Engine
 from gossamer.training.trial_export import check_export
 from gossamer.utils.checkpoint_folders import remove
@@ -481,7 +481,6 @@ class WorkerProcess(Process, Worker):
 
     def _new_report(self, busy: Busy | None = None) -> ProgressReport:
         progress = self.progress
-        size = ModelSize(numel=self._replica.layout.numel, num_bytes=self._model_bytes)
         saves_if_signalled = self.handles_signals and self.shutdown.is_unsaved
         return ProgressReport(
             round_started=progress.round_started,
@@ -513,7 +512,7 @@ class WorkerProcess(Process, Worker):
             sums=progress.sums,
             arithmetic=progress.arithmetic(),
             update_norms=progress.update_norms,
-            size=size,
+            size=model_size(self._replica.layout),
             platform=self._platform,
             gpus=self._gpus,
             step_offset=self._step_offset,
@@ -527,7 +526,8 @@ class WorkerProcess(Process, Worker):
             return None
         tally = effort.tally
         step = self._replica.steps_completed
-        workload = self._workload()
+        setup = setup_of(self._method, model_size(self._replica.layout))
+        workload = self._workload().with_setup(setup)
         is_program = not isinstance(self._engine, Engine)
         if is_program and self.job.training.tokens is None:  # `num_samples` may count anything
             examples = (self._steps_here() or 0) * workload.step_examples

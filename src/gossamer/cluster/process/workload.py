@@ -26,9 +26,16 @@ def program_workload(
         step: the run's step, as this site knows it.
         share_done: of the rounds, or of a token budget.
     """
+    batch_divisor = max(1.0, program.batch_divisor)
     if training.tokens is not None:
         planned = training.tokens
-        return Workload(unit="samples", planned=planned, share_done=share_done, is_shared=True)
+        return Workload(
+            unit="samples",
+            planned=planned,
+            share_done=share_done,
+            is_shared=True,
+            batch_divisor=batch_divisor,
+        )
     position = program.position
     if position is None:
         return Workload(
@@ -37,6 +44,7 @@ def program_workload(
             step_examples=_relative_batch(training, site),
             planned_per_step=training.workers,
             share_done=share_done,
+            batch_divisor=batch_divisor,
         )
     data = position.data_plan
     steps = data.steps or run_steps
@@ -55,6 +63,7 @@ def program_workload(
         missing=position.missing * _place_size(data),
         surplus=max(1.0, program.batch_growth) if counts_steps else 1.0,
         can_divide=program.can_divide_batch,
+        batch_divisor=batch_divisor,
     )
 
 

@@ -76,7 +76,6 @@ class TurnSteps:
     on_step: Callable[[], None] = lambda: None
     goes_on: bool = False
     is_stopped: bool = False
-    began_s: float = 0.0
     num_done: int = 0
     num_samples: int = 0
     loss_sum: Tensor | float = 0.0
@@ -293,7 +292,7 @@ class UserEngine:
             if isinstance(request, Conclude | End):
                 return False
             if resumes_loop(request):
-                self._steps.began_s = time.monotonic()
+                self._handoff.status.loop_began_s = time.monotonic()
                 if self._steps.goes_on:
                     return True
                 self._end_turn()  # the method asks for more steps than a short last round has
@@ -564,7 +563,8 @@ class UserEngine:
         weights drift apart.
         """
         steps = self._steps
-        self._handoff.status.loop_s = time.monotonic() - steps.began_s
+        status = self._handoff.status
+        status.loop_s = time.monotonic() - status.loop_began_s
         num_samples = math.ceil(samples_of_ranks / self.setup.ranks_per_batch)
         self._loop_checks.check_samples(steps.num_done, num_samples)
         if self.steps_here == steps.num_done:  # the first turn; `_refresh` checks later ones

@@ -154,12 +154,13 @@ class LoopStatus:
 
     Attributes:
         steps_here: the steps that this process has done itself.
-        loop_s, copies_parameters: see `PartsEngine`.
+        loop_s, loop_began_s, copies_parameters: see `PartsEngine`.
         outcome: the worker's summary or error, which all ranks get at the same step.
     """
 
     steps_here: int = 0
     loop_s: float = 0.0
+    loop_began_s: float = 0.0
     copies_parameters: bool = True
     outcome: EndOfPart | None = None
 

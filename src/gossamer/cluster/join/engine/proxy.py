@@ -98,6 +98,10 @@ class EngineProxy:
         return self._handoff.status.loop_s
 
     @property
+    def loop_began_s(self) -> float:
+        return self._handoff.status.loop_began_s
+
+    @property
     def copies_parameters(self) -> bool:
         return self._handoff.status.copies_parameters
 

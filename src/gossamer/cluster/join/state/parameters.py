@@ -645,12 +645,12 @@ def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
             "`strategy=ModelParallelStrategy(lambda model, mesh: fully_shard(model, "
             'mesh=mesh["data_parallel"]), data_parallel_size=RANKS, tensor_parallel_size=1)`'
         )
-    layout = ParameterLayout(
-        tuple(
-            replace(slot, name=plain_name(slot.name), aliases=tuple(map(plain_name, slot.aliases)))
-            for slot in ParameterLayout.of(model).slots
-        )
+    wrapped = ParameterLayout.of(model)
+    slots = (
+        replace(slot, name=plain_name(slot.name), aliases=tuple(map(plain_name, slot.aliases)))
+        for slot in wrapped.slots
     )
+    layout = replace(wrapped, slots=tuple(slots))
     own_layout = repr(layout.fingerprint())
     first_layout = site.broadcast(lambda: {"layout": own_layout})["layout"]
     if site.sum([own_layout != first_layout])[0]:

@@ -1,0 +1,102 @@
+"""The table of what holds runs back and what helps, for warnings and for the verdict."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal, NamedTuple
+
+from gossamer.measure.costs import Setup
+from gossamer.utils.cores import THREADS_MAX
+
+Kind = Literal[
+    "undivided_batch",
+    "repeated_work",
+    "slow_site",
+    "slow_link",
+    "weight_transfers",
+    "busy_syncer",
+    "busy_worker",
+    "absence",
+    "lost_host",
+    "waiting",
+]
+
+
+class Facts(NamedTuple):
+    """What is known of a cause, and decides which remedies apply.
+
+    Args:
+        can_divide: see `Workload`.
+        awaited_speed: of a slow site that the others wait for, as a share of theirs.
+        shortfall: the factor by which the links are too slow for dense merges.
+        fitting: a sentence with the settings that `runtime.remedies` has computed for the links.
+    """
+
+    setup: Setup
+    can_divide: bool = False
+    awaited_speed: float | None = None
+    shortfall: float | None = None
+    fitting: str = ""
+
+
+class _Remedy(NamedTuple):
+    text: str  # with fields of `Facts`
+    applies: Callable[[Facts], object] = lambda _: True
+
+
+_FEWER_PARAMETERS = _Remedy(
+    "train fewer parameters, as with LoRA", lambda facts: not facts.setup.is_mostly_frozen
+)
+_REMEDIES: dict[Kind, tuple[_Remedy, ...]] = {
+    "undivided_batch": (
+        _Remedy("set train.global_batch=keep", lambda facts: facts.can_divide),
+        _Remedy("shorten the program's loop", lambda facts: not facts.can_divide),
+    ),
+    "repeated_work": (_Remedy("evaluate and save less often"),),
+    "slow_site": (
+        _Remedy(
+            "set {setup.without_waits}",
+            lambda facts: facts.awaited_speed and facts.setup.without_waits,
+        ),
+        _Remedy(
+            "give it {awaited_speed:.2g} times its batch (train.batch_sizes)",
+            lambda facts: facts.awaited_speed,
+        ),
+        _Remedy(
+            "use the preset `recommended`",
+            lambda facts: facts.awaited_speed and not facts.setup.merges_fragments,
+        ),
+        _Remedy("replace it by a faster machine"),
+    ),
+    "slow_link": (
+        _Remedy("use faster links", lambda facts: not facts.shortfall),
+        _Remedy(
+            "for dense merges use links about {shortfall:.0f} times as fast",
+            lambda facts: facts.shortfall,
+        ),
+        _Remedy(
+            "use the preset `recommended`, which trains while it sends",
+            lambda facts: not facts.setup.merges_fragments,
+        ),
+        _FEWER_PARAMETERS,
+    ),
+    "weight_transfers": (_Remedy("use faster links"), _FEWER_PARAMETERS),
+    "busy_syncer": (
+        _Remedy(f"give it up to {THREADS_MAX} free cores"),
+        _Remedy("divide the model among more syncers (a new run with --spread-syncers)"),
+    ),
+    "busy_worker": (
+        _Remedy("leave a core free for each of its ranks, as with fewer workers in its loaders"),
+    ),
+    "absence": (),
+    "lost_host": (_Remedy("put the most reliable host first in --hosts"),),
+    "waiting": (),
+}
+
+
+def remedy_for(kind: Kind, facts: Facts) -> str:
+    """Return the remedies for a cause that the run does not use yet, as a sentence; or ""."""
+    applying = [remedy for remedy in _REMEDIES[kind] if remedy.applies(facts)]
+    choices = ", or ".join(remedy.text.format_map(facts._asdict()) for remedy in applying)
+    sentence = choices[:1].upper() + choices[1:]
+    return ". ".join(filter(None, (sentence, facts.fitting)))

@@ -1,0 +1,105 @@
+"""The verdict's time alone, against the sum of the steps and evaluations of a program alone."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import pytest
+
+from gossamer.measure.costs import RunCosts, Setup, SiteCosts, Span, Tally, Workload
+from gossamer.measure.pauses import LoopPauses
+from gossamer.measure.verdict import verdict_of
+
+EPOCHS, EPOCH_EXAMPLES, BATCH, SITES = 3, 1600, 16, 2
+EXAMPLES = EPOCHS * EPOCH_EXAMPLES
+
+
+class Program(NamedTuple):
+    """The times of a loop; it evaluates `every` so many steps, or with 0 after each epoch."""
+
+    example_s: float = 0.01
+    fixed_s: float = 0.0
+    evaluation_s: float = 0.0
+    every: int = 0
+    declares: bool = False
+
+    def steps(self, sites: int, batch: int) -> list[tuple[float, float]]:
+        """Return the time of each step of one site, and of the evaluation before it."""
+        epoch_steps = EPOCH_EXAMPLES // (sites * batch)
+        step_s = self.fixed_s + batch * self.example_s
+        every = self.every or epoch_steps
+        numbers = range(1, EPOCHS * epoch_steps + 1)
+        return [(step_s, 0 if number % every else self.evaluation_s) for number in numbers]
+
+    def alone_s(self) -> float:
+        return sum(map(sum, self.steps(1, BATCH)))
+
+    def together(self, divisor: int = 1) -> RunCosts:
+        steps = self.steps(SITES, BATCH // divisor)
+        time_s = sum(map(sum, steps))
+        timed = [step[0] if self.declares else sum(step) for step in steps]
+        pauses = LoopPauses()
+        for seconds in timed:
+            pauses.add_step(seconds)
+        tally = Tally(
+            examples=EXAMPLES / SITES, examples_s=sum(timed), stepping_s=sum(timed),
+            alive_s=time_s, own_work_s=time_s - sum(timed), pauses_s=pauses.total_s(),
+        )  # fmt: skip
+        work = Workload(
+            unit="examples", planned=EXAMPLES, share_done=1, is_shared=True, batch_divisor=divisor
+        )
+        sites = [SiteCosts("a site", time_s, sum(timed), 0, tally)] * SITES
+        return RunCosts(work, sites, [], time_s, sum(timed) / time_s, is_finished=True)
+
+
+@pytest.mark.parametrize("divisor", [1, 2])
+@pytest.mark.parametrize("declares", [True, False])
+def test_evaluations_count_once(declares: bool, divisor: int) -> None:
+    verdict = verdict_of(Program(evaluation_s=10, declares=declares).together(divisor))
+    assert verdict.alone_s == pytest.approx(EXAMPLES * 0.01 + EPOCHS * 10)
+    assert verdict.cause == "repeated_work"
+
+
+@pytest.mark.parametrize("declares", [True, False])
+def test_a_range_runs_from_one_to_the_other_of_two_programs_that_look_alike(declares: bool) -> None:
+    base = Program(evaluation_s=10, declares=declares)
+    unfilled_gpu = base._replace(example_s=0, fixed_s=0.08)
+    by_steps = base._replace(every=50)
+    for short, long, divisor in ((unfilled_gpu, base, 2), (base, by_steps, 1)):
+        assert short.together(divisor) == long.together(divisor)
+        verdict = verdict_of(short.together(divisor))
+        assert verdict.alone_least_s == pytest.approx(short.alone_s())
+        assert verdict.alone_most_s == pytest.approx(long.alone_s())
+        assert "alone: between" in verdict.lines()[1]
+        assert max(map(len, verdict.lines())) <= 100
+
+
+def test_whole_batches_without_evaluations_need_no_range() -> None:
+    verdict = verdict_of(Program(example_s=0, fixed_s=0.1).together())
+    assert verdict.lines()[1].endswith("alone: about 30 s")
+
+
+def test_uneven_steps_are_no_pauses() -> None:
+    pauses = LoopPauses()
+    for seconds in [1, 0.5, 2.5, 1] * 32 + [0.001, 0.001, 0.001, 0.05] * 32:
+        pauses.add_step(seconds)
+    assert pauses.total_s() == 0
+
+
+def test_a_moved_run_has_the_launchers_time_and_all_its_examples() -> None:
+    run = Program().together()  # 24 s, and as much again before a move of 32 s
+    work = run.workload.model_copy(update={"planned": 2 * EXAMPLES})
+    verdict = verdict_of(run._replace(workload=work, is_whole=False, with_moves=Span(80, 160, 2)))
+    assert (verdict.time_s, verdict.is_whole, verdict.cause) == (80, True, "lost_host")
+    assert (verdict.alone_s, verdict.goodput) == pytest.approx((2 * Program().alone_s(), 48 / 80))
+    assert f"({32 / 80:.0%} of" in verdict.cost and "sent since the move" in verdict.lines()[0]
+
+
+@pytest.mark.parametrize("has_adapters", [True, False])
+def test_lora_is_advised_only_to_a_run_without_it(has_adapters: bool) -> None:
+    run = Program().together()
+    site = run.sites[0]
+    site = site._replace(tally=site.tally + Tally(sized_merges=1, shortfall_sum=5))
+    work = run.workload.with_setup(Setup(is_mostly_frozen=has_adapters))
+    remedy = verdict_of(run._replace(workload=work, sites=[site])).remedy
+    assert "5 times as fast" in remedy and ("LoRA" in remedy) != has_adapters
