@@ -49,6 +49,7 @@ def main() -> None:
     part = equal_fragments(layout, count_for_size(layout.numel))[0]
     anchor, weights = torch.zeros(layout.numel), torch.randn(part.numel)
     syncer, equal = new_syncer(layout.numel), [1.0] * SITES
+    residuals: dict[str, torch.Tensor] = {}
 
     def dense_site() -> torch.Tensor:
         answer = answers.encode_answer(anchor, part.slices, weights, DENSE.name)
@@ -57,7 +58,7 @@ def main() -> None:
         return answer
 
     def partial_site() -> torch.Tensor:
-        answer = partial_merge.encode_answer(anchor, part, weights, FORM)
+        answer = partial_merge.encode_answer(anchor, part, weights, FORM, residuals)
         merged, _ = partial_merge.merged_weights(anchor, part, answer)
         partial_merge.advance_anchor(anchor, part, merged, answer)
         return answer

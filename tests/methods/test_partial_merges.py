@@ -125,6 +125,32 @@ def test_sites_count_by_their_data_weights() -> None:
     assert first / (first + second) == pytest.approx(0.75, abs=0.03)
 
 
+class HalfFrozen(Slopes):
+    """A matrix of zeros and other values, a scattered half of which get no gradient."""
+
+    START = torch.randn(128, 128, generator=torch.Generator().manual_seed(0)).relu()
+    FROZEN = (START == 0) | (START.T > 1.5)
+
+    def build(self) -> Any:
+        layer = super().build()
+        layer.weight.data.copy_(self.START)
+        return layer
+
+    def loss(self, model: Any, batch: torch.Tensor) -> torch.Tensor:
+        return (model.weight * ~self.FROZEN).flatten() @ batch
+
+
+@pytest.mark.parametrize("link", ["50Mbit/s", "10Gbit/s"])
+def test_only_weights_with_a_gradient_change(link: str) -> None:
+    task = HalfFrozen(128 * 128)
+    method = gm.DecoupledDiLoCo(**SETTINGS | {"fragments": 2})
+    result = run(method, link, task=task, rounds=3, training=gm.Training(weight_decay=0))
+    has_changed = result.averaged["weight"] != task.START
+    assert not has_changed[task.FROZEN].any()
+    assert has_changed[~task.FROZEN].float().mean() > 0.4  # Adam's steps of two sites may cancel
+    assert total(result, "exact_updates") == 0
+
+
 def test_the_outer_momentum_goes_by_the_steps_of_a_sweep(monkeypatch) -> None:
     steps: list[int] = []
     take_step = UpdateSender.take_partial_step

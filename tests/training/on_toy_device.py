@@ -986,10 +986,11 @@ def test_a_learner_computes_factors_on_its_device() -> None:
     (part,) = equal_fragments(ParameterLayout.of(nn.Linear(90, 70)), 1)
 
     def merge(anchor: Tensor, weights: Tensor) -> Tensor:
-        answer = partial_merge.encode_answer(anchor, part, weights, PartialFormat(32, 3))
+        answer = partial_merge.encode_answer(anchor, part, weights, PartialFormat(32, 3), {})
         merged, _ = partial_merge.merged_weights(anchor, part, answer.cpu())
         change = partial_merge.advance_anchor(anchor, part, merged, answer)
         return torch.cat([anchor, change]).cpu()
 
     vectors = torch.randn(2, part.numel)
+    vectors[:, ::3] = 0  # for a mask
     assert torch.equal(merge(*vectors.to("toy")), merge(*vectors))

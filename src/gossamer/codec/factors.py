@@ -2,7 +2,6 @@
 
 Most of the effect of a weight matrix's change lies in a few directions. Power iteration finds them,
 as in PowerSGD (Vogels et al. 2019). The right factor is fitted to the left one as that is rounded.
-With the level 0, a row that has not changed, as in an embedding, stays as it is.
 
 Each direction has a scale from 0 to 255, times one power of two for the matrix. So decoding sums
 small integers, which gives the same bits in any order, on any device, and with TF32 or bf16 inputs.
@@ -42,17 +41,26 @@ def factor_bytes(rows: int, columns: int, rank: int) -> int:
     return 1 + rank + math.ceil(rank * (rows + columns) / DIGITS)
 
 
-def encode_factors(matrix: Tensor, rank: int, out: Tensor) -> Factors:
+def encode_factors(matrix: Tensor, rank: int, out: Tensor, free: Tensor | None = None) -> Factors:
     """Write the factors of an fp32 matrix to the bytes `out`, and return them as they are decoded.
 
     Raises `EncodingError` if a value is not finite, or too large.
+
+    Args:
+        free: 1 for the values that will get the product, and 0 for the others.
     """
+    if free is not None:
+        matrix = matrix * free
     left = _levels(_leading_directions(matrix, rank))
     gram = left @ left.T
     gram.diagonal().add_(_RIDGE)
     fitted = torch.linalg.inv_ex(gram).inverse @ (left @ matrix)
     right = _levels(fitted)
     scales = (fitted * right).sum(1) / right.abs().sum(1).clamp_(min=1)
+    if free is not None:
+        scales /= scales.max().clamp(min=2.0**_EXPONENT_LEAST)  # the fit squares them
+        masked_product = ((left.T * scales) @ right).mul_(free)
+        scales *= _best_multiple(masked_product, matrix)
     exponent = _exponent_for(float(scales.max()))
     scales.mul_(2.0**-exponent).round_()
     out[0] = exponent - _EXPONENT_LEAST
@@ -68,6 +76,15 @@ def decode_factors(payload: Tensor, rows: int, columns: int, rank: int) -> Facto
     digits = _levels_by_byte(payload.device).index_select(0, payload[1 + rank :].int())
     levels = digits.view(-1)[: rank * (rows + columns)].view(rank, -1)
     return Factors(levels[:, :rows] * scales[:, None], levels[:, rows:])
+
+
+def _best_multiple(product: Tensor, matrix: Tensor) -> Tensor:
+    """Return the multiple of a masked product that is closest to the matrix.
+
+    Without it, a merge of a matrix that is pruned to a tenth would go only a tenth of the way.
+    """
+    values = product.view(-1)
+    return (values @ matrix.view(-1)).clamp(min=0) / (values @ values).clamp(min=1)
 
 
 def _leading_directions(matrix: Tensor, rank: int) -> Tensor:

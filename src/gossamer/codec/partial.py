@@ -2,25 +2,36 @@
 
 Each matrix travels as two factors (`gossamer.codec.factors`). What they miss follows in `ternary`,
 one of `num_slices` slices in each payload, so that a *sweep* of that many payloads covers all
-values. The sender must keep what a payload lacks, and add it to its next.
+values. The sender must keep what a payload lacks, and add it to its next. Factors do not apply to
+the values in their matrix's mask (`gossamer.codec.masks`).
 
-Layout: the three numbers of the `PartialFormat`, then each tile's factors and dense values.
-A receiver knows a partial payload by its size.
+Layout: the three numbers of the `PartialFormat`, then each tile's factors and dense values, then
+the tiles' masks unless all are empty. A receiver knows a partial payload by its size.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
 from gossamer.codec.factors import Factors, decode_factors, encode_factors, factor_bytes
+from gossamer.codec.masks import (
+    NOTHING,
+    Matrix,
+    check_mask,
+    covered_by,
+    joined_masks,
+    narrowed,
+    split_masks,
+)
 from gossamer.codec.registry import codec_of
 from gossamer.codec.tiles import Tile, TileKind
 from gossamer.errors import EncodingError
@@ -31,6 +42,7 @@ SLICES_MAX = 255
 
 _REFERENCE_SIDE = 1024
 _FACTOR_SHARE = 0.7  # of a payload's bytes, at most
+_MASK_BYTES_LEAST = 128  # allowed even beside tiny factors
 SIZE_MAX = 2 / 3  # of a dense payload; a smaller saving is not worth the factors' CPU time
 
 
@@ -56,11 +68,16 @@ _HEADER_BYTES = len(PartialFormat._fields)
 
 @dataclass(frozen=True)
 class TileCodec:
-    """The encoding of one tile: factors of this `rank`, if any, and the values in `dense`."""
+    """The encoding of one tile: factors of this `rank`, if any, and the values in `dense`.
+
+    Args:
+        free: 1 for the values to which the factors apply, and 0 for the others; None for all.
+    """
 
     tile: Tile
     rank: int
     dense: slice
+    free: Tensor | None = None
 
     @classmethod
     def of(cls, tile: Tile, form: PartialFormat) -> TileCodec:
@@ -83,12 +100,36 @@ class TileCodec:
     def num_bytes(self) -> int:
         return self.factor_bytes + DENSE.num_bytes(self.num_dense)
 
+    def mask_for(self, masks: Sequence[bytes], base: Tensor, change: Tensor | None = None) -> bytes:
+        """Return a mask for the values that all `masks` cover, and whose `change` is zero.
+
+        Args:
+            base: the tile's global weights before the merge.
+        """
+        if not self.rank or NOTHING in masks:
+            return NOTHING
+        # A payload must stay smaller than a dense one.
+        saved_bytes = max(0, DENSE.num_bytes(self.tile.numel) - self.num_bytes)
+        bytes_max = min(max(self.num_bytes // 2, _MASK_BYTES_LEAST), saved_bytes // 2)
+        unchanged = None if change is None else self._on_host(change) == 0
+        return narrowed(masks, self._on_host(base), bytes_max, unchanged)
+
+    def masked(self, mask: bytes, base: Tensor) -> TileCodec:
+        """Return the codec whose factors leave out a mask's values, at these global weights."""
+        if mask == NOTHING:
+            return self
+        is_free = ~covered_by(mask, self._on_host(base))
+        return replace(self, free=torch.from_numpy(is_free.view(np.uint8)).to(base.device).float())
+
+    def _on_host(self, values: Tensor) -> Matrix:
+        return values.view(self.tile.rows, -1).float().cpu().numpy()
+
     def encode(self, values: Tensor, payload: Tensor) -> None:
         """Write the encoding of a tile's flat fp32 values to `payload`. Raises `EncodingError`."""
         rest = values[self.dense]
         if self.rank:
             matrix = values.view(self.tile.rows, -1)
-            factors = encode_factors(matrix, self.rank, payload[: self.factor_bytes])
+            factors = encode_factors(matrix, self.rank, payload[: self.factor_bytes], self.free)
             rest = rest - self._product_in_slice(factors)
         payload[self.factor_bytes :] = DENSE.encode(rest)
 
@@ -96,6 +137,8 @@ class TileCodec:
         first_row, skipped = divmod(self.dense.start, self.tile.columns)
         end_row = math.ceil(self.dense.stop / self.tile.columns)
         rows = factors.left[:, first_row:end_row].T @ factors.right
+        if self.free is not None:
+            rows *= self.free[first_row:end_row]
         return rows.view(-1)[skipped : skipped + self.num_dense]
 
     def decode(self, payload: Tensor, out: Tensor) -> Tensor:
@@ -103,7 +146,9 @@ class TileCodec:
         if self.rank:
             # Libraries differ in the signs of zeros, but no sum with a term of +0 is -0.
             left, right = (pad(factor, (0, 0, 0, 1)) for factor in self._factors(payload))
-            torch.mm(left.T, right, out=out.view(self.tile.rows, -1))
+            product = torch.mm(left.T, right, out=out.view(self.tile.rows, -1))
+            if self.free is not None:
+                product *= self.free
         else:
             out.zero_()
         out[self.dense].add_(self.dense_values(payload))
@@ -117,7 +162,13 @@ class TileCodec:
             return
         lefts, rights = zip(*map(self._factors, payloads), strict=True)
         scaled = [left * share for left, share in zip(lefts, shares, strict=True)]
-        out.view(self.tile.rows, -1).addmm_(torch.cat(scaled).T.to(out), torch.cat(rights).to(out))
+        left = torch.cat(scaled).T.to(out)
+        right = torch.cat(rights).to(out)
+        matrix = out.view(self.tile.rows, -1)
+        if self.free is None:
+            matrix.addmm_(left, right)
+        else:
+            matrix.addcmul_(left @ right, self.free)
 
     def dense_values(self, payload: Tensor) -> Tensor:
         """Return the values that a payload adds to its factors' product, in `dense`."""
@@ -143,25 +194,29 @@ class PartialCodec:
 
     @classmethod
     def of_payload(cls, tiles: tuple[Tile, ...], payload: Tensor) -> PartialCodec:
-        """Return a partial payload's codec. Raises `EncodingError` if it has another size."""
+        """Return a partial payload's codec. Raises `EncodingError` if it is too short."""
         if not is_partial(payload, sum(tile.numel for tile in tiles)):
             raise EncodingError(f"factors: got {payload.dtype} of shape {tuple(payload.shape)}")
         codec = cls(tiles, PartialFormat(*payload[:_HEADER_BYTES].tolist()))
-        if not codec.form.is_valid or payload.numel() != codec.num_bytes:
+        if not codec.form.is_valid or payload.numel() < codec.num_bytes:
             raise EncodingError(f"factors: {payload.numel()} bytes do not fit {codec.form}")
         return codec
 
-    def check_finite(self, payload: Tensor) -> None:
+    def check(self, payload: Tensor) -> None:
         """Raise `EncodingError` unless a payload decodes to finite values."""
         if not all(map(TileCodec.is_finite, self.of_tiles, self.split(payload))):
             raise EncodingError("factors: a value is not finite")
+        for tile, mask in zip(self.tiles, self.masks(payload), strict=True):
+            if mask != NOTHING:
+                check_mask(mask, tile.rows, tile.columns)
 
     @cached_property
     def of_tiles(self) -> list[TileCodec]:
         return [TileCodec.of(tile, self.form) for tile in self.tiles]
 
-    @property
+    @cached_property
     def num_bytes(self) -> int:
+        """The size of a payload without masks."""
         return _HEADER_BYTES + sum(codec.num_bytes for codec in self.of_tiles)
 
     def new_payload(self, device: torch.device) -> Tensor:
@@ -172,11 +227,34 @@ class PartialCodec:
 
     def body(self, payload: Tensor) -> Tensor:
         """Return the bytes of all tiles, as a view."""
-        return payload[_HEADER_BYTES:]
+        return payload[_HEADER_BYTES : self.num_bytes]
 
     def split(self, payload: Tensor) -> Sequence[Tensor]:
         """Return each tile's bytes, as views."""
         return torch.split(self.body(payload), [codec.num_bytes for codec in self.of_tiles])
+
+    def masks(self, payload: Tensor) -> list[bytes]:
+        """Return each tile's mask. Raises `EncodingError` if their sizes do not fit."""
+        if payload.numel() == self.num_bytes:
+            return [NOTHING] * len(self.tiles)
+        return masks_in(payload[self.num_bytes :], len(self.tiles))
+
+
+def with_masks(payload: Tensor, masks: Sequence[bytes]) -> Tensor:
+    """Return a new payload, completed by its tiles' masks."""
+    if not any(masks):
+        return payload
+    return torch.cat([payload, tensor_of_masks(masks).to(payload.device)])
+
+
+def tensor_of_masks(masks: Sequence[bytes]) -> Tensor:
+    """Return the masks of a vector's tiles as bytes on the host."""
+    return torch.from_numpy(np.frombuffer(joined_masks(masks), np.uint8).copy())
+
+
+def masks_in(joined: Tensor, num_tiles: int) -> list[bytes]:
+    """Undo `tensor_of_masks`. Raises `EncodingError`."""
+    return split_masks(joined.cpu().numpy().tobytes(), num_tiles)
 
 
 def has_partial_form(name: str) -> bool:

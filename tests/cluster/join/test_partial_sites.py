@@ -32,6 +32,7 @@ def test_sites_end_with_the_mean_of_their_steps(ranks, dtype, tmp_path: Path, mo
     monkeypatch.setattr(MessageSizes, "_dense_s", lambda *_: 1e4)
     monkeypatch.setattr("gossamer.cluster.join.joining.site_of", lambda site: site)
     slopes = torch.randn(2, SIDE, SIDE, generator=torch.Generator().manual_seed(0))
+    slopes[:, 100:130, :30] = 0
 
     def train(worker: int, site: Site) -> Tensor:
         weight = nn.Parameter(torch.zeros(SIDE, SIDE, dtype=dtype))
@@ -55,6 +56,7 @@ def test_sites_end_with_the_mean_of_their_steps(ranks, dtype, tmp_path: Path, mo
         first, *others = (loop.result() for loop in loops)
     assert merges.call_count >= 2
     assert all(torch.equal(first, other) for other in others)
+    assert not first[100:130, :30].any()
     # The last merge rounds twice, each time with 24 % of squared error, but it shortens nothing.
     assert first.dist(slopes.mean(0)) < 0.75 * slopes.mean(0).norm()
     shares = (first * slopes).mean((1, 2))

@@ -6,15 +6,17 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.codec.partial import PartialFormat
+from gossamer.codec.partial import PartialCodec, PartialFormat, with_masks
 from gossamer.comm.checks import checksum_of_runs
 from gossamer.comm.syncers.message_size import budget_for
 from gossamer.comm.syncers.outer_step import IntervalOuterStep, Occasion
 from gossamer.comm.syncers.partial_merge import (
     advance_anchor,
+    checked_codec,
     encode_answer,
     merge_answers,
     merged_weights,
+    tiles_in,
 )
 from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.fragments import equal_fragments
@@ -48,7 +50,7 @@ def test_sweeps_lead_all_to_the_weighted_mean(dtype: torch.dtype) -> None:
     learners = list(zip(anchors, weights, strict=True))
     for merge in range(30):
         form = PartialFormat(32, 3, merge % 3)
-        answers = [encode_answer(anchor, PART, own, form) for anchor, own in learners]
+        answers = [encode_answer(anchor, PART, own, form, {}) for anchor, own in learners]
         update = merge_answers(PART, answers, [0.25, 0.75], outer, error)
         for (anchor, own), answer in zip(learners, answers, strict=True):
             merged, checksum = merged_weights(anchor, PART, update)
@@ -60,7 +62,7 @@ def test_sweeps_lead_all_to_the_weighted_mean(dtype: torch.dtype) -> None:
 
 
 def test_only_the_slice_gets_nesterovs_momentum() -> None:
-    answer = encode_answer(torch.zeros(LAYOUT.numel), PART, normal(PART.numel, 1), FORM)
+    answer = encode_answer(torch.zeros(LAYOUT.numel), PART, normal(PART.numel, 1), FORM, {})
 
     def further_steps(momentum: float) -> Tensor:
         outer, error = outer_step(torch.zeros(LAYOUT.numel), momentum), torch.zeros(PART.numel)
@@ -75,16 +77,108 @@ def test_only_the_slice_gets_nesterovs_momentum() -> None:
     torch.testing.assert_close(both, first * (0.5 + 0.75) / 0.5)
 
 
+def test_thin_tensors_take_the_plain_mean_whatever_the_momentum() -> None:
+    (part,) = equal_fragments(ParameterLayout.of(nn.Linear(100, 80)), 1)
+    # Three levels hold the bias's changes of 1 and 5 up to half a percent.
+    anchor = torch.zeros(part.numel)
+    answers = [encode_answer(anchor, part, anchor + change, FORM, {}) for change in (1, 5)]
+    outer = outer_step(anchor.clone(), 0.9)
+    error = torch.zeros(part.numel)
+    for merges in 1, 2, 3:
+        merge_answers(part, answers, [0.75, 0.25], outer, error)
+        expected = merges * (0.75 * 1 + 0.25 * 5)
+        assert outer.weights[-80:].tolist() == pytest.approx([expected] * 80, rel=0.02)
+
+
+SIDE = 200
+(SQUARE,) = equal_fragments(ParameterLayout.of(nn.Linear(SIDE, SIDE, bias=False)), 1)
+START = normal(SIDE * SIDE, 0).view(SIDE, SIDE)
+CHANCE = normal(SIDE * SIDE, 1).view(SIDE, SIDE)
+FROZEN = {
+    "pruned": CHANCE < 1,
+    "rows and columns": (CHANCE[0] > 0) | (CHANCE[:, :1] > 0),
+    "a block": (CHANCE[0] > 0) & (torch.arange(SIDE)[:, None] < 90),
+    "large weights": (START.abs() > 1) & (CHANCE < 0.5),
+    "parts of some rows": (CHANCE[:, :1] > 1) & (CHANCE > 0),
+    "a few": CHANCE > 3.3,
+    "scattered": CHANCE > 0,
+}
+
+
+def after_merges(start: Tensor, changes: list[Tensor], forms: list[PartialFormat]) -> list[Tensor]:
+    """Return the global weights and each learner's, after merges of their changes of `SQUARE`."""
+    outer = outer_step(start.flatten().clone(), 0)
+    error = torch.zeros(SQUARE.numel, dtype=torch.bfloat16)
+    learners = [(start.flatten().clone(), (start + change).flatten(), {}) for change in changes]
+    for form in forms:
+        answers = [encode_answer(anchor, SQUARE, own, form, kept) for anchor, own, kept in learners]
+        update = merge_answers(SQUARE, answers, [0.5, 0.5], outer, error)
+        assert max(map(len, [update, *answers])) < 1.51 * plain_bytes(form)
+        for (anchor, own, _), answer in zip(learners, answers, strict=True):
+            weights, _ = merged_weights(anchor, SQUARE, update)
+            own.add_(advance_anchor(anchor, SQUARE, weights, answer))
+            assert torch.equal(anchor, outer.weights)
+    return [each.view(SIDE, SIDE) for each in (outer.weights, *(own for _, own, _ in learners))]
+
+
+def plain_bytes(form: PartialFormat) -> int:
+    return PartialCodec(tiles_in(SQUARE), form).num_bytes
+
+
+@pytest.mark.parametrize("kind", FROZEN)
+def test_values_that_no_site_changes_keep_their_bits(kind: str) -> None:
+    frozen = FROZEN[kind]
+    start = START * ~frozen if kind == "pruned" else START
+    changes = [normal(SIDE * SIDE, seed).view(SIDE, SIDE) * ~frozen / 100 for seed in (2, 3)]
+    changes[0][:20] = 0  # these must still get the other site's change
+    mean = sum(changes) / 2
+    for weights in after_merges(start, changes, [PartialFormat(32, 3, n % 3) for n in range(18)]):
+        assert torch.equal(weights[frozen], start[frozen])
+        assert (weights - start).dist(mean) < 0.1 * mean.norm()
+
+
+@pytest.mark.parametrize("kind", [kind for kind in FROZEN if kind != "scattered"])
+def test_factors_still_carry_the_other_values(kind: str) -> None:
+    frozen = FROZEN[kind]
+    start = START * ~frozen if kind == "pruned" else START
+    change = normal(SIDE, 2).outer(normal(SIDE, 3)) * ~frozen / 100
+    weights, *_ = after_merges(
+        start, [change, change], [PartialFormat(32, 100, n) for n in range(3)]
+    )
+    # The three slices alone would leave 97 %.
+    assert (weights - start - change).square().sum() < 0.35 * change.square().sum()
+
+
+def test_values_that_have_changed_once_need_no_mask() -> None:
+    anchor = START.flatten()
+    residuals: dict[str, Tensor] = {}
+    for unchanged, has_mask in ([7, 8], True), ([8, 9], True), ([7, 9], False), ([8], False):
+        weights = anchor + CHANCE.flatten().index_fill(0, torch.tensor(unchanged), 0)
+        answer = encode_answer(anchor, SQUARE, weights, FORM, residuals)
+        former = encode_answer(anchor, SQUARE, weights, FORM, None)
+        assert len(former) == plain_bytes(FORM)
+        assert torch.equal(answer, former) != has_mask
+
+
+@pytest.mark.parametrize("masks", [[b"abc"], [b"abcde" + bytes([255] * 9)], [b"", b"abcde"]])
+def test_a_damaged_mask_is_refused(masks: list[bytes]) -> None:
+    payload = encode_answer(START.flatten(), SQUARE, CHANCE.flatten(), FORM, None)
+    with pytest.raises(PayloadCorrupt, match="mask"):
+        checked_codec(SQUARE, with_masks(payload, masks))
+
+
 @pytest.mark.parametrize("ranks", [2, 5])
 def test_a_sites_ranks_get_the_bits_of_one_process(ranks: int) -> None:
     def merge(anchor: Tensor, weights: Tensor) -> list[object]:
-        answer = encode_answer(anchor, PART, gather(weights, PART.slices), FORM)
-        update = encode_answer(weights, PART, gather(anchor, PART.slices), FORM)
+        answer = encode_answer(anchor, PART, gather(weights, PART.slices), FORM, {})
+        update = encode_answer(weights, PART, gather(anchor, PART.slices), FORM, {})
         merged, checksum = merged_weights(anchor, PART, update)
         change = advance_anchor(anchor, PART, merged, answer)
         return [checksum, *(gathered(each).tolist() for each in (answer, change, anchor))]
 
     vectors = normal(LAYOUT.numel, 0), normal(LAYOUT.numel, 1)
+    for vector in vectors:
+        vector[: 97 * 331 : 3] = 0  # one matrix has a mask
     sizes = [slot.numel for slot in LAYOUT.slots]
     with shard_groups(ranks) as (group, *_):
         assert merge(*(sharded(group, each, sizes) for each in vectors)) == merge(*vectors)
@@ -103,7 +197,7 @@ def test_a_sites_ranks_get_the_bits_of_one_process(ranks: int) -> None:
 )
 def test_a_damaged_payload_changes_no_weights(damage) -> None:
     anchor = normal(LAYOUT.numel, 0)
-    payload = encode_answer(anchor, PART, normal(PART.numel, 1), FORM)
+    payload = encode_answer(anchor, PART, normal(PART.numel, 1), FORM, {})
     with pytest.raises(PayloadCorrupt):
         merged_weights(anchor, PART, damage(payload))
     assert torch.equal(anchor, normal(LAYOUT.numel, 0))

@@ -568,7 +568,8 @@ class DefaultLearner(Learner):
         began_s = self.ctx.stopwatch_s() if form else 0.0
         await spend_on(self.ctx, MergeWork.ENCODE, part.numel, form)
         if form is not None:
-            given = draft.anchor, part, draft.weights, form
+            residuals = None if is_before(self.rule.release, "0.10.0") else self.state.residuals
+            given = draft.anchor, part, draft.weights, form, residuals
             payload = await self.ctx.compute(partial_merge.encode_answer, *given)
             sent = payload
         elif self.ctx.encoding.keeps_error:

@@ -3,6 +3,10 @@
 A learner's three passes are those of `gossamer.comm.syncers.answers`. They need memory for one
 tile, and the syncer's pass for two on each thread. In a site each tile is the work of one rank, so
 payloads do not depend on the number of ranks.
+
+A value that no site has changed does not change. An answer's masks cover the values that are
+unchanged now, and that the learner's previous answer has covered. An update's masks cover those
+that all its answers do. So the masks of most matrices are soon empty, and then cost nothing.
 """
 
 from __future__ import annotations
@@ -10,14 +14,23 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import Any
+from itertools import compress
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from gossamer.codec.kernels import Runs
-from gossamer.codec.partial import PartialCodec, PartialFormat, TileCodec
+from gossamer.codec.masks import EVERYTHING, NOTHING
+from gossamer.codec.partial import (
+    PartialCodec,
+    PartialFormat,
+    TileCodec,
+    masks_in,
+    tensor_of_masks,
+    with_masks,
+)
 from gossamer.codec.tiles import Tile, TileKind, tiles_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.syncers.answers import memory_for_update, placement_of
@@ -42,6 +55,7 @@ from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
 
 _GOLDEN_RATIO = 0.618
+_MASKS = "masks."  # in `residuals`: those of a fragment's last partial answer
 
 
 def tiles_in(part: Fragment) -> tuple[Tile, ...]:
@@ -53,7 +67,7 @@ def checked_codec(part: Fragment, payload: Tensor) -> PartialCodec:
     """Return the codec of a peer's partial payload. Raises `PayloadCorrupt` if that is damaged."""
     try:
         codec = PartialCodec.of_payload(tiles_in(part), payload)
-        codec.check_finite(payload)
+        codec.check(payload)
     except EncodingError as error:
         raise PayloadCorrupt(str(error)) from None
     return codec
@@ -63,13 +77,36 @@ def checked_codec(part: Fragment, payload: Tensor) -> PartialCodec:
 
 
 @as_one_call
-def encode_answer(anchor: Tensor, part: Fragment, weights: Tensor, form: PartialFormat) -> Tensor:
-    """Encode a fragment's pseudo-gradient, its `anchor` less its `weights`."""
+def encode_answer(
+    anchor: Tensor,
+    part: Fragment,
+    weights: Tensor,
+    form: PartialFormat,
+    residuals: dict[str, Tensor] | None,
+) -> Tensor:
+    """Encode a fragment's pseudo-gradient, its `anchor` less its `weights`.
+
+    Args:
+        residuals: the learner's, which keep the masks for the next answer. None for a run that
+            began before 0.10.0, and so has no masks.
+    """
     codec = PartialCodec(tiles_in(part), form)
     payload = codec.new_payload(weights.device)
-    if not weights.is_meta:
-        _pass_over("encode", codec, payload, views_of(anchor, part.slices), weights)
-    return payload
+    if weights.is_meta:
+        return payload
+    name = f"{_MASKS}{part.index}"
+    if residuals is None:
+        earlier = [NOTHING] * len(codec.tiles)
+    elif name in residuals:
+        earlier = masks_in(gathered(residuals[name]), len(codec.tiles))
+    else:
+        earlier = [EVERYTHING] * len(codec.tiles)
+    masks = _pass_over(
+        "encode", codec, payload, views_of(anchor, part.slices), weights, masks=earlier
+    )
+    if residuals is not None:
+        residuals[name] = tensor_of_masks(masks).to(payload.device)
+    return with_masks(payload, masks)
 
 
 @as_one_call
@@ -80,7 +117,8 @@ def merged_weights(anchor: Tensor, part: Fragment, update: Tensor) -> tuple[Tens
     update = gathered(update)
     base = views_of(anchor, part.slices)
     merged = memory_for_update(anchor, base)
-    _pass_over("subtract", checked_codec(part, update), update, base, merged)
+    codec = checked_codec(part, update)
+    _pass_over("subtract", codec, update, base, merged, masks=codec.masks(update))
     return merged, checksum(merged)
 
 
@@ -91,59 +129,97 @@ def advance_anchor(anchor: Tensor, part: Fragment, merged: Tensor, answer: Tenso
     base = views_of(anchor, part.slices)
     if isinstance(anchor, ShardedTensor):  # exact weights may have arrived at any rank
         merged = placed(anchor.group, merged, placement_of(base))
-    _pass_over("advance", PartialCodec.of_payload(tiles_in(part), answer), answer, base, merged)
+    codec = PartialCodec.of_payload(tiles_in(part), answer)
+    _pass_over("advance", codec, answer, base, merged, masks=codec.masks(answer))
     return merged
 
 
-def _encode(codec: TileCodec, payload: Tensor, base: Tensor, weights: Tensor, room: Tensor) -> None:
-    codec.encode(torch.sub(base, weights, out=room), payload)
+class _TilePayload(NamedTuple):
+    """A tile's part of a payload."""
+
+    codec: TileCodec
+    body: Tensor
+    mask: bytes
 
 
-def _subtract(codec: TileCodec, update: Tensor, base: Tensor, out: Tensor, room: Tensor) -> None:
-    torch.sub(base, codec.decode(update, room), out=out)
+def _encode(answer: _TilePayload, base: Tensor, weights: Tensor, scratch: Tensor) -> bytes:
+    change = torch.sub(base, weights, out=scratch)
+    mask = answer.codec.mask_for([answer.mask], base, change)
+    answer.codec.masked(mask, base).encode(change, answer.body)
+    return mask
 
 
-def _advance(codec: TileCodec, answer: Tensor, base: Tensor, merged: Tensor, room: Tensor) -> None:
+def _subtract(update: _TilePayload, base: Tensor, out: Tensor, scratch: Tensor) -> bytes:
+    codec = update.codec.masked(update.mask, base)
+    torch.sub(base, codec.decode(update.body, scratch), out=out)
+    return update.mask
+
+
+def _advance(answer: _TilePayload, base: Tensor, merged: Tensor, scratch: Tensor) -> bytes:
+    codec = answer.codec.masked(answer.mask, base)
     for old, new in blocks_of(base, merged):
-        change = torch.sub(new, old, out=room[: len(new)])
+        change = torch.sub(new, old, out=scratch[: len(new)])
         old.copy_(new)
         new.copy_(change)
-    codec.add_products([answer], [1.0], merged)
-    merged[codec.dense].add_(codec.dense_values(answer))
+    codec.add_products([answer.body], [1.0], merged)
+    merged[codec.dense].add_(codec.dense_values(answer.body))
+    return answer.mask
 
 
 _PASSES = {"encode": _encode, "subtract": _subtract, "advance": _advance}
 
 
-def _pass_over(name: str, codec: PartialCodec, payload: Tensor, base: Runs, values: Tensor) -> None:
-    """Do one of `_PASSES` on all tiles, here or on a site's ranks."""
+def _pass_over(
+    name: str,
+    codec: PartialCodec,
+    payload: Tensor,
+    base: Runs,
+    values: Tensor,
+    *,
+    masks: list[bytes],
+) -> list[bytes]:
+    """Do one of `_PASSES` on all tiles, here or on a site's ranks; return the masks used."""
     body = codec.body(payload)
     if not isinstance(values, ShardedTensor):
-        _pass_here(name, codec.of_tiles, body, base, [values])
-        return
+        return _pass_here(name, codec.of_tiles, body, base, [values], masks=masks)
     owners = _owners(codec.tiles, values.placement)
     sizes = [each.num_bytes for each in codec.of_tiles]
     shards = placed(values.group, body, Placement.of(sizes, owners))
-    values.group.call(_pass_on_ranks, name, codec.tiles, codec.form, shards, base, values)
+    hex_masks = [mask.hex() for mask in masks]
+    by_rank = values.group.call(
+        _pass_on_ranks, name, codec.tiles, codec.form, hex_masks, shards, base, values
+    )
     if name == "encode":
         body.copy_(gathered(shards))
+    return [bytes.fromhex(by_rank[rank].pop(0)) for rank in owners]
 
 
-def _pass_here(name: str, codecs: list[TileCodec], body: Tensor, base: Runs, values: Runs) -> None:
+def _pass_here(
+    name: str,
+    codecs: list[TileCodec],
+    body: Tensor,
+    base: Runs,
+    values: Runs,
+    *,
+    masks: list[bytes],
+) -> list[bytes]:
     sizes = [codec.tile.numel for codec in codecs]
-    room = _new_room(values[0], sizes)
-    on_device = body.to(room.device)
-    payloads = torch.split(on_device, [codec.num_bytes for codec in codecs])
-    by_tile = zip(codecs, payloads, split_runs(base, sizes), split_runs(values, sizes), strict=True)
-    for codec, payload, base_runs, value_runs in by_tile:
+    scratch = _new_scratch(values[0], sizes)
+    on_device = body.to(scratch.device)
+    bodies = torch.split(on_device, [codec.num_bytes for codec in codecs])
+    payloads = map(_TilePayload, codecs, bodies, masks)
+    by_tile = zip(payloads, split_runs(base, sizes), split_runs(values, sizes), strict=True)
+    used = []
+    for payload, base_runs, value_runs in by_tile:
         with _contiguous(base_runs) as tile_base, _contiguous(value_runs) as tile_values:
-            _PASSES[name](codec, payload, tile_base, tile_values, room[: codec.tile.numel])
+            used.append(_PASSES[name](payload, tile_base, tile_values, scratch[: len(tile_base)]))
         beat()
     if name == "encode":
         body.copy_(on_device)
+    return used
 
 
-def _new_room(like: Tensor, sizes: Sequence[int]) -> Tensor:
+def _new_scratch(like: Tensor, sizes: Sequence[int]) -> Tensor:
     """Return fp32 memory for the largest tile, whose pages the next pass can use again."""
     return new_like(like.new_empty(()).expand(max(sizes, default=0)), torch.float32)
 
@@ -174,20 +250,24 @@ def _pass_on_ranks(  # noqa: PLR0917
     name: str,
     shapes: list[Any],
     form: list[int],
+    hex_masks: list[str],
     body: LocalShard,
     base: list[LocalShard],
     values: LocalShard,
-) -> None:
+) -> list[str]:
     codec = PartialCodec(tuple(map(Tile._make, shapes)), PartialFormat(*form))
     owners = _owners(codec.tiles, values.placement)
     target = Placement.of([tile.numel for tile in codec.tiles], owners)
-    own = [each for each, rank in zip(codec.of_tiles, owners, strict=True) if rank == group.rank]
+    own = [index for index, rank in enumerate(owners) if rank == group.rank]
+    codecs = [codec.of_tiles[index] for index in own]
+    masks = [bytes.fromhex(hex_masks[index]) for index in own]
     reads = name != "subtract"
     with (
         borrowed(group, [base], target, writes=name == "advance") as (base_runs,),
         borrowed(group, [[values]], target, reads=reads, writes=name != "encode") as (value_runs,),
     ):
-        _pass_here(name, own, body.local, base_runs, value_runs)
+        used = _pass_here(name, codecs, body.local, base_runs, value_runs, masks=masks)
+    return [mask.hex() for mask in used]
 
 
 # ----------------------------------------------------------------------------------------- a syncer
@@ -216,29 +296,41 @@ def merge_answers(
     errors = torch.split(error, sizes)
     updates = codec.split(update)
     answers_by_tile = list(zip(*map(codec.split, answers), strict=True))
-    plain = Coefficients(outer.values.outer_learning_rate)
-    rare = outer.coefficients()
+    masks_by_tile = list(zip(*map(codec.masks, answers), strict=True))
+    update_masks = [NOTHING] * len(sizes)
+    no_momentum = Coefficients(outer.values.outer_learning_rate)
+    with_momentum = outer.coefficients()
+    rates = [no_momentum.rate * share for share in shares]
     outer.clear_if_stale(part.slices)
 
+    def merge_tile(index: int, base: Tensor, step: Tensor, sent: Tensor) -> None:
+        tile_codec = codec.of_tiles[index]
+        given = answers_by_tile[index]
+        masks = masks_by_tile[index]
+        step.copy_(errors[index])
+        for mask in dict.fromkeys(masks):  # answers with the same mask take one pass
+            alike = [own == mask for own in masks]
+            bodies = list(compress(given, alike))
+            tile_codec.masked(mask, base).add_products(bodies, list(compress(rates, alike)), step)
+        mean = _dense_mean(tile_codec, given, shares)
+        rule = no_momentum if tile_codec.tile.kind == TileKind.THIN else with_momentum
+        _add_dense_step(step, tile_codec.dense, mean, rule, momentum[index])
+        update_masks[index] = tile_codec.mask_for(masks, base)
+        update_codec = tile_codec.masked(update_masks[index], base)
+        update_codec.encode(step, updates[index])
+        update_codec.decode(updates[index], sent)
+        _take_sent(base, errors[index], step, sent)
+
     def merge_tiles(indices: slice) -> None:
-        rooms = _new_room(error, sizes), _new_room(error, sizes)
+        scratches = _new_scratch(error, sizes), _new_scratch(error, sizes)
         for index in range(len(sizes))[indices]:
-            tile_codec = codec.of_tiles[index]
-            given = answers_by_tile[index]
-            step, sent = (room[: sizes[index]] for room in rooms)
-            step.copy_(errors[index])
-            tile_codec.add_products(given, [plain.rate * share for share in shares], step)
-            mean = _dense_mean(tile_codec, given, shares)
-            rule = plain if tile_codec.tile.kind == TileKind.THIN else rare
-            _add_dense_step(step, tile_codec.dense, mean, rule, momentum[index])
-            tile_codec.encode(step, updates[index])
-            tile_codec.decode(updates[index], sent)
-            with _contiguous(weights[index]) as values:
-                _take_sent(values, errors[index], step, sent)
+            step, sent = (scratch[: sizes[index]] for scratch in scratches)
+            with _contiguous(weights[index]) as base:
+                merge_tile(index, base, step, sent)
             beat()
 
     on_threads(merge_tiles, thread_shares(len(sizes)))
-    return update
+    return with_masks(update, update_masks)
 
 
 def _take_sent(weights: Tensor, error: Tensor, step: Tensor, sent: Tensor) -> None:
