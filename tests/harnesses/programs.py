@@ -258,9 +258,10 @@ class TellingProcess(WorkerProcess):
         self._events("completed", {"round": state.rounds_completed})  # and not saved yet
         await super()._boundary(ctx, state)
 
-    def _finish(self, state: MethodState) -> dict[str, Any]:
-        self.job.task._reach("finishing", state.rounds_completed)
-        return super()._finish(state)
+    def _commit(self) -> None:
+        super()._commit()
+        # The results are written by the same thread, and so after this.
+        self._thread.submit(self.job.task._reach, "finishing", self.progress.rounds_completed)
 
     def state_digest(self, state: MethodState) -> str | None:
         replica: Replica = self._replica

@@ -19,9 +19,9 @@ from unittest.mock import patch
 
 from torch import Tensor
 
+from gossamer.cluster.process.data_order import DataOrder
 from gossamer.cluster.process.last_round import reopening_offer
 from gossamer.cluster.process.position import DataPlan, Position
-from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import progress_of
 from gossamer.errors import check
@@ -218,14 +218,14 @@ class _Loop(SimTrainer):
 
 
 class _Site(SimWorker):
-    """A simulated process with the data order of a `UserWorkerProcess`."""
+    """A simulated process with the data order of a program's worker."""
 
     def __init__(self, programs: Programs, *args: Any) -> None:
         super().__init__(*args)
         self.programs, programs.run = programs, self._run
         self.in_data = Position(programs.data_plan, lambda told: told())
         self._client = _Client(self)
-        self._may_go_back = True
+        self._order = DataOrder(self.in_data, lambda: self._method, self._newest_view)
 
     @property
     def _entered(self) -> Entry:
@@ -264,12 +264,17 @@ class _Site(SimWorker):
         return ctx
 
     async def _run_method(self, state: MethodState) -> None:
-        await self._run_as_member(UserWorkerProcess._enter_order(self, self.in_data, state))
+        await self._run_as_member(
+            self._order.enter(
+                self._replica, state, self._entered, self._client, self.progress.count
+            )
+        )
         self.thread = _UserThread()
         repeating = asyncio.create_task(self.in_data.claims.repeat())
         try:
             await super()._run_method(state)
-            await UserWorkerProcess._check_data(self, self.in_data)
+            failure = await self._order.check_end(self._reopening_offer)
+            self.drift = self.drift or failure
             self.programs.is_spoilt |= bool(self.drift)
         finally:
             self.in_data.claims.is_closed = True
@@ -285,5 +290,5 @@ class _Site(SimWorker):
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         if state.rounds_completed >= ctx.num_rounds:
             self.programs.ended.add(self.peer_id)
-        await UserWorkerProcess._pass_boundary(self, self.in_data, ctx, state)
+        await self._order.pass_boundary(ctx, state, leaves=self._is_last(state))
         await super()._boundary(ctx, state)

@@ -227,6 +227,14 @@ class Work(Protocol):
         """Write the trained model to a worker's folder."""
 
 
+class WorkerJob(Work, Protocol):
+    """The job of a worker."""
+
+    @property
+    def shares_final_model(self) -> bool:
+        """Return whether the workers agree on one model at the end, and give it to late sites."""
+
+
 class SyncerWork(Work, Protocol):
     """The job of a syncer."""
 
@@ -283,6 +291,7 @@ class Job:
 
     result = FINAL  # what the trained model is called in a worker's folder
     starts_differ = False  # unless their libraries do; see `View.has_one_start`
+    shares_final_model = False  # a launcher or an export averages the workers' files
 
     @property
     def seed(self) -> int:

@@ -45,6 +45,7 @@ class Participant(ABC):
         self._out_of_sync: OutOfSync | None = None
         self._in_method = False
         self._was_evicted = False  # once, in this run
+        self._is_committed = False  # it writes its results, and cannot join again
 
     # --------------------------------------------------------------------------------- what differs
 
@@ -100,7 +101,7 @@ class Participant(ABC):
         self._view = None
         self._log = MemberLog(())
         self._out_of_sync = None
-        self._in_method = self._was_evicted = False
+        self._in_method = self._was_evicted = self._is_committed = False
 
     def on_evicted(self, error: OutOfSync, incarnation: int) -> None:
         """Note that the others continue without this process; `take_part` then joins again."""
@@ -175,6 +176,8 @@ class Participant(ABC):
                     await self._run_method(state)
                 return state
             except OutOfSync as error:
+                if self._is_committed:
+                    raise
                 self._in_method = False
                 self._was_evicted = True
                 self._emit("out_of_sync", dict(Rejoining(reason=str(error))))

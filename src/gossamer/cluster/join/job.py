@@ -110,6 +110,7 @@ class UserJob:
     result = "model"
     recipe = None
     starts_differ = True
+    shares_final_model = True
     step_time_s = 0.0
     tape = True
 

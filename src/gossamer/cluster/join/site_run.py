@@ -170,6 +170,7 @@ class SiteRun(Registration):
     _first_weights: tuple[Fingerprint, ...] = ()  # see `AfterLoop`
     _is_watched = False  # see `_watch_weights`
     _concludes = False  # a Trainer evaluates and saves after its last step
+    _best_metric: tuple[str, int] | None = None  # see `ProgramHooks`
     _compares_tokenizer = False  # a Trainer's must be equal at all sites
     _is_at_boundary = True  # no step has been done in this round
     _last_known: tuple[HeldOutLoss, ...] = ()  # rank 0's source of `held_out`
@@ -556,16 +557,16 @@ class SiteRun(Registration):
         position = self._position()
         is_far_from_end = self.steps_completed + 1 < _NEARLY_DONE * self.num_steps
         if process is not None:
-            process.ending.ends_all = self._has_asked_to_end
-            process.ending.loop = "ended"
+            process.early_end.ends_all = self._has_asked_to_end
+            process.early_end.loop = "ended"
             text = f"this loop has ended after {position}; waiting for the round's end"
             notify("loop_ended", text, severity="info")
         while self._engine.skip_turn():
-            has_ended_alone = process is not None and process.ending.loop == "ended alone"
+            has_ended_alone = process is not None and process.early_end.loop == "ended alone"
             if self._site.sum([has_ended_alone])[0]:
                 return
         self._raise_failure()
-        if is_far_from_end and process is not None and process.ending.is_unasked:
+        if is_far_from_end and process is not None and process.early_end.is_unasked:
             notify(
                 "loops_ended_early",
                 f"this loop has stopped after {position}, and the run has ended without the rest. "
@@ -723,7 +724,7 @@ class SiteRun(Registration):
             raise ConfigError("run.end_early is for a run under way, inside `with gm.join(...)`")
         self._has_asked_to_end = True
         if self._process is not None:
-            self._in_network_thread(self._process.ending.ask, str(reason))
+            self._in_network_thread(self._process.early_end.ask, str(reason))
 
     def _mean_of_sites(self, scheduler: int, step: int, value: float) -> float:
         """Return the sites' mean of a metric that the loop gives a scheduler on rank 0.
@@ -1025,6 +1026,7 @@ class SiteRun(Registration):
                     keep_frozen=proxy.keep_frozen,
                     write_template=work.write_template,
                     await_conclusion=proxy.await_conclusion if self._concludes else None,
+                    best_metric=lambda: self._best_metric,
                 ),
             )
             self._process = process

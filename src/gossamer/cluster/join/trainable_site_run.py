@@ -166,8 +166,7 @@ class TrainableSiteRun(SiteRun, TrainableRun):
 
     def name_best_metric(self, metric: tuple[str, int]) -> None:
         """Name the metric of `offer_weights`, with the sign that turns it into a score."""
-        if self._process is not None:
-            self._process.best_metric = metric
+        self._best_metric = metric
 
     def offer_weights(self, score: float) -> None:
         """Offer the model's present weights as the run's; those with the lowest score win."""

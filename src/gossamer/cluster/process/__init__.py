@@ -9,7 +9,9 @@ updates). A *program* is a user's own training loop under `gossamer.join`, as op
 - `user_worker`, `user_syncer`, `user_learners`: what differs for programs.
 - `state_source`, `shutdown`, `run_end`: a worker's initial state, exit at a signal, and results;
   `member` is their input.
-- `program_hooks`, `state_copies`, `final_exchanges`: further parts of a program's worker.
+- `ending`: the steps from a worker's last round to its results, with `final_exchanges` and
+  `late_sites`.
+- `program_hooks`, `state_copies`, `data_order`: further parts of a program's worker.
 - `stranding`, `last_round`: a run's end without a coordinator, and the resume after it.
 - `continuing`: the settings that have changed since a checkpoint.
 - `trainer`: training in a thread, outside the event loop.

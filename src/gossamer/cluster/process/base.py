@@ -12,7 +12,7 @@ import asyncio
 import logging
 import math
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
 from dataclasses import asdict
 from functools import partial
@@ -201,8 +201,8 @@ class Process(Participant):
         """Handle the end of a round (on a syncer, of a merge): save the method's state if due."""
 
     @abstractmethod
-    def _finish(self, state: MethodState) -> dict[str, Any]:
-        """Write the final results to this process's folder, and return the summary.
+    async def _finish(self, state: MethodState) -> dict[str, Any]:
+        """Return the summary, once the final results are in this process's folder.
 
         If the result is not valid, the summary's "failure" says why in one line. The process then
         ends with that error, and so does the coordinator.
@@ -345,8 +345,10 @@ class Process(Participant):
         if self._trainer is not None:
             self._trainer.stopping = True
 
-    async def _write_results(self, state: MethodState) -> dict[str, Any]:
-        return await self._in_thread("writing its results", self._finish, state)
+    def _commit(self) -> None:
+        """End the training for good, so that nothing in the background interrupts the results."""
+        self._is_committed = True
+        self._rates.emit(always=True)
 
     async def _run_tasks(self) -> dict[str, Any]:
         """Run the method beside the background tasks, write the results, and return the summary.
@@ -366,16 +368,8 @@ class Process(Participant):
             asyncio.create_task(self._log_rates(), name="rates"),
         ]
         try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            for task in done - {main}:
-                task.result()  # an error in the background ends the process
-            state = main.result()
-            if state is None:
-                if failure := self._newest_view().failure:  # its supervisor must not exit with 0
-                    report_outcome("spoilt", failure)
-                raise too_late(self._newest_view(), self.job, self.role, self.root)
-            self._rates.emit(always=True)
-            summary = await self._write_results(state)
+            state = await self._last_state(main, tasks)
+            summary = await self._finish(state)
             await self._report_finished(summary.get("failure") or "")
             return summary
         except asyncio.CancelledError as cancelled:
@@ -405,6 +399,21 @@ class Process(Participant):
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _last_state(
+        self, main: asyncio.Task[MethodState | None], tasks: Sequence[asyncio.Task[Any]]
+    ) -> MethodState:
+        """Wait for `main`, which is one of `tasks`. Raises `TooLate` if it has taken no part."""
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        if not self._is_committed:
+            for task in done - {main}:
+                task.result()  # an error in the background ends the process
+        state = await main
+        if state is None:
+            if failure := self._newest_view().failure:  # its supervisor must not exit with 0
+                report_outcome("spoilt", failure)
+            raise too_late(self._newest_view(), self.job, self.role, self.root)
+        return state
 
     def _effort(self) -> Effort | None:
         """Return this process's times and tally; None before its first round."""

@@ -36,3 +36,5 @@ class ProgramHooks(NamedTuple):
     keep_frozen: Callable[[Sequence[str]], None] | None = None  # see `share_start`
     write_template: Callable[[Path], None] | None = None
     await_conclusion: Callable[[dict[str, Any]], float | None] | None = None  # of a Trainer
+    best_metric: Callable[[], tuple[str, int] | None] = lambda: None
+    """Returns the name and sign (-1: higher is better) of a Trainer's best-model metric, if any."""

@@ -18,7 +18,7 @@ from gossamer.cluster.outcome import NOT_ARRIVED
 from gossamer.cluster.process.delivery import LateDelivery, ModelDelivery, report_undelivered
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.storage.remote import UrlCopy
-from gossamer.cluster.storage.results import read_summary
+from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.comm.context import MethodState
 from gossamer.errors import RunFailed, TooLate
 from gossamer.membership.protocol import Entry, Peer, Role, View
@@ -69,6 +69,18 @@ class Results:
         self._link: ProcessLink | None = None
         self.late_delivery: LateDelivery | None = None
         """Set by `deliver` if the coordinator waits for the program's end, which must end it."""
+
+    @property
+    def root(self) -> Path | None:
+        """The worker's folder, if it has one."""
+        return self._root
+
+    def write_summary(self, summary: dict[str, Any]) -> None:
+        """Write the summary, which completes the results, and start their upload."""
+        if self._root is not None:
+            write_summary(self._root, summary)
+        if self._copies is not None:
+            self._copies.push()
 
     def serve(self, link: ProcessLink, need_bytes: int) -> None:
         """Start serving the folder's model files to the coordinator, until `deliver` ends that."""

@@ -532,7 +532,11 @@ class SyncerProcess(Process):
             "blocked_time_s": 0.0,
         }
 
-    def _finish(self, state: MethodState) -> dict[str, Any]:
+    async def _finish(self, state: MethodState) -> dict[str, Any]:
+        self._commit()
+        return await self._in_thread("writing its results", self._write_summary, state)
+
+    def _write_summary(self, state: MethodState) -> dict[str, Any]:
         """Write the syncer's summary to its folder, and return it."""
         summary = {
             "schema_version": 1,

@@ -11,34 +11,25 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any
 
 from gossamer.cluster.outcome import report_outcome
 from gossamer.cluster.process import late_sites
-from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.cluster.process.delivery import LateDelivery
-from gossamer.cluster.process.evaluation import EVALUATION_S
-from gossamer.cluster.process.final_exchanges import FinalExchanges
-from gossamer.cluster.process.idling import warn_of_idling
-from gossamer.cluster.process.last_round import tolerated_examples
-from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.run_end import finished_workers
 from gossamer.cluster.process.state_copies import StateCopySender
-from gossamer.cluster.process.stranding import unless_stranded
 from gossamer.cluster.process.worker import CLOSE_GRACE_S, WorkerProcess
 from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.cluster.storage.remote import Home
-from gossamer.cluster.storage.results import read_final, read_summary, write_final, write_summary
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS
 from gossamer.comm.context import MethodState
-from gossamer.errors import OutOfSync, TooLate
+from gossamer.errors import TooLate
 from gossamer.events import cause_of_end
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import HeldOutLoss, View
-from gossamer.membership.resuming import REOPENS
 from gossamer.notices import notify, notify_once
 from gossamer.runtime.context import WorkerContext
 from gossamer.utils.run_files import worker_name
@@ -56,17 +47,6 @@ class UserWorkerProcess(WorkerProcess):
 
     _second_signal_note = ""
     _has_template = False  # the template for exports of checkpoints is in the folder
-    _may_go_back = True  # from the run's end, to train missing examples
-    best_metric: tuple[str, int] | None = None
-    """The name and sign (-1: higher is better) of a Trainer's best-model metric; None without."""
-
-    @property
-    def position(self) -> Position | None:
-        """Return the tracker of the program's step and position in the data.
-
-        It is None if the program has neither given the run's length nor prepared a loader.
-        """
-        return self._program.position
 
     @cached_property
     def _late_arrival(self) -> late_sites.LateArrival:
@@ -142,188 +122,19 @@ class UserWorkerProcess(WorkerProcess):
         delivery, self._results.late_delivery = self._results.late_delivery, None
         return delivery
 
-    def _final_exchanges(self) -> FinalExchanges:
-        assert self._ctx is not None
-        return FinalExchanges(self._member, self._ctx, self.root)
-
-    async def _serve_late_sites(self) -> None:
-        if not (self.drift or self._lost_data()):
-            assert self._ctx is not None
-            await late_sites.hand_out(self._member, self._ctx)
-
-    async def _train(self, state: MethodState) -> None:
-        tasks = []
-        repeats_end = state.rounds_completed >= self._last_round and self._is_end_settled()
-        method = self._method
-        if self.position is not None:
-            await self._run_as_member(self._enter_order(self.position, state))
-            tasks.append(asyncio.create_task(self.position.claims.repeat()))
-        elif method.num_syncers and method.ends_by_tokens and self.job.training.tokens is None:
-            watch = warn_of_idling(self._client, self.progress, state.rounds_completed)
-            tasks.append(asyncio.create_task(watch))
-        try:
-            await self._train_and_average(state)
-            await self._evaluator.await_pooled()
-            if self.position is not None and not repeats_end:
-                await self._check_data(self.position)
-            await self._run_final_exchange(self._keep_bounds())
-            if self._program.await_conclusion is None:
-                await self._serve_late_sites()
-        finally:
-            if self.position is not None:
-                self.position.claims.is_closed = True
-            for ended in [task for task in tasks if not task.cancel()]:
-                ended.result()
-
-    async def _run_final_exchange(self, exchange: Coroutine[Any, Any, None]) -> None:
-        """Run work after the last round that needs all sites. Raises `RunFailed` if it is stuck."""
-        async with unless_stranded(self._member, self._saver):
-            await self._run_as_member(exchange)
-
-    async def _check_data(self, position: Position) -> None:
-        """At the run's end, report the examples that the model lacks.
-
-        If they can still be trained, raises `OutOfSync` instead, so that the sites join again and
-        reopen the last round. That is tried once.
-        """
-        view = self._newest_view()
-        can_join_again = view.phase == "running" and not finished_workers(view)
-        can_go_back = self._may_go_back and can_join_again and self._reopening_offer() is not None
-        tolerated = tolerated_examples(position.data_plan, view)
-        if can_go_back and await position.lacks_more_than(tolerated):
-            self._may_go_back = False
-            notify("last_round_reopened", REOPENS)
-            raise OutOfSync(REOPENS)
-        failure = await position.check_coverage()
-        self.drift = self.drift or failure
-
-    async def _write_results(self, state: MethodState) -> dict[str, Any]:
-        """Write the final model and the summary, and return the summary.
-
-        Under a Trainer, then wait for its last evaluation, and agree with the other sites on the
-        best model.
-        """
-        earlier: dict[str, Any] = {}
-        if self.root and self._results.saved_average(self._member, state):
-            earlier = read_summary(self.root)
-        summary = await super()._write_results(state)
-        if self._program.await_conclusion is None or summary["failure"]:
-            return summary
-        if "best" in earlier:
-            summary["best"] = earlier["best"]
-        with self.progress.busy("the Trainer's last evaluation and save", EVALUATION_S):
-            score = await asyncio.to_thread(self._program.await_conclusion, summary)
-            self.progress.count()
-        if score is not None:
-            await self._run_final_exchange(self._share_best(state, score, summary))
-        if "best" in summary:
-            name, sign = self.best_metric or ("score", 1)
-            self._client.best_score = f"{name:.80} {sign * summary['best']['score']:.4g}"
-        await self._evaluator.await_pooled()
-        if pooled := self._client.held_out:
-            summary["held_out"] = pooled[-1].model_dump(exclude={"sites"})
-        if self.root is not None:
-            await self._in_thread("writing its results", write_summary, self.root, summary)
-        if self._copies is not None:
-            self._copies.push()
-        await self._serve_late_sites()
-        return summary
-
-    async def _share_best(self, state: MethodState, score: float, summary: dict[str, Any]) -> None:
-        """Make the best-scoring of the sites' models the run's result, and write it.
-
-        Without a `best_metric`, the result is the mean of the sites' models.
-        """
-        averages = self.best_metric is None
-        best = await self._final_exchanges().choose_best(score, self._settle, averages=averages)
-        if best is None:
-            return
-        await self._save_changed_model()
-        summary.update(await super()._write_results(state))
-        if not averages:
-            summary["best"] = best._asdict()
-
-    async def _keep_bounds(self) -> None:
-        program = self._program
-        projected, masks = await self._in_thread("reading its pruning masks", program.read_bounds)
-        project = partial(self._in_thread, "projecting the final model", program.project)
-        if await self._final_exchanges().keep_bounds(projected, project, masks):
-            await self._settle()
-            await self._save_changed_model()
-
-    async def _save_changed_model(self) -> None:
-        """Write the final weights file after the model has changed since the last checkpoint.
-
-        This is needed only without a final average, when that checkpoint would serve as the result.
-        """
-        if self.root is not None and not self._ends_with_average:
-            await self._in_thread("writing its results", write_final, self.root, self._replica)
-
-    async def _enter_order(self, position: Position, state: MethodState) -> None:
-        connect = partial(
-            DataClaims,
-            client=self._client,
-            view=self._newest_view,
-            members=lambda index: self._log.of_round(index).workers,
-            on_wait=self.progress.count,
-        )
-        entry = self._entered
-        is_own = entry.start == "checkpoint" and entry.donor is None
-        # Only the default rule tells the data order whether it has merged or discarded steps.
-        keeps = is_own and self._method.starts_from_syncers(len(position.data_plan.batching.sizes))
-        await position.enter(self._replica, state.rounds_completed, connect, keeps_unmerged=keeps)
-
-    async def _train_and_average(self, state: MethodState) -> None:
-        average = self._results.saved_average(self._member, state)
-        await super()._train(state)
-        if average is not None:
-            await self._in_thread("loading the final average", read_final, average, self._replica)
-        elif self._ends_with_average:
-            averaging = self._final_exchanges().average(
-                state, self.position, has_drifted=bool(self.drift)
-            )
-            await self._run_final_exchange(averaging)
-            await self._settle()
-            await self._run_as_member(self._evaluator.evaluate(self._last_round, is_own=False))
-
-    @property
-    def _ends_with_average(self) -> bool:
-        return not self._method.workers_agree or bool(self._replica.ema_shapes)
-
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
-        if self.position is not None:
-            await self._pass_boundary(self.position, ctx, state)
+        if self._order is not None:
+            await self._order.pass_boundary(ctx, state, leaves=self._is_last(state))
         await super()._boundary(ctx, state)
-        if self.ending.loop != "trains" and state.rounds_completed < ctx.num_rounds:
+        if self.early_end.loop != "trains" and state.rounds_completed < ctx.num_rounds:
             limit = state.rounds_completed
             if ctx.syncers:
                 # Learners do not reach their boundaries together, so those ahead get a round more.
                 limit = min(limit + 1, ctx.num_rounds)
             timeout_s = self.job.settings.keepalive_s
-            await self.ending.await_loops(self._client, self.peer_id, limit, timeout_s)
+            await self.early_end.await_loops(self._client, self.peer_id, limit, timeout_s)
         if state.rounds_completed < ctx.num_rounds and await self._ends_early(state):
             await self._measure(state.rounds_completed, is_end=True)
-
-    async def _pass_boundary(
-        self, position: Position, ctx: WorkerContext, state: MethodState
-    ) -> None:
-        """Record a completed round in the program's data position, before the checkpoint."""
-        leaves = self._is_last(state)
-        is_end = state.rounds_completed >= ctx.num_rounds
-        # Unmerged steps count as trained if the replicas are about to be averaged, or if the site
-        # has its own data, which resumes only from this checkpoint.
-        is_averaged = is_end and not self._method.starts_from_syncers(ctx.num_workers)
-        is_last = leaves or is_end
-        keeps = is_averaged or (is_last and not position.data_plan.shares_data)
-        view = self._newest_view()
-        await position.pass_boundary(
-            self._replica,
-            state.rounds_completed,
-            is_last=is_last,
-            unmerged=0 if keeps else self._method.unmerged_steps(state),
-            reaches_all=self._method.reaches_all,
-            all_leave={*view.running_workers()} <= {*view.leaving},
-        )
 
     def _snapshot(self, state: MethodState, left_out: Sequence[int]) -> Snapshot:
         snapshot = super()._snapshot(state, left_out)
@@ -388,7 +199,7 @@ class UserWorkerProcess(WorkerProcess):
 
     def _on_view(self, view: View) -> None:
         super()._on_view(view)
-        self.ending.on_view(view)
+        self.early_end.on_view(view)
 
     async def _ends_early(self, state: MethodState) -> bool:
         """Return whether the run stops early after this round, and if so make it the method's last.
@@ -396,11 +207,11 @@ class UserWorkerProcess(WorkerProcess):
         If an early stop was requested, this first waits for the coordinator's decision.
         """
         index = state.rounds_completed
-        await self.ending.hold(self._client, index)
+        await self.early_end.hold(self._client, index)
         end = self._newest_view().early_end
         earliest_end = 1 if self._method.num_syncers else self._last_round
         if end is None or index < earliest_end:
-            self.ending.next_boundary += 1
+            self.early_end.next_boundary += 1
             return False
         assert self._ctx is not None
         is_saved = not index or self._is_due(index)
@@ -410,7 +221,3 @@ class UserWorkerProcess(WorkerProcess):
         if not is_saved and self._is_due(index):
             await self._save(state, may_overlap=False)
         return True
-
-    def _remove_stale_result(self, state: MethodState) -> None:
-        if self._results.saved_average(self._member, state) is None:
-            super()._remove_stale_result(state)

@@ -3,7 +3,7 @@
 Its process joins the run, gets a training state, runs the method, and rejoins if necessary. At each
 *boundary* (the point between two rounds) it sends its state to joining workers, saves, reports and
 evaluates. With a large model it writes checkpoints while it trains (`cluster.process.saving`). Its
-helpers are in `state_source`, `shutdown` and `run_end`.
+helpers are in `state_source`, `shutdown` and `ending`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,14 +21,17 @@ from torch import Tensor
 
 from gossamer.cluster.changes import Changes, step_offset
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
-from gossamer.cluster.job import StatefulEngine, Work
+from gossamer.cluster.job import StatefulEngine, WorkerJob
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.outcome import is_launched, is_supervised, report_round, resuming_command
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
+from gossamer.cluster.process.data_order import DataOrder
 from gossamer.cluster.process.early_ending import EarlyEnding
+from gossamer.cluster.process.ending import Ending, ends_with_average, state_digest
 from gossamer.cluster.process.evaluation import Evaluator
+from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.last_round import reopening_offer
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.norm_board import StatusNormBoard
@@ -49,11 +52,10 @@ from gossamer.cluster.process.workload import program_workload
 from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
-from gossamer.cluster.storage.results import write_summary
 from gossamer.comm.context import MethodState
 from gossamer.comm.segments import EQUAL_WORK
-from gossamer.comm.state import shared_tensors
 from gossamer.comm.syncers.messages import RoundPassed
+from gossamer.comm.tasks import in_background
 from gossamer.errors import Interrupted, OutOfSync
 from gossamer.events import Boundary, Joined, SettingsChanged
 from gossamer.measure.costs import Workload
@@ -67,7 +69,6 @@ from gossamer.membership.protocol import (
     LeaveCause,
     OwnData,
     ProgressReport,
-    SiteTime,
     Status,
 )
 from gossamer.membership.records import Offer
@@ -81,16 +82,15 @@ from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard.judge import is_guarded
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.remedies import setup_of
-from gossamer.runtime.state_transfer import Donation, digest, share_start
+from gossamer.runtime.state_transfer import Donation, share_start
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.runtime.worker import Worker
 from gossamer.runtime.workload import model_size, recipe_workload
 from gossamer.training.engine import Engine
 from gossamer.training.trial_export import check_export
-from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.fingerprint import changes_line
-from gossamer.utils.run_files import FINAL, LAST_MERGE, REVISED, worker_name
+from gossamer.utils.run_files import worker_name
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports
@@ -115,6 +115,8 @@ class WorkerProcess(Process, Worker):
     handles_signals = False  # True in a user's program, whose signal handlers call `end_within`
     _second_signal_note = " (Ctrl-C again: at once)"
 
+    job: WorkerJob
+    _result: dict[str, Any]  # the summary, before the coordinator knows of the end
     _checkpoints: WorkerCheckpoints | None = None
     _saver: Saver | None = None  # of those checkpoints
     _evaluator: Evaluator  # of the method's present run
@@ -130,7 +132,7 @@ class WorkerProcess(Process, Worker):
 
     def __init__(
         self,
-        job: Work,
+        job: WorkerJob,
         link: ProcessLink,
         *,
         folder: Path | str | None = None,
@@ -147,9 +149,12 @@ class WorkerProcess(Process, Worker):
             check_export(self._engine)
         prints_progress = is_supervised() and not is_launched()
         self.show_progress = print_progress if prints_progress else None
-        self.ending = EarlyEnding(self.progress, self._newest_view)
+        self.early_end = EarlyEnding(self.progress, self._newest_view)
         program = program or ProgramHooks()
         self._program = program
+        self._order: DataOrder | None = None
+        if program.position is not None:
+            self._order = DataOrder(program.position, lambda: self._method, self._newest_view)
         self.notices = program.notices or self.notices
         self.shutdown = Shutdown(
             self.progress,
@@ -246,6 +251,8 @@ class WorkerProcess(Process, Worker):
             in_thread=self._in_thread,
             view=self._newest_view,
             eviction=lambda: self._out_of_sync,
+            unless_evicted=self._run_as_member,
+            settle=self._settle,
         )
         sent_bytes = self._syncers.remainder_bytes if hasattr(self, "_syncers") else 0
         self._syncers = SyncerLink(
@@ -488,7 +495,7 @@ class WorkerProcess(Process, Worker):
             progress=progress.counter,
             busy=busy,
             starting=progress.starting,
-            **self.ending.for_report(),
+            **self.early_end.for_report(),
             **progress.of_waiting(),
             **progress.of_failures(),
             unreached=self._transport.unreached,
@@ -583,7 +590,7 @@ class WorkerProcess(Process, Worker):
             step=self._replica.steps_completed,
             share=1.0 if self.summary else self._share_done(),
             loss=progress.loss,
-            goodput=self._goodput(),
+            goodput=self._member.goodput(),
             held_out=self._held_out,
             held_out_round=self._held_out_round,
             best_score=self._client.best_score,
@@ -621,10 +628,51 @@ class WorkerProcess(Process, Worker):
     # ------------------------------------------------------------------------------------------ run
 
     async def _run_method(self, state: MethodState) -> None:
-        """Run the training method, and meanwhile answer syncers that ask for the weights."""
+        """Train to the last round, and end the run."""
         assert self._ctx is not None
-        with serving_syncers(self._ctx, self._method, state):
+        ending = Ending(
+            member=self._member,
+            entry=self._entered,
+            ctx=self._ctx,
+            state=state,
+            program=self._program,
+            order=self._order,
+            evaluator=self._evaluator,
+            results=self._results,
+            saver=self._saver,
+            reopening_offer=self._reopening_offer,
+            is_settled=self._is_end_settled,
+            journal=self._journal,
+        )
+        with ExitStack() as training:
+
+            def commit() -> None:
+                training.close()
+                self._commit()
+
+            training.enter_context(serving_syncers(self._ctx, self._method, state))
+            await self._follow_data(state, training)
+            ending.prepare()
             await self._train(state)
+            self._result = await ending.run(self.drift, commit)
+
+    async def _finish(self, state: MethodState) -> dict[str, Any]:
+        return self._result
+
+    async def _follow_data(self, state: MethodState, training: ExitStack) -> None:
+        """Enter a program's data order; without one, warn if this site will idle at the end."""
+        method = self._method
+        waits_at_end = self.job.shares_final_model and method.num_syncers and method.ends_by_tokens
+        if self._order is not None:
+            await self._run_as_member(
+                self._order.enter(
+                    self._replica, state, self._entered, self._client, self.progress.count
+                )
+            )
+            training.enter_context(self._order.claiming())
+        elif waits_at_end and self.job.training.tokens is None:
+            watch = warn_of_idling(self._client, self.progress, state.rounds_completed)
+            training.enter_context(in_background(watch))
 
     async def _train(self, state: MethodState) -> None:
         self.progress.start_clock()
@@ -635,7 +683,6 @@ class WorkerProcess(Process, Worker):
         self._count_steps_from(state)
         self._note_start(state)
         assert self._ctx is not None
-        self._remove_stale_result(state)
         with self._taped(
             self._ctx,
             moments_of=self._source.moments_of,
@@ -676,14 +723,9 @@ class WorkerProcess(Process, Worker):
         if self._method.num_syncers or self.has_peers:
             self.progress.expect("exchange")
 
-    def _remove_stale_result(self, state: MethodState) -> None:
-        """Delete the final weights file, which is stale if a finished run is being extended."""
-        if self.root is not None:
-            (self.root / FINAL).unlink(missing_ok=True)
-
     def _new_context(self) -> WorkerContext:
         ctx = super()._new_context()
-        self.ending.next_boundary = 0
+        self.early_end.next_boundary = 0
         self._client.held_out = ()  # the run may have gone back
         self._evaluator = Evaluator(
             self._engine,
@@ -715,7 +757,7 @@ class WorkerProcess(Process, Worker):
         """
         index = state.rounds_completed
         view = self._newest_view()
-        may_end = self._is_last(state) or self.ending.is_possible
+        may_end = self._is_last(state) or self.early_end.is_possible
         is_kept = index >= self._last_round or self._is_due(index) or self._holds_copies
         return bool(may_end or is_kept or view.joining_workers())
 
@@ -781,7 +823,7 @@ class WorkerProcess(Process, Worker):
 
     def state_digest(self, state: MethodState) -> str | None:
         """Return a checksum of the parameters and the method's shared state, to compare workers."""
-        return digest([self._replica.parameters, *shared_tensors(state).values()])
+        return state_digest(self._replica, state)
 
     async def _event_digest(self, state: MethodState) -> str | None:
         """Return the checksum of the training state for an event; None if checksums are off."""
@@ -845,7 +887,7 @@ class WorkerProcess(Process, Worker):
             round=index,
             loss=progress.loss,
             utilization=progress.utilization(),
-            goodput=self._goodput(),
+            goodput=self._member.goodput(),
             digest=await self._event_digest(state),
             activity=activity and {**activity, "step": self._boundary_step},
             logged=self.logged.take(),
@@ -927,7 +969,7 @@ class WorkerProcess(Process, Worker):
 
     @property
     def _ends_with_average(self) -> bool:
-        return False
+        return ends_with_average(self.job, self._replica)
 
     @property
     def _last_round(self) -> int:
@@ -963,14 +1005,6 @@ class WorkerProcess(Process, Worker):
         if not examples or site_data is None:
             return DatasetSize(examples, self._program.loader_length)
         return DatasetSize(examples, examples / (site_data.batch * site_data.accumulate))
-
-    def _goodput(self) -> float | None:
-        """Return this site's goodput: the share of its time whose training reached the model.
-
-        The site's earlier processes, and the downtime between them, are included.
-        """
-        site_time = SiteTime(useful_s=self.progress.useful_s(), time_s=self.progress.elapsed_s())
-        return (self._client.answer.earlier + site_time).goodput
 
     def _report_boundary(self, fields: dict[str, Any]) -> None:
         """Emit the event for a round's end, once any pending checkpoint is on disk.
@@ -1043,55 +1077,3 @@ class WorkerProcess(Process, Worker):
                 "and one of them adds nothing. Give each its own part of the data, by its index "
                 "(with `gm.join`: `run.worker` of `run.num_workers`, known before `with`)",
             )
-
-    def _lost_data(self) -> str:
-        """Return the failure message about absent sites whose own data the final model lacks.
-
-        It is empty if there are none, or if they can still return.
-        """
-        view = self._newest_view()
-        ends_apart = self._method.num_syncers and not self._ends_with_average
-        if ends_apart and len(view.running_workers()) > 1:
-            return ""
-        return view.lost_data
-
-    def _finish(self, state: MethodState) -> dict[str, Any]:
-        """Write the results to the worker's folder, and return the summary."""
-        progress = self.progress
-        loss = progress.loss
-        if loss is None and self._journal is not None:  # it did no round itself
-            loss = self._journal.earlier_loss
-        summary: dict[str, Any] = {
-            "schema_version": 1,
-            "worker": self.worker,
-            "run_id": self.run_id,
-            "generation": self._entered.generation,
-            "left_out": list(self.left_out),
-            "method": self.job.method.name,
-            "rounds_completed": progress.rounds_completed,
-            "train_loss": loss,
-            "utilization": progress.utilization(),
-            "goodput": self._goodput(),
-        }
-        if shares := self.data_weights:
-            summary["data_weights"] = list(shares)
-        summary.update(progress.totals())
-        summary.update(progress.of_failures())
-        summary["failure"] = (
-            self.drift
-            or self._lost_data()
-            or self._results.earlier_failure(self._member, self._entered)
-        )
-        summary["digest"] = self.state_digest(state)
-        if pooled := self._client.held_out:
-            summary["held_out"] = pooled[-1].model_dump(exclude={"sites"})
-        if self.root is not None:
-            if self._results.has_revised(self._member, self._entered):
-                summary[REVISED] = True
-            else:
-                remove(self.root / LAST_MERGE)
-                self.job.write_model(self.root, self._replica, self._anchored(state))
-            write_summary(self.root, summary)
-            if self._copies is not None:
-                self._copies.push()
-        return summary

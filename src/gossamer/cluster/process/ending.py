@@ -1,0 +1,283 @@
+"""A worker's ending: from its last round to the model and the summary in its folder.
+
+`Ending.run` has the steps in their order. A recipe's worker only writes its own weights, which a
+launcher or an export averages. Programs continue with the model, so their workers agree on one.
+
+All sites, and all ranks of a site, take the steps in the same order, as most are collective.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.job import WorkerJob
+from gossamer.cluster.process import late_sites
+from gossamer.cluster.process.data_order import DataOrder
+from gossamer.cluster.process.evaluation import EVALUATION_S, Evaluator
+from gossamer.cluster.process.final_exchanges import FinalExchanges
+from gossamer.cluster.process.member import Member
+from gossamer.cluster.process.program_hooks import ProgramHooks
+from gossamer.cluster.process.run_end import Results
+from gossamer.cluster.process.saving import Saver
+from gossamer.cluster.process.stranding import unless_stranded
+from gossamer.cluster.storage.journal import Journal
+from gossamer.cluster.storage.results import read_final, read_summary, write_final
+from gossamer.comm.context import MethodState
+from gossamer.comm.state import shared_tensors
+from gossamer.membership.protocol import (
+    Entry,
+)
+from gossamer.membership.records import Offer
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.state_transfer import digest
+from gossamer.training.replica import Replica
+from gossamer.utils.checkpoint_folders import remove
+from gossamer.utils.run_files import FINAL, LAST_MERGE, REVISED
+
+_WRITING = "writing its results"
+
+
+@dataclass(eq=False, kw_only=True)
+class Ending:
+    """The end of one run of a worker's method. A worker that joins again gets a new one."""
+
+    member: Member
+    entry: Entry
+    ctx: WorkerContext
+    state: MethodState
+    program: ProgramHooks
+    order: DataOrder | None
+    evaluator: Evaluator
+    results: Results
+    saver: Saver | None
+    reopening_offer: Callable[[], Offer | None]
+    is_settled: Callable[[], bool]
+    journal: Journal | None
+    _failure: str | None = None
+    _saved_average: Path | None = None  # of an earlier process that has finished
+    _has_checked_data: bool = False  # an earlier process has, and its verdict stands
+
+    async def run(self, drift: str | None, commit: Callable[[], None]) -> dict[str, Any]:
+        """Make the run's final model, write it, and return the worker's summary.
+
+        The process then reports its end, closes its connections, and delivers the files
+        (`Results.deliver`), as it does after a stop.
+
+        Args:
+            drift: why the method has left this worker's model unsound, if it has.
+            commit: ends the worker's training for good. Until then, `OutOfSync` lets it join again.
+        """
+        self._failure = drift
+        has_trainer = self.program.await_conclusion is not None
+        if self.member.job.shares_final_model:
+            await self._average()
+            await self._check_data()
+            await self._restore_bounds()
+            if not has_trainer:
+                await self._serve_late_sites()
+        commit()
+        earlier_best = self._earlier_best()
+        summary = await self._write()
+        # A Trainer now evaluates the final model, and may prefer one of its checkpoints.
+        if has_trainer and not summary["failure"]:
+            summary.update(earlier_best)
+            await self._choose_best(summary)
+            await self._rewrite_summary(summary)
+            await self._serve_late_sites()
+        return summary
+
+    def prepare(self) -> None:
+        """Before training, keep an earlier result of this same end, and remove one of another."""
+        member = self.member
+        if member.job.shares_final_model and self.state.rounds_completed >= member.last_round:
+            self._has_checked_data = self.is_settled()
+            self._saved_average = self.results.saved_average(member, self.state)
+        if self._root is not None and self._saved_average is None:
+            (self._root / FINAL).unlink(missing_ok=True)
+
+    # ---------------------------------------------------------------------------------------- steps
+
+    async def _average(self) -> None:
+        """Give this worker the average of the sites' weights, if they differ, and evaluate it."""
+        member = self.member
+        if self._saved_average is not None:
+            load = partial(read_final, self._saved_average, self.ctx.replica)
+            await member.in_thread("loading the final average", load)
+        elif self._is_averaged:
+            averaging = self._exchanges().average(
+                self.state, self.program.position, has_drifted=bool(self._failure)
+            )
+            await self._with_all_sites(averaging)
+            await member.settle()
+            await member.unless_evicted(self.evaluator.evaluate(member.last_round, is_own=False))
+        await self.evaluator.await_pooled()
+
+    async def _check_data(self) -> None:
+        """Fail if the model lacks many examples; raise `OutOfSync` if they can be trained yet."""
+        if self.order is not None and not self._has_checked_data:
+            failure = await self.order.check_end(self.reopening_offer)
+            self._failure = self._failure or failure
+
+    async def _restore_bounds(self) -> None:
+        """Apply the loops' clamps and pruning masks to the final model."""
+        in_thread = self.member.in_thread
+
+        async def restore() -> None:
+            projected, masks = await in_thread(
+                "reading its pruning masks", self.program.read_bounds
+            )
+            project = partial(in_thread, "projecting the final model", self.program.project)
+            if await self._exchanges().keep_bounds(projected, project, masks):
+                await self.member.settle()
+                await self._save_changed_model()
+
+        await self._with_all_sites(restore())
+
+    async def _serve_late_sites(self) -> None:
+        """Send a sound model to the sites that still wait to join."""
+        if not (self._failure or self._lost_data()):
+            await late_sites.hand_out(self.member, self.ctx)
+
+    async def _write(self) -> dict[str, Any]:
+        """Write the model and the summary to the worker's folder, and return the summary."""
+        return await self.member.in_thread(_WRITING, self._write_files)
+
+    async def _choose_best(self, summary: dict[str, Any]) -> None:
+        """Wait for the Trainer's end, and share the model that it offers, if any."""
+        member = self.member
+        assert self.program.await_conclusion is not None
+        with member.progress.busy("the Trainer's last evaluation and save", EVALUATION_S):
+            score = await asyncio.to_thread(self.program.await_conclusion, summary)
+            member.progress.count()
+        if score is not None:
+            await self._with_all_sites(self._share_best(score, summary))
+        if "best" in summary:
+            name, sign = self.program.best_metric() or ("score", 1)
+            member.client.best_score = f"{name:.80} {sign * summary['best']['score']:.4g}"
+
+    async def _share_best(self, score: float, summary: dict[str, Any]) -> None:
+        """Make the best-scoring of the sites' models the run's result, and write it.
+
+        Without a best-model metric, the result is the mean of the sites' models.
+        """
+        averages = self.program.best_metric() is None
+        best = await self._exchanges().choose_best(score, self.member.settle, averages=averages)
+        if best is None:
+            return
+        await self._save_changed_model()
+        summary.update(await self._write())
+        if not averages:
+            summary["best"] = best._asdict()
+
+    async def _rewrite_summary(self, summary: dict[str, Any]) -> None:
+        """Write the summary again, with the Trainers' last evaluation."""
+        await self.evaluator.await_pooled()
+        summary.update(self._held_out())
+        await self.member.in_thread(_WRITING, self.results.write_summary, summary)
+
+    # -------------------------------------------------------------------------------------- helpers
+
+    @property
+    def _root(self) -> Path | None:
+        return self.results.root
+
+    @property
+    def _is_averaged(self) -> bool:
+        return ends_with_average(self.member.job, self.ctx.replica)
+
+    def _exchanges(self) -> FinalExchanges:
+        return FinalExchanges(self.member, self.ctx, self._root)
+
+    async def _with_all_sites(self, exchange: Coroutine[Any, Any, None]) -> None:
+        """Run work that needs all sites. Raises `RunFailed` if it is stuck."""
+        async with unless_stranded(self.member, self.saver):
+            await self.member.unless_evicted(exchange)
+
+    async def _save_changed_model(self) -> None:
+        """Write the final weights file after the model has changed since the last checkpoint.
+
+        This is needed only without a final average, when that checkpoint would serve as the result.
+        """
+        if self._root is not None and not self._is_averaged:
+            await self.member.in_thread(_WRITING, write_final, self._root, self.ctx.replica)
+
+    def _write_files(self) -> dict[str, Any]:
+        job = self.member.job
+        replica = self.ctx.replica
+        summary = self._summary()
+        if self.results.has_revised(self.member, self.entry):
+            summary[REVISED] = True
+        elif self._root is not None:
+            remove(self._root / LAST_MERGE)
+            anchored = job.method.anchored(self.state, replica.layout, job.training.workers)
+            job.write_model(self._root, replica, anchored)
+        self.results.write_summary(summary)
+        return summary
+
+    def _summary(self) -> dict[str, Any]:
+        member = self.member
+        progress = member.progress
+        loss = progress.loss
+        if loss is None and self.journal is not None:  # it did no round itself
+            loss = self.journal.earlier_loss
+        summary: dict[str, Any] = {
+            "schema_version": 1,
+            "worker": member.worker,
+            "run_id": member.run_id,
+            "generation": self.entry.generation,
+            "left_out": list(self.ctx.left_out),
+            "method": member.job.method.name,
+            "rounds_completed": progress.rounds_completed,
+            "train_loss": loss,
+            "utilization": progress.utilization(),
+            "goodput": member.goodput(),
+        }
+        if shares := member.view().data_weights:
+            summary["data_weights"] = list(shares)
+        summary.update(progress.totals())
+        summary.update(progress.of_failures())
+        summary["failure"] = (
+            self._failure or self._lost_data() or self.results.earlier_failure(member, self.entry)
+        )
+        summary["digest"] = state_digest(self.ctx.replica, self.state)
+        summary.update(self._held_out())
+        return summary
+
+    def _held_out(self) -> dict[str, Any]:
+        """Return the summary's entry for the newest pooled evaluation, if there is one."""
+        pooled = self.member.client.held_out
+        return {"held_out": pooled[-1].model_dump(exclude={"sites"})} if pooled else {}
+
+    def _earlier_best(self) -> dict[str, Any]:
+        """Return the summary's entry for the best model, if an earlier process has chosen it."""
+        if self._root is None or not self.results.saved_average(self.member, self.state):
+            return {}
+        earlier = read_summary(self._root)
+        return {"best": earlier["best"]} if "best" in earlier else {}
+
+    def _lost_data(self) -> str:
+        """Return the failure message about absent sites whose own data the final model lacks.
+
+        It is empty if there are none, or if they can still return.
+        """
+        view = self.member.view()
+        ends_apart = self.member.job.method.num_syncers and not self._is_averaged
+        if ends_apart and len(view.running_workers()) > 1:
+            return ""
+        return view.lost_data
+
+
+def ends_with_average(job: WorkerJob, replica: Replica) -> bool:
+    """Return whether the workers average their models after the last round."""
+    models_differ = not job.method.workers_agree or bool(replica.ema_shapes)
+    return job.shares_final_model and models_differ
+
+
+def state_digest(replica: Replica, state: MethodState) -> str | None:
+    """Return a checksum of the parameters and the method's shared state, to compare workers."""
+    return digest([replica.parameters, *shared_tensors(state).values()])
