@@ -154,10 +154,18 @@ class Part:
             return [3 * size for size in sizes]
         return [log_bytes(size) for size in sizes] if self.writing == "log8" else sizes
 
+    @property
+    def _payload_dtype(self) -> torch.dtype:
+        return {"exact": self.dtype, "bf16": torch.bfloat16}.get(self.writing, torch.uint8)
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of the part's payload."""
+        return sum(self._sizes()) * self._payload_dtype.itemsize
+
     def is_like(self, payload: Tensor) -> bool:
         """Return whether a payload has the shape and dtype of this part's."""
-        dtype = {"exact": self.dtype, "bf16": torch.bfloat16}.get(self.writing, torch.uint8)
-        return payload.shape == (sum(self._sizes()),) and payload.dtype is dtype
+        return payload.shape == (sum(self._sizes()),) and payload.dtype is self._payload_dtype
 
     def of(self, tensors: Mapping[str, Tensor]) -> Tensor:
         """Return the part's payload, in a tensor of its own in host memory; sharded if they are."""

@@ -64,6 +64,7 @@ class WeightTransfer:
         self.blocks = blocks
         self.confirmed_bytes = 0.0
         self._observer = observer
+        self._is_abandoned = False
         self._remedy = remedy
         self._now_s = asyncio.get_running_loop().time
         self._began_s = self._now_s()
@@ -80,6 +81,10 @@ class WeightTransfer:
     def expect(self, num_bytes: float) -> None:
         """Correct the size: so many bytes are still to come after the complete pieces."""
         self.num_bytes = self.confirmed_bytes + num_bytes * self._observer.size_scale
+
+    def abandon(self) -> None:
+        """Note that the transfer ends incomplete, although no error is raised."""
+        self._is_abandoned = True
 
     def seconds(self) -> float:
         """Return the time since the transfer began."""
@@ -103,7 +108,7 @@ class WeightTransfer:
         """Stop following the transfer, and say how it has ended if it was shown."""
         self._timer.cancel()
         if self._shown_s is not None:
-            outcome = "has finished" if is_complete else "has stopped"
+            outcome = "has finished" if is_complete and not self._is_abandoned else "has stopped"
             took = format_duration(self.seconds())
             self._say("transfer_ended", f"{outcome} {self.purpose} after {took}")
 

@@ -13,24 +13,21 @@ import asyncio
 import hashlib
 import json
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import partial
-from itertools import compress
 from types import MappingProxyType
 from typing import Any
 
-import safetensors.torch
 import torch
 from torch import Tensor
 
-from gossamer.comm.checks import checksum
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
+from gossamer.comm.differing import digest_of
 from gossamer.comm.manifest import PART_VALUES, Item, Part, Writing, parts_of
 from gossamer.comm.state import (
     below,
-    kept_from,
     kept_of,
     moments_of,
     shared_tensors,
@@ -41,16 +38,14 @@ from gossamer.comm.state import (
 )
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.errors import ConfigError, EncodingError, OutOfSync, PayloadCorrupt
+from gossamer.comm.transfers import announced
+from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.membership.spec import Moments
 from gossamer.runtime.identity.description import check_model
-from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
 from gossamer.sharding import gathered
-from gossamer.sharding.crc import crc32
 from gossamer.training.replica import Replica
 from gossamer.utils.pieces import host_pieces
 
-_START = Tag("start", 0)
 _HEADER = ("tensors", "state", "steps_completed", "learning_rate")
 _AHEAD = 1  # parts that are sent before the previous one has arrived
 _LARGEST_OTHER = 1 << 24  # values of a tensor that is larger than the model
@@ -180,17 +175,8 @@ async def accept(
             await ctx.compute(others[item.name].zero_)
     hasher = _Hasher()
     parts = parts_of(items, replica.layout.numel)
-    for number, part in enumerate(parts, start=1):
-        payload = await recv_until_delivered(ctx, donor, tag._replace(part=number))
-        if payload is None:
-            return None
-        if not part.is_like(payload):
-            raise PayloadCorrupt(f"worker {donor} sent another {part.slices[0][0]} than it said")
-        await ctx.compute(hasher.add, payload)
-        try:
-            await ctx.compute(part.put, payload, targets | others)
-        except EncodingError as error:
-            raise PayloadCorrupt(f"worker {donor}: {error}") from None
+    if not await _take_parts(ctx, donor, tag, parts, into=targets | others, hasher=hasher):
+        return None
     end = await recv_until_delivered(ctx, donor, tag._replace(part=len(parts) + 1))
     if end is None:
         return None
@@ -210,6 +196,36 @@ async def accept(
     if any(item.name in targets and item.writing != "exact" for item in items):
         state.note_rounded()
     return state
+
+
+async def _take_parts(
+    ctx: Context,
+    donor: int,
+    tag: Tag,
+    parts: Sequence[Part],
+    *,
+    into: Mapping[str, Tensor],
+    hasher: _Hasher,
+) -> bool:
+    """Receive a donation's parts into their tensors, and return whether all have come."""
+    purpose = f"fetching the state of worker {donor}"
+    with announced(ctx, purpose, sum(part.num_bytes for part in parts)) as transfer:
+        for number, part in enumerate(parts, start=1):
+            payload = await recv_until_delivered(ctx, donor, tag._replace(part=number))
+            if payload is None:
+                transfer.abandon()
+                return False
+            if not part.is_like(payload):
+                raise PayloadCorrupt(
+                    f"worker {donor} sent another {part.slices[0][0]} than it said"
+                )
+            await ctx.compute(hasher.add, payload)
+            try:
+                await ctx.compute(part.put, payload, into)
+            except EncodingError as error:
+                raise PayloadCorrupt(f"worker {donor}: {error}") from None
+            transfer.advance(part.num_bytes)
+    return True
 
 
 def _as_bytes(text: str) -> Tensor:
@@ -259,156 +275,6 @@ def _check_items(
         raise PayloadCorrupt(f"worker {donor} has a state that is larger than its model")
 
 
-KeepFrozen = Callable[[Sequence[str]], Awaitable[None]]
-"""Adds the frozen parameters of these names to `Replica.kept`, now and from now on."""
-
-
-async def share_start(
-    ctx: Context, workers: Sequence[int], keep_frozen: KeepFrozen | None = None
-) -> None:
-    """Give all `workers` of the first round the first one's parameters and buffers.
-
-    A seed is not enough: other versions of a library draw other weights from it. The first worker
-    sends a description of its model and a digest of each vector, and a vector only to workers whose
-    own differs. With `keep_frozen` it also sends small frozen parameters that differ; see
-    `identity.small_frozen`. Both sides then keep these, for checkpoints and joiners.
-
-    Raises `OutOfSync` where nothing comes, and `ConfigError` where the models differ.
-    """
-    replica = ctx.replica
-    first = workers[0]
-    tensors = [t for t in (replica.parameters, replica.buffers, replica.counters) if t.numel()]
-    own = []
-    for tensor in tensors:
-        hasher = _Hasher()
-        await ctx.compute(hasher.add, tensor)
-        own.append(hasher.digest())
-    if ctx.worker != first:
-        await _ask_for_start(ctx, first, tensors, own, takes_frozen=keep_frozen is not None)
-        return
-    is_alone = len(workers) == 1
-    if is_alone and keep_frozen is not None:
-        await keep_frozen(likely_to_differ(replica.model, replica.layout.numel))
-    head = _as_bytes(json.dumps({"model": replica.model, "digest": own}))
-    async with ctx.task_group() as tasks:  # nobody trains on them before it ends
-        for peer in workers[1:]:
-            tasks.start(_give_start(ctx, peer, head, tensors, keep_frozen))
-
-
-async def _ask_for_start(
-    ctx: Context,
-    first: int,
-    tensors: Sequence[Tensor],
-    digests: Sequence[str | None],
-    *,
-    takes_frozen: bool,
-) -> None:
-    """Compare this worker's initial values with the first worker's, and fetch those that differ.
-
-    The answer has a flag for each vector, and then the names of the wanted frozen parameters.
-    """
-    replica = ctx.replica
-    received = await recv_until_delivered(ctx, first, _START)
-    if received is None:
-        raise _no_start(first)
-    try:
-        given = json.loads(bytes(received.tolist()))
-        model = given["model"]
-        theirs = list(given["digest"])
-    except (KeyError, TypeError, ValueError) as error:
-        raise PayloadCorrupt(f"worker {first} has sent no initial weights: {error!r}") from None
-    wants = [False] * len(digests)
-    frozen: list[str] = []
-    try:
-        small = []
-        if takes_frozen:
-            small = small_differences(model, replica.model, replica.layout.numel)
-        check_model(model, replica.model, f"worker {first}", small)
-        wants = [[each] != theirs[i : i + 1] for i, each in enumerate(digests)]
-        frozen = small
-    finally:  # the first worker does not wait for one that is refused
-        names = "\n".join(frozen).encode()
-        answer = torch.tensor([*wants, *names], dtype=torch.uint8, device="cpu")
-        await send_until_delivered(ctx, first, _START._replace(phase=1), answer, CONTROL)
-    for part, piece in enumerate(_wanted_pieces(tensors, wants)):
-        await _take_start(ctx, first, part, piece)
-    if frozen:
-        await _take_frozen(ctx, first, frozen)
-
-
-def _wanted_pieces(tensors: Sequence[Tensor], wants: Sequence[int]) -> list[Tensor]:
-    return [piece for tensor in compress(tensors, wants) for piece in _pieces(tensor)]
-
-
-async def _give_start(
-    ctx: Context, peer: int, head: Tensor, tensors: Sequence[Tensor], keep_frozen: KeepFrozen | None
-) -> None:
-    """Send a peer the header of the initial values, and those that it asks for."""
-    if not await send_until_delivered(ctx, peer, _START, head, CONTROL):
-        return
-    received = await recv_until_delivered(ctx, peer, _START._replace(phase=1))
-    if received is None or not received.any():
-        return
-    answer = received.reshape(-1).to(torch.uint8).tolist()
-    for part, piece in enumerate(_wanted_pieces(tensors, answer)):
-        if not await send_until_delivered(ctx, peer, _START._replace(phase=2, part=part), piece):
-            return
-    frozen = bytes(answer[len(tensors) :]).decode(errors="replace").splitlines()
-    if frozen and keep_frozen is not None:
-        await keep_frozen(frozen)
-        payload = await ctx.compute(_kept_as_bytes, ctx.replica, frozen)
-        await send_until_delivered(ctx, peer, _START._replace(phase=3), payload)
-
-
-def _kept_as_bytes(replica: Replica, names: Sequence[str]) -> Tensor:
-    """Return some of a replica's kept tensors as a payload, in the safetensors format."""
-    chosen = {
-        name: gathered(tensor).to("cpu", copy=True).contiguous()
-        for name, tensor in replica.kept.items()
-        if name in names
-    }
-    return torch.frombuffer(bytearray(safetensors.torch.save(chosen)), dtype=torch.uint8)
-
-
-async def _take_frozen(ctx: Context, first: int, names: Sequence[str]) -> None:
-    """Receive the first worker's frozen parameters of these names into `Replica.kept`."""
-    replica = ctx.replica
-    received = await recv_until_delivered(ctx, first, _START._replace(phase=3))
-    if received is None:
-        raise _no_start(first)
-
-    def take() -> None:
-        try:
-            sent = safetensors.torch.load(gathered(received).cpu().numpy().tobytes())
-        except safetensors.SafetensorError as error:
-            raise PayloadCorrupt(f"worker {first} has sent no frozen weights: {error}") from None
-        if missing := [name for name in names if name not in sent]:
-            raise ConfigError(
-                f"worker {first} has another model: it cannot send its frozen {missing[0]!r}, "
-                f"which differs; set the same seed at all sites before building the model"
-            )
-        replica.kept = kept_from({f"kept.{name}": sent[name] for name in names}, replica)
-
-    await ctx.compute(take)
-
-
-async def _take_start(ctx: Context, first: int, part: int, tensor: Tensor) -> None:
-    received = await recv_until_delivered(ctx, first, _START._replace(phase=2, part=part))
-    if received is None:
-        raise _no_start(first)
-    if received.shape != tensor.shape or received.dtype != tensor.dtype:
-        raise ConfigError(
-            f"worker {first} has a model with {received.numel()} values of {received.dtype} where "
-            f"this one has {tensor.numel()} of {tensor.dtype}; all workers must build the same "
-            f"model"
-        )
-    await ctx.compute(tensor.copy_, received)
-
-
-def _no_start(first: int) -> OutOfSync:
-    return OutOfSync(f"the initial weights did not come from worker {first}")
-
-
 def digest(tensors: Sequence[Tensor]) -> str | None:
     """Return the tensors' blake2b digest in 32 hex digits; None for tensors without storage."""
     if any(tensor.is_meta for tensor in tensors):
@@ -442,7 +308,7 @@ class _Hasher:
         if tensor.is_meta:
             self._known = False
             return
-        self._hasher.update(f"{crc32(tensor):08x}{checksum(tensor):016x}".encode())
+        self._hasher.update(digest_of(tensor).encode())
 
     def digest(self) -> str | None:
         """Return the digest of the tensors added so far; None if one had no storage."""

@@ -24,19 +24,16 @@ from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.results import read_final, write_final
 from gossamer.cluster.storage.tensor_file import CLOSES, TemporaryTensors
-from gossamer.comm.context import Context, Round
+from gossamer.comm.differing import digests_of
 from gossamer.comm.manifest import Item, Writing, parts_of, round_as_sent_
 from gossamer.comm.state import check_state, state_tensors
-from gossamer.comm.tags import Tag
 from gossamer.errors import ConfigError, EncodingError
 from gossamer.methods.diloco import DiLoCoState
-from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.state_transfer import digest, share_start
+from gossamer.runtime.state_transfer import digest
 from gossamer.sharding import Placement, ShardedTensor, ShardGroup, gathered, placed
 from gossamer.sharding import group as group_module
 from gossamer.sharding.crc import crc32
 from gossamer.sharding.tensor import _own_bytes
-from gossamer.testing.workers import run_workers
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
 from gossamer.utils.heartbeat import beat, listening
@@ -295,25 +292,10 @@ def test_the_digest_of_a_state_is_taken_in_pieces(
     assert digest(tensors) == expected and max(gathers) == 4000
 
 
-def test_the_first_values_are_sent_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.runtime.state_transfer.PART_VALUES", 3)
-    lengths, dispatch = [], WorkerContext.send
-
-    def send(ctx: WorkerContext, dst: int, tag: Tag, payload: Tensor, *args: Any) -> Any:
-        if payload.is_floating_point():
-            lengths.append(len(payload))
-        return dispatch(ctx, dst, tag, payload, *args)
-
-    async def work(ctx: Context, round_: Round) -> Tensor:
-        values = torch.arange(float(ctx.replica.layout.numel))
-        ctx.replica.parameters.copy_(values.roll(2) if ctx.worker == 1 else values)  # equal sums
-        await share_start(ctx, [0, 1, 2])
-        return ctx.replica.parameters - values
-
-    monkeypatch.setattr(WorkerContext, "send", send)
-    differences = run_workers(3, work).results
-    assert not any(difference.any() for difference in differences.values())
-    assert max(lengths) == 3 < sum(lengths) == len(differences[0])  # only to worker 1
+def test_a_site_has_the_digests_of_a_single_process(sites: Sites) -> None:
+    values = torch.arange(9000.0)
+    pieces = [slice(0, 7), slice(7, 5000), slice(5000, 9000)]
+    assert digests_of(sharded(sites[3][0], values), pieces) == digests_of(values, pieces)
 
 
 # ------------------------------------------------------------------------------- final models

@@ -82,7 +82,8 @@ from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard.judge import is_guarded
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.remedies import setup_of
-from gossamer.runtime.state_transfer import Donation, share_start
+from gossamer.runtime.shared_start import share_start
+from gossamer.runtime.state_transfer import Donation
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.runtime.worker import Worker

@@ -1,0 +1,70 @@
+"""Three workers begin with the first one's weights, and receive only the tensors that differ."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import gossamer as gm
+from gossamer.comm.differing import tensor_pieces
+from gossamer.comm.syncers.messages import Weights
+from gossamer.runtime.shared_start import share_start
+from gossamer.tasks.toy import TinyMLP
+from gossamer.testing import run_workers
+from gossamer.training.layout import ParameterLayout
+
+SIZES = [slot.end - slot.offset for slot in ParameterLayout.of(TinyMLP().build()).slots]
+HEADER_BYTES = 8
+
+
+def started(change: Callable[[list[Tensor]], object], **given: Any) -> tuple[Any, list[str]]:
+    """Start with worker 1's tensors changed; return the ledger and the lines for the user."""
+    lines = []
+    first = torch.arange(float(sum(SIZES)))
+
+    async def work(ctx: Any, _: Any) -> Tensor:
+        transfers = ctx.transfers
+        transfers.observer = replace(transfers.observer, say=lambda _, text: lines.append(text))
+        ctx.replica.parameters.copy_(first)
+        if ctx.worker == 1:
+            change(list(ctx.replica.parameters.split(SIZES)))
+        await share_start(ctx, [0, 1, 2])
+        return ctx.replica.parameters.clone()
+
+    outcome = run_workers(3, work, task=TinyMLP(), **given)
+    assert all(torch.equal(outcome.results[worker], first) for worker in range(3))
+    return outcome.ledger, lines
+
+
+def test_only_the_tensor_that_differs_is_sent() -> None:
+    ledger, lines = started(lambda tensors: tensors[-2].copy_(tensors[-2].roll(2)))  # equal sums
+    assert ledger.total(kind=Weights.kind) == 4 * SIZES[-2] + HEADER_BYTES
+    assert not lines
+
+
+def test_a_long_start_names_the_seed_at_both_ends() -> None:
+    network = gm.Network(bandwidth="10Mbit/s", deadline=20)  # for 64 s
+    _, lines = started(torch._foreach_neg_, network=network, timing=gm.Timing(parameters=2e7))
+    advised = {line.partition(":")[0] for line in lines if "set the same seed" in line}
+    assert advised == {
+        "worker 0 is sending the run's first weights",
+        "worker 1 is fetching the run's first weights",
+    }
+
+
+def test_a_large_tensor_travels_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossamer.comm.differing.PIECE_VALUES", 3)
+    ledger, _ = started(torch._foreach_neg_)
+    num_pieces = sum(-(-size // 3) for size in SIZES)
+    assert ledger.total(kind=Weights.kind) == 4 * sum(SIZES) + HEADER_BYTES * num_pieces
+
+
+def test_very_many_tensors_share_their_pieces() -> None:
+    pieces = tensor_pieces(ParameterLayout.of(nn.ParameterList([*torch.ones(2500, 2)])))
+    assert len(pieces) <= 1024
+    assert [i for span in pieces for i in range(span.start, span.stop)] == list(range(5000))
