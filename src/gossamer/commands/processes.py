@@ -521,6 +521,7 @@ def connection_of(
         credentials=credentials,
         rate=sends_at,
         delay_s=delay_s,
+        is_played=recipe.run.play,
         proxy=proxy,
         data_port=checked_data_port(data_port, listen or cluster.listen, advertise),
     )

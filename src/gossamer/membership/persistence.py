@@ -202,6 +202,7 @@ def rebuild(
         record = records[peer.worker]
         record.address = peer.address
         record.machine = peer.machine
+        record.network = peer.network
         record.incarnation = peer.incarnation
         record.phase = peer.phase
         record.retired = peer.retired

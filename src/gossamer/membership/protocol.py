@@ -265,6 +265,7 @@ class JoinRequest(Message):
     rollbacks: tuple[Rollback, ...] = ()  # that its folder records
     own_data: OwnData = OwnData()
     machine: Short = ""  # the name of its site, for people
+    network: Short = ""  # the same for processes that share their network interfaces
     start_digest: Short = ""  # of the model that it has built from a recipe
     configuration: Annotated[str, Field(max_length=MAX_MESSAGE_BYTES // 2)]  # canonical JSON
     fingerprint: Identity
@@ -439,6 +440,7 @@ class Peer(Message):
     incarnation: Counter
     phase: Phase
     machine: Short = ""  # see `JoinRequest`
+    network: Short = ""  # likewise
     busy: Busy | None = None  # unless it is over within a moment
     retired: bool = False  # see `membership.retirement`
 
@@ -538,6 +540,13 @@ class View(Message):
     def peer(self, worker: int) -> Peer | None:
         """Return the process with this peer id; None if there has never been one."""
         return next((peer for peer in self.peers if peer.worker == worker), None)
+
+    def on_machine_of(self, worker: int) -> tuple[int, ...]:
+        """Return the peers that are known to share a process's machine, including itself."""
+        own = self.peer(worker)
+        if own is None or not own.network:
+            return ()
+        return tuple(peer.worker for peer in self.peers if peer.network == own.network)
 
     def running_workers(self) -> tuple[int, ...]:
         """Return the workers that take part, without syncers; sorted."""

@@ -74,6 +74,7 @@ class MemberRecord:
     refused_donor: int | None = None  # the donor that failed this joiner last
     retired: bool = False  # see `retirement`; its phase is "lost"
     machine: str = ""  # see `JoinRequest`
+    network: str = ""  # likewise
 
     retires_at_s: float | None = None
     attached: bool = False  # its watch stream is open
@@ -178,6 +179,7 @@ class MemberRecord:
             busy=self.busy if self.busy_told else None,
             retired=self.retired,
             machine=self.machine,
+            network=self.network,
         )
 
     def dump(self) -> dict[str, Any]:
@@ -187,6 +189,8 @@ class MemberRecord:
             values["retired"] = True
         if self.machine:
             values["machine"] = self.machine
+        if self.network:
+            values["network"] = self.network
         if self.kept:
             values["kept"] = [series.model_dump(mode="json") for series in self.kept]
         entry = None if self.entry is None else self.entry.model_dump(mode="json")

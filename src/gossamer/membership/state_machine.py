@@ -249,6 +249,7 @@ class Membership:
         fresh = MemberRecord(record.worker, record.role, cause=record.cause, reason=record.reason)
         fresh.address = request.address
         fresh.machine = request.machine
+        fresh.network = request.network
         fresh.nonce = request.nonce
         fresh.saving = request.saving
         fresh.incarnation = max(record.incarnation, self.base) + 1

@@ -20,6 +20,7 @@ from gossamer.comm.fetch import Fetcher, put_weights, serve
 from gossamer.comm.syncers.messages import M, Metadata
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.tasks import in_background
+from gossamer.comm.transfers import announced
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
 from gossamer.methods.base import Method
 from gossamer.runtime.context import WorkerContext
@@ -101,10 +102,14 @@ class SyncerStart:
         whole = SyncerShare.whole(layout.numel)
         share = method.syncer_share(layout, ctx.syncers.index(ctx.worker)) or whole
         local = (whole if len(vector) == layout.numel else share).local
-        for index, piece in enumerate(pieces_of(method, layout)):
-            if share.holds(piece):
-                weights = await self._ask(partial(Fetcher.fetch, fragment=index))
-                await ctx.compute(put_weights, vector, [*filter(None, map(local, piece))], weights)
+        num_bytes = share.numel * vector.dtype.itemsize
+        with announced(ctx, "fetching its first weights", num_bytes) as transfer:
+            for index, piece in enumerate(pieces_of(method, layout)):
+                if share.holds(piece):
+                    weights = await self._ask(partial(Fetcher.fetch, fragment=index))
+                    slices = [*filter(None, map(local, piece))]
+                    await ctx.compute(put_weights, vector, slices, weights)
+                    transfer.advance(weights.payload.nbytes)
 
     async def _ask(self, request: Callable[[Fetcher, int], Awaitable[M]]) -> M:
         ctx, seen = self._ctx, 0

@@ -146,6 +146,15 @@ def test_rates_and_delays_make_sense(rate: float, delay_s: float) -> None:
         GrpcTransport(0, "run", listen="127.0.0.1:0", credentials=None, rate=rate, delay_s=delay_s)
 
 
+@pytest.mark.parametrize("numel", [1 << 16, 1 << 21], ids=["in chunks", "pushed"])
+async def test_an_unlimited_message_passes_the_limit_of_neither_end(numel: int) -> None:
+    """At the limit it would take 40 minutes or more."""
+    payload = torch.arange(float(numel))
+    async with connected(rate=100.0, is_unlimited=lambda _: True) as (first, second):
+        first.send(1, Tag("any", 0), payload)
+        assert torch.equal(await asyncio.wait_for(second.recv(0, Tag("any", 0), 60), 60), payload)
+
+
 def waits_for_a_core_s() -> dict[str, float]:
     """Return how long each thread of this process has waited for a core; empty except on Linux."""
     waits = {}

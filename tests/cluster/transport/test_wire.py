@@ -142,7 +142,7 @@ def changed(offset: int, layout: str, value: int) -> bytes:
     [
         (changed(-6, ">I", 0x47455420), Reason.PROTOCOL),  # "GET "
         (changed(-2, ">H", 2), Reason.PROTOCOL),  # another version
-        (changed(0, ">B", 16), Reason.MALFORMED),  # an unknown flag
+        (changed(0, ">B", 32), Reason.MALFORMED),  # an unknown flag
         (changed(0, ">B", 4), Reason.MALFORMED),  # a letter without a note
         (changed(1, ">B", 0), Reason.MALFORMED),  # unknown dtypes
         (changed(1, ">B", 200), Reason.MALFORMED),

@@ -274,6 +274,7 @@ class Client:
         rollbacks: tuple[Rollback, ...] = (),
         start_digest: str = "",
         machine: str = "",
+        network: str = "",
         patience_s: float = 120.0,
     ) -> JoinReply:
         """Join the run; wait for the coordinator if it cannot be reached.
@@ -305,6 +306,7 @@ class Client:
             own_data=self.own_data,
             start_digest=start_digest,
             machine=machine,
+            network=network,
             configuration=canonical(configuration),
             fingerprint=fingerprint(configuration),
         )

@@ -198,6 +198,7 @@ class ProcessLink(LinkOptions):
         coordinator: its address, HOST:PORT.
         credentials: this process's certificate; None on loopback only.
         delay_s: the latency of a slow link to imitate.
+        is_played: `rate` too is that of a link to imitate, even to a process on this machine.
     """
 
     coordinator: str
@@ -206,6 +207,7 @@ class ProcessLink(LinkOptions):
     rate: float | None = None
     credentials: Credentials | None = None
     delay_s: float = 0.0
+    is_played: bool = False
 
 
 def connections_of(processes: int) -> int:

@@ -22,11 +22,12 @@ from typing import Any, ClassVar, TypeVar
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.client import Client, OtherRun
 from gossamer.cluster.job import StepEngine, Work, spec_of
-from gossamer.cluster.net.addresses import advertised, with_port_of
+from gossamer.cluster.net.addresses import advertised, network_id, with_port_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.outcome import RESTARTS, is_supervised, report_outcome, resuming_command
 from gossamer.cluster.process.continuing import method_in, task_in, with_defaults_of
+from gossamer.cluster.process.locality import is_unlimited
 from gossamer.cluster.process.logged import LoggedValues
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
@@ -48,7 +49,7 @@ from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.cluster.transport.copier import Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
-from gossamer.comm.context import MethodState
+from gossamer.comm.context import MethodState, Outgoing
 from gossamer.comm.rules import Rules
 from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
@@ -498,6 +499,7 @@ class Process(Participant):
             ranks=parameters.group if isinstance(parameters, ShardedTensor) else None,
             tunnels=self._tunnel_settings(),
             on_lost_letter=self.progress.count_failed_transfer,
+            is_unlimited=self._is_unlimited,
         )
         name = f"{self.role} {self.index}"
         self._rates = RateLog(self._transport, name, partial(self._emit, "rates"))
@@ -506,6 +508,11 @@ class Process(Participant):
         self._peers = Peers(self.peer_id, self._transport, self._tell_loss)
         bound = await self._transport.start()
         self._address = with_port_of(bound, advertise) or bound
+
+    def _is_unlimited(self, message: Outgoing) -> bool:
+        if self._view is None:
+            return False
+        return is_unlimited(self._view, self.peer_id, message, is_played=self._link.is_played)
 
     def _tell_loss(self, peer_id: int) -> None:
         peer = self._view.peer(peer_id) if self._view else None
@@ -661,6 +668,7 @@ class Process(Participant):
             left_out=offer.left_out,
             start_digest=self._start_digest,
             machine=self._machine,
+            network=network_id(),
             rollbacks=rollbacks,
         )
         for warning in reply.warnings:

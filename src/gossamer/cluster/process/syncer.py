@@ -344,9 +344,14 @@ class SyncerProcess(Process):
                 raise self._out_of_sync
             if self._newest_view().phase == "ended":
                 raise TooLate("the run has ended before this syncer had its model")
-            return self._newest_view().running_workers()
+            return self._local_learners() or self._newest_view().running_workers()
 
         return SyncerStart(self._new_context(), learners)
+
+    def _local_learners(self) -> tuple[int, ...]:
+        view = self._newest_view()
+        local = view.on_machine_of(self.peer_id)
+        return tuple(learner for learner in view.running_workers() if learner in local)
 
     def _end_method(self) -> None:
         self._transport.notify()  # a wait for learners has to see the eviction

@@ -13,6 +13,7 @@ Blocks do not wait for receipts, so the link stays full.
 
 from __future__ import annotations
 
+import os
 import struct
 from dataclasses import dataclass
 from functools import lru_cache
@@ -33,11 +34,23 @@ BLOCK_HEADER = struct.Struct(f">{ID_BYTES}sQIQ")
 RECEIPT = struct.Struct(">Q")
 
 _MAGIC = b"GPSH"
+_UNLIMITED = b"UNLTD"  # begins a token
 _MANIFEST = struct.Struct(f">4s{ID_BYTES}sQHI")  # magic, token, bytes under way, ranks, ranges
 _RANGE = struct.Struct(">QH")  # elements, rank
 _GRANT = struct.Struct(">QHH")  # room, connections, ports
 _PORT = struct.Struct(f">{ID_BYTES}sB")  # id, length of the address that follows
 _PACED_BLOCK_S = 0.01  # the duration of a block on a rate-limited link
+
+
+def new_token(header: Header) -> bytes:
+    """Return a payload's token. It shows `Header.is_unlimited`, as blocks have no such header."""
+    prefix = _UNLIMITED if header.is_unlimited else b""
+    return prefix + os.urandom(ID_BYTES - len(prefix))
+
+
+def is_unlimited(token: bytes) -> bool:
+    """Return whether the blocks with this token pass no rate limit."""
+    return token.startswith(_UNLIMITED)
 
 
 class BlockHeader(NamedTuple):
@@ -65,7 +78,7 @@ class Manifest:
     """A sender's description of a pushed payload.
 
     Args:
-        token: 16 random bytes that its blocks carry.
+        token: the `new_token` that its blocks carry.
         num_ranks: the size of the sender's site; 1 for a payload in a single process.
         lengths, ranks: the payload's elements, range by range, and the rank that has each range.
         bytes_under_way: the bytes in flight that keep the path to the receiver full, as the sender

@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import logging
 import math
-import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -23,7 +22,7 @@ from torch import Tensor
 
 from gossamer.cluster.net.addresses import reachable, split_address, with_port_of
 from gossamer.cluster.transport.arrivals import Destination, Progress
-from gossamer.cluster.transport.blocks import ROOM_BYTES, DataPort, Grant, Manifest
+from gossamer.cluster.transport.blocks import ROOM_BYTES, DataPort, Grant, Manifest, new_token
 from gossamer.cluster.transport.ends import LOOPBACK, DataEnds, memory_of
 from gossamer.cluster.transport.lane import OnPushed
 from gossamer.cluster.transport.pusher import Cut, cuts_of
@@ -31,7 +30,6 @@ from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.stream import Waiting
 from gossamer.cluster.transport.wire import (
     EAGER_BYTES,
-    ID_BYTES,
     Header,
     Reason,
     Refused,
@@ -138,9 +136,9 @@ class DataPath:
     def _is_large(self, header: Header, factor: float = 1) -> bool:
         return header.num_bytes > factor * self.ends.limits.chunked_max and not header.goes_first
 
-    def manifest(self, payload: Tensor, route: Route) -> Manifest:
+    def manifest(self, header: Header, payload: Tensor, route: Route) -> Manifest:
         """Return the manifest of a payload in host memory, with a new token."""
-        token = os.urandom(ID_BYTES)
+        token = new_token(header)
         return Manifest(token, 1, (payload.numel(),), (0,), self.bytes_under_way(route))
 
     def bytes_under_way(self, route: Route) -> int:

@@ -85,6 +85,7 @@ class GrpcTransport(Transport, Mail):
         dial: opens the connections of the data path.
         tunnels: lead to and from peers that cannot be dialled, after `open_tunnels`.
         on_lost_letter: called for each letter that has failed on its way; nobody waits for those.
+        is_unlimited: returns whether a message passes neither `rate` nor its receiver's.
 
     Raises `ConfigError` if plain text would leave this host. Call `start` first, and call all
     methods in the event loop's thread.
@@ -109,6 +110,7 @@ class GrpcTransport(Transport, Mail):
         dial: Dial = dial_tcp,
         tunnels: TunnelSettings | None = None,
         on_lost_letter: Callable[[], None] = lambda: None,
+        is_unlimited: Callable[[Outgoing], bool] = lambda message: False,
     ) -> None:
         if (rate is not None and not rate > 0) or not delay_s >= 0:
             raise ConfigError(f"rate is positive and delay at least 0, got {rate=}, {delay_s=}")
@@ -131,6 +133,7 @@ class GrpcTransport(Transport, Mail):
         self.letter_outbox = LetterOutbox(self._start_letter, self._note_lost_letter)
         self._on_lost_letter = on_lost_letter
         self._delay_s = delay_s
+        self._is_unlimited = is_unlimited
         self._up = RateLimiter(rate)
         self._down = RateLimiter(rate)
         self._peers: dict[int, Route] = {}
@@ -356,6 +359,7 @@ class GrpcTransport(Transport, Mail):
             message_id=os.urandom(ID_BYTES),
             sender_process_id=self.process_id,
             note=message.note,
+            is_unlimited=self._is_unlimited(message),
         )
 
     async def recv(self, src: int, tag: Tag, timeout_s: float) -> Tensor:

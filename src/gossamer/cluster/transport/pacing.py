@@ -33,6 +33,10 @@ class RateLimiter:
         self._last_use = float("-inf")
         self._lock = threading.Lock()
 
+    def unless(self, is_unlimited: bool) -> RateLimiter:
+        """Return this limiter, or one without a rate for an unlimited message."""
+        return RateLimiter(None) if is_unlimited else self
+
     def send(self, num_bytes: int, now: float) -> float:
         """Return when the last of `num_bytes` that are ready now will have left.
 

@@ -22,7 +22,7 @@ from functools import partial
 
 from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.net.sockets import Connection
-from gossamer.cluster.transport.blocks import block_bytes
+from gossamer.cluster.transport.blocks import block_bytes, is_unlimited
 from gossamer.cluster.transport.growth import ConnectionSearch
 from gossamer.cluster.transport.lane import Lane, Piece
 from gossamer.cluster.transport.pacing import RateLimiter
@@ -169,12 +169,12 @@ class Pool:
         windows = {lane: self._window_bytes(lane) for lane in self.lanes[: self._wanted]}
         free = [lane for lane in windows if lane.has_room(windows[lane])]
         free.sort(key=lambda lane: lane.unconfirmed_bytes / windows[lane])
-        limiter = self._uplink.limiter
         count = _BLOCKS_OF_WINDOW * min(self._wanted, 2)  # more let connections end together
         for lane in free:
             if not self._has_pieces():
                 break
             wanted = max(windows[lane] / count, _BLOCK_BYTES_LEAST)
+            limiter = self._uplink.limiter.unless(is_unlimited(self._queue[0].push.token))
             block = self._queue[0].cut(block_bytes(limiter.rate, wanted))
             if not self._queue[0].memory:
                 self._queue.popleft()

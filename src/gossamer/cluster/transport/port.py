@@ -18,6 +18,7 @@ from gossamer.cluster.transport.blocks import (
     HELLO,
     RECEIPT,
     block_bytes,
+    is_unlimited,
     parse_block_header,
 )
 from gossamer.cluster.transport.limits import Limits
@@ -162,8 +163,9 @@ class _BlockReader:
         self.connection.write(RECEIPT.pack(self.read_bytes))
 
     def _fill(self, memory: memoryview, slot: Slot | None) -> None:
-        is_paced = self.limiter.rate is not None
-        step = block_bytes(self.limiter.rate)
+        limiter = self.limiter.unless(slot is not None and is_unlimited(slot.block.token))
+        is_paced = limiter.rate is not None
+        step = block_bytes(limiter.rate)
         self.connection.await_bytes(min(len(memory), step), _GATHER_S)
         due_at = time.monotonic() + _RECEIPT_S
         filled = 0
@@ -173,7 +175,7 @@ class _BlockReader:
             now = time.monotonic()
             wait_s = 0.0
             if is_paced:
-                wait_s = self.limiter.receive(count, now) - now
+                wait_s = limiter.receive(count, now) - now
             if wait_s > 0:
                 if self.closed.wait(wait_s):
                     raise ConnectionError("the port is closed")

@@ -72,7 +72,7 @@ class PushWriter:
             if isinstance(payload, Copy):
                 payload = await payload.made(*stream.waiting)
             self._payload = payload
-            self._manifest = self._data_path.manifest(payload, self._route)
+            self._manifest = self._data_path.manifest(stream.header, payload, self._route)
         frame = pack_manifest(self._manifest)
         if len(frame) > FRAME_BYTES_MAX:
             why = f"{len(self._manifest.lengths)} ranges are too many to list"

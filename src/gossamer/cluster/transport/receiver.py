@@ -283,7 +283,8 @@ class Receiver:
             else:
                 self.data_path.note_chunks(attempt, self._label(attempt.sender))
                 connection = self._connections.setdefault(context.peer(), Meter())
-                await ChunkReader(end, entry, self.limiter, connection, was_held).read()
+                limiter = self.limiter.unless(attempt.is_unlimited)
+                await ChunkReader(end, entry, limiter, connection, was_held).read()
         finally:
             watchdog.stop()
         await asyncio.sleep(self.delay_s)

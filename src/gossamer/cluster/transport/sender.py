@@ -124,6 +124,7 @@ class Sending:
         self._after = tuple(after)
         self._payload: Tensor | Copy | None = payload
         self._control = header.goes_first
+        self._limiter = sender.limiter.unless(header.is_unlimited)
         self._is_bare = header.may_be_bare and isinstance(payload, Tensor) and not payload.item()
         self._writer = self._new_writer(is_pushed=sender.data_path.pushes(header, route))
         self._why_chunks: Refused | None = None  # of a push that has failed, until the peer answers
@@ -283,7 +284,7 @@ class Sending:
     def _new_writer(self, *, is_pushed: bool) -> Writer:
         if is_pushed:
             return PushWriter(self._route, self._sender.data_path)
-        return ChunkWriter(self._route, self._sender.limiter)
+        return ChunkWriter(self._route, self._limiter)
 
     def _start_over(self, failure: Refused) -> None:
         """Send a payload from its first byte, after a push has failed. Raises a final failure."""
@@ -342,7 +343,7 @@ class Sending:
         """Send a bare letter in one call, which costs both ends much less than a stream."""
         frame = pack_header(header)
         counters = self._sender.counters
-        self._sender.limiter.charge(len(frame), self._attempted_at)
+        self._limiter.charge(len(frame), self._attempted_at)
         method: aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(
             f"/{SERVICE}/{BARE}"
         )
@@ -463,7 +464,7 @@ class Sending:
     async def _put(self, call: aio.StreamStreamCall[bytes, bytes], frame: bytes) -> None:
         """Write a frame."""
         if self._control:
-            self._sender.limiter.charge(len(frame), asyncio.get_running_loop().time())
+            self._limiter.charge(len(frame), asyncio.get_running_loop().time())
         await call.write(frame)
         self._sender.counters.bytes_sent += len(frame)
 

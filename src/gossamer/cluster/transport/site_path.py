@@ -141,8 +141,8 @@ class SitePath(DataPath):
     def _is_large(self, header: Header, factor: float = 1) -> bool:
         return super()._is_large(header, min(factor, 1))  # chunks would pass through this process
 
-    def manifest(self, payload: Tensor, route: Route) -> Manifest:
-        manifest = super().manifest(payload, route)
+    def manifest(self, header: Header, payload: Tensor, route: Route) -> Manifest:
+        manifest = super().manifest(header, payload, route)
         if not isinstance(payload, ShardedTensor):
             return manifest
         lengths = payload.placement.lengths.tolist()

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from gossamer.cluster.transport.pacing import Watchdog
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.wire import Header, Reply
+from gossamer.comm.syncers.messages import Weights
 from gossamer.utils.throughput import MEASURED_BYTES_LEAST
 
 WAITS = b""  # an empty chunk: the sender is alive, but copies the payload or waits its turn
@@ -84,4 +85,6 @@ class ReceivingStream:
     @property
     def is_measured(self) -> bool:
         """Return whether the time that the payload takes says something about its link."""
+        if self.header.is_unlimited and self.header.tag.kind == Weights.kind:
+            return False  # other payloads of its sender may pass an imitated link
         return not self.header.goes_first and self.header.num_bytes >= MEASURED_BYTES_LEAST

@@ -37,7 +37,7 @@ from gossamer.errors import LinkFailed
 from gossamer.printing import printable
 from gossamer.utils.host_memory import returned_memory
 
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 HEADER_BYTES_MAX = 4096
 EAGER_BYTES = 1 << 20  # of one message, that may be sent before the receiver asks for them
 CHUNK_BYTES_MAX = 1 << 20
@@ -58,7 +58,8 @@ _CONTROL = 1
 _RETRY = 2
 _LETTER = 4
 _PUSHED = 8
-_FLAGS = _CONTROL | _RETRY | _LETTER | _PUSHED
+_UNLIMITED = 16
+_FLAGS = _CONTROL | _RETRY | _LETTER | _PUSHED | _UNLIMITED
 
 DTYPES: dict[int, torch.dtype] = {
     1: torch.float32,
@@ -153,6 +154,7 @@ class Header:
         note: the metadata of a letter (`comm.syncers.letters`), up to 255 numbers of 64 bits; None:
             a message.
         is_pushed: in this attempt the payload takes the data path (`pushed`).
+        is_unlimited: it stays within a machine, and passes no rate limit at either end.
     """
 
     run_id: str
@@ -168,6 +170,7 @@ class Header:
     retry: bool = False
     note: tuple[int, ...] | None = None
     is_pushed: bool = False
+    is_unlimited: bool = False
 
     @property
     def num_bytes(self) -> int:
@@ -205,6 +208,8 @@ def pack_header(header: Header) -> bytes:
         flags |= _LETTER
     if header.is_pushed:
         flags |= _PUSHED
+    if header.is_unlimited:
+        flags |= _UNLIMITED
     try:
         body = _START.pack(_MAGIC, PROTOCOL_VERSION) + _FIXED.pack(
             flags,
@@ -278,6 +283,7 @@ def parse_header(frame: bytes) -> Header:
         retry=bool(flags & _RETRY),
         note=note,
         is_pushed=bool(flags & _PUSHED),
+        is_unlimited=bool(flags & _UNLIMITED),
     )
     if header.num_bytes != num_bytes:
         raise Refused(
