@@ -14,16 +14,21 @@ from torch import Tensor
 
 from gossamer.cluster.settings import USER_TASK
 from gossamer.cluster.storage.results import write_final
+from gossamer.measure.costs import Tally, Workload
+from gossamer.membership.protocol import OwnData, View
 from gossamer.membership.settings import Interval
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.methods.base import Method, training_of
 from gossamer.mixing.anchored_average import Anchored
+from gossamer.runtime.data_balance import DatasetSize
 from gossamer.runtime.memory import free_bytes, plan_memory
+from gossamer.runtime.workload import recipe_workload
 from gossamer.training.devices import device_name, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
+from gossamer.training.trial_export import check_export
 from gossamer.training.turn import Turn
 from gossamer.utils.run_files import FINAL
 
@@ -228,11 +233,38 @@ class Work(Protocol):
 
 
 class WorkerJob(Work, Protocol):
-    """The job of a worker."""
+    """The job of a worker. Each `engine` is a result of the same job's `build_engine`."""
 
     @property
     def shares_final_model(self) -> bool:
         """Return whether the workers agree on one model at the end, and give it to late sites."""
+
+    @property
+    def prints_events(self) -> bool:
+        """Return whether the worker's command or launcher shows its events to the user."""
+
+    def check_export(self, engine: Any) -> None:
+        """Find out before training whether the model can be saved."""
+
+    def own_data(self, engine: Any, worker: int) -> OwnData:
+        """Return the size of the dataset that only this site has; this may read the data."""
+
+    def dataset_size(self, engine: Any, replica: Replica, view: View) -> DatasetSize:
+        """Return the examples and the steps in an epoch of this site's data."""
+
+    def opening_note(self, engine: Any) -> str | None:
+        """Return what the first worker tells the user at a new run's start, if anything."""
+
+    def set_step_offset(self, engine: Any, offset: int) -> None:
+        """Make learning-rate schedules end at the run's last step, after `inner_steps` changed."""
+
+    def workload(
+        self, engine: Any, replica: Replica, share_done: float, step_offset: int
+    ) -> Workload:
+        """Return the run's planned work."""
+
+    def with_examples(self, tally: Tally, workload: Workload) -> Tally:
+        """Return a worker's tally with its examples in the workload's unit."""
 
 
 class SyncerWork(Work, Protocol):
@@ -292,6 +324,7 @@ class Job:
     result = FINAL  # what the trained model is called in a worker's folder
     starts_differ = False  # unless their libraries do; see `View.has_one_start`
     shares_final_model = False  # a launcher or an export averages the workers' files
+    prints_events = True
 
     @property
     def seed(self) -> int:
@@ -370,6 +403,31 @@ class Job:
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Write this worker's vectors, which are still to be averaged with the other workers'."""
         write_final(root, replica, anchored)
+
+    def check_export(self, engine: Engine) -> None:
+        check_export(engine)
+
+    def own_data(self, engine: Engine, worker: int) -> OwnData:
+        if worker >= self.training.workers:
+            return OwnData()
+        return OwnData(examples=engine.examples_of(worker))
+
+    def dataset_size(self, engine: Engine, replica: Replica, view: View) -> DatasetSize:
+        return DatasetSize.of_task(engine, replica)
+
+    def opening_note(self, engine: Engine) -> str | None:
+        return engine.opening_note(self.method.scaling_rule)
+
+    def set_step_offset(self, engine: Engine, offset: int) -> None:
+        engine.step_offset = offset
+
+    def workload(
+        self, engine: Engine, replica: Replica, share_done: float, step_offset: int
+    ) -> Workload:
+        return recipe_workload(engine, share_done)
+
+    def with_examples(self, tally: Tally, workload: Workload) -> Tally:
+        return tally
 
     @cached_property
     def configuration(self) -> dict[str, Any]:

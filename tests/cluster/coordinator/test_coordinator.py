@@ -490,7 +490,7 @@ def test_a_joiner_that_begins_with_its_donors_outer_gradient_is_no_cause_for_a_w
     for count, warnings in ((1, 0), (1, 0), (2, 0), (3, 1), (4, 1)):  # at each boundary
         process.progress.records[EQUAL_WORK] = (count, float(count))
         with process.notices.entered():
-            process._warn_of_equal_work()
+            process._equal_work.pass_boundary()
         assert len(told) == warnings
 
 

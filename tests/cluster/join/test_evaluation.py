@@ -186,7 +186,7 @@ class Straggler(Loop):
 
     def closure(self) -> Any:
         process: Any = self.run._process
-        while not self.unmerged and process._last_round == self.run.num_rounds:
+        while not self.unmerged and process.member.last_round == self.run.num_rounds:
             self.stands_at = self.run.rounds_completed
             with self.run.busy("straggling", at_most=PATIENCE_S):
                 time.sleep(0.05)

@@ -14,6 +14,7 @@ from torch import nn
 import gossamer as gm
 from gossamer.cluster.join.state.parameters import UserParameters
 from gossamer.cluster.process import worker
+from gossamer.cluster.process.checkpointer import Checkpointer
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard import updates
@@ -37,20 +38,20 @@ def test_only_saved_rounds_copy_the_model(
     model = nn.ParameterList(torch.ones(500) for _ in range(4))
     copied_at: list[int] = []
     is_current: dict[int, bool] = {}
-    take, snapshot = UserParameters.take_parameters, WorkerProcess._snapshot
+    take, snapshot = UserParameters.take_parameters, Checkpointer._snapshot
 
     def noted_take(values: UserParameters, slots: Any = None) -> None:
         if slots:
             copied_at.append(run.steps_completed)
         take(values, slots)
 
-    def noted_snapshot(process: WorkerProcess, state: Any, left_out: Any) -> Any:
+    def noted_snapshot(own: Checkpointer, replica: Any, state: Any, left_out: Any) -> Any:
         weights = torch.cat(list(model)).detach()
-        is_current[state.rounds_completed] = torch.equal(process._replica.parameters, weights)
-        return snapshot(process, state, left_out)
+        is_current[state.rounds_completed] = torch.equal(replica.parameters, weights)
+        return snapshot(own, replica, state, left_out)
 
     monkeypatch.setattr(UserParameters, "take_parameters", noted_take)
-    monkeypatch.setattr(WorkerProcess, "_snapshot", noted_snapshot)
+    monkeypatch.setattr(Checkpointer, "_snapshot", noted_snapshot)
     estimates = updates.UpdateGuard.estimates_round
     method = gm.DecoupledDiLoCo(
         inner_steps=H, fragments=2, outer_learning_rate=1.0, outer_momentum=0.0, merge="average"

@@ -14,7 +14,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import torch
@@ -25,6 +25,7 @@ from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.export import export_averaged
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.folder import ProcessFolder
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.process.worker import WorkerProcess
@@ -34,6 +35,7 @@ from gossamer.cluster.storage.results import write_final, write_summary
 from gossamer.cluster.storage.tape import TAPE
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.membership.protocol import CheckpointPlan
 from gossamer.methods import build_method
 from gossamer.methods.base import MethodState
 from gossamer.report.run_folder import RunFolder
@@ -195,12 +197,13 @@ async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path:
     _, replica, state = trained(job)
     for is_full in (True, False):
         process = WorkerProcess(job, ProcessLink("127.0.0.1:1"))
-        process._member = Mock(**{"view.return_value.running_syncers.return_value": ()})
-        process._saver = process.shutdown.saver = saver_in(tmp_path)
-        process._replica, process._in_method = replica, True
+        view = Mock(running_syncers=tuple, data_weights=None, checkpoints=CheckpointPlan())
+        process.member = Mock(job=job, view=Mock(return_value=view))
+        process._checkpointer.use(ProcessFolder(), saver_in(tmp_path))
+        process._in_method = True
         state.rounds_completed = process.progress.rounds_completed = 1
         with no_room_beyond(100) if is_full else nullcontext():
-            await process._save(state, may_overlap=False)
+            await process._checkpointer.save(AsyncMock(replica=replica, left_out=()), state)
         assert process.end_after_round() == is_full
 
 

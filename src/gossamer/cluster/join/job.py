@@ -27,12 +27,17 @@ from gossamer.cluster.job import StepEngine, user_configuration
 from gossamer.cluster.join.engine.proxy import EngineProxy
 from gossamer.cluster.join.state.models import models_by_folder
 from gossamer.cluster.join.state.parameters import plain_parts, unwrapped
+from gossamer.cluster.process.program_hooks import ProgramHooks
+from gossamer.cluster.process.workload import program_workload
 from gossamer.cluster.storage.results import write_final
+from gossamer.measure.costs import Tally, Workload
+from gossamer.membership.protocol import OwnData, View
 from gossamer.membership.settings import Interval
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import notify
+from gossamer.runtime.data_balance import DatasetSize
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.trial_export import SAVING_ERRORS
@@ -75,6 +80,20 @@ def save_user_model(
             notify("tokenizer_not_saved", f"{out} lacks the tokenizer: {error!r}")
 
 
+def write_template(engine: EngineProxy, tokenizer: object, root: Path) -> None:
+    """Save the model's files as a template, from which checkpoints can later be exported.
+
+    This is done only for adapters and for Transformers models without frozen parameters, as the
+    template must not need frozen base weights.
+    """
+    model, state = unwrapped(engine.model, None), {}
+    if saves_adapters(model):
+        state = engine.state_dict()
+    elif not (is_transformers(model) and all(p.requires_grad for p in model.parameters())):
+        return
+    save_user_model(root / TEMPLATE, engine.model if state else model, state, tokenizer)
+
+
 def _save_part(out: Path, model: nn.Module, state: dict[str, Tensor], shown: Path) -> None:
     """Save one model; if its `save_pretrained` fails, write only its weights, and warn."""
     with plain_parts(model):
@@ -105,12 +124,14 @@ class UserJob:
     settings: SharedSettings
     checkpoint_every: Interval | None
     engine: EngineProxy
+    program: ProgramHooks
     tokenizer: object = None
 
     result = "model"
     recipe = None
     starts_differ = True
     shares_final_model = True
+    prints_events = False
     step_time_s = 0.0
     tape = True
 
@@ -131,20 +152,45 @@ class UserJob:
         """Return this job unchanged, as a user's loop has no `[task]` settings to restore."""
         return self
 
-    def write_template(self, root: Path) -> None:
-        """Save the model's files as a template, from which checkpoints can later be exported.
+    def check_export(self, engine: EngineProxy) -> None:
+        """Check nothing, as the loop's thread has tried that; see `saving_warning`."""
 
-        This is done only for adapters and for Transformers models without frozen parameters, as the
-        template must not need frozen base weights.
-        """
-        model, state = unwrapped(self.engine.model, None), {}
-        if saves_adapters(model):
-            state = self.engine.state_dict()
-        elif not (is_transformers(model) and all(p.requires_grad for p in model.parameters())):
-            return
-        save_user_model(
-            root / TEMPLATE, self.engine.model if state else model, state, self.tokenizer
+    def own_data(self, engine: EngineProxy, worker: int) -> OwnData:
+        return engine.own_data
+
+    def dataset_size(self, engine: EngineProxy, replica: Replica, view: View) -> DatasetSize:
+        sites = view.agreement.sites if view.agreement else ()
+        examples = engine.own_data.examples
+        if not examples or replica.worker >= len(sites):
+            return DatasetSize(examples, self.program.loader_length)
+        site_data = sites[replica.worker]
+        return DatasetSize(examples, examples / (site_data.batch * site_data.accumulate))
+
+    def opening_note(self, engine: EngineProxy) -> None:
+        """Return no note, as the loop's thread tells the user about its steps and rates."""
+
+    def set_step_offset(self, engine: EngineProxy, offset: int) -> None:
+        self.program.on_step_offset(offset)
+
+    def workload(
+        self, engine: EngineProxy, replica: Replica, share_done: float, step_offset: int
+    ) -> Workload:
+        run_steps = self.training.rounds * self.method.inner_steps + step_offset
+        return program_workload(
+            self.program,
+            self.training,
+            site=replica.worker,
+            run_steps=max(1, run_steps),
+            step=replica.steps_completed,
+            share_done=share_done,
         )
+
+    def with_examples(self, tally: Tally, workload: Workload) -> Tally:
+        if self.training.tokens is not None:
+            return tally
+        # Without a token budget, `num_samples` may count anything.
+        examples = self.engine.steps_here * workload.step_examples
+        return tally.model_copy(update={"examples": examples, "examples_s": tally.stepping_s})
 
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Save the trained model in the worker's folder `root`, with its tensors by name."""

@@ -34,7 +34,7 @@ from gossamer.cluster.join.engine.handoff import EndOfPart, WorkerCalls
 from gossamer.cluster.join.engine.proxy import EngineProxy
 from gossamer.cluster.join.engine.setup import EngineSetup, Optimizers, Schedulers, UserProgram
 from gossamer.cluster.join.engine.turns import TurnEngine
-from gossamer.cluster.join.job import UserJob, saving_warning
+from gossamer.cluster.join.job import UserJob, saving_warning, write_template
 from gossamer.cluster.join.loop_exit import (
     is_clean_exit,
     is_left_by_break,
@@ -66,7 +66,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.position import Position, reads_by_cursor
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.trainer import BusyKind
-from gossamer.cluster.process.user_worker import UserWorkerProcess
+from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.errors import ConfigError, Interrupted, without_data
 from gossamer.membership.protocol import HeldOutLoss
 from gossamer.methods.base import Method
@@ -191,7 +191,7 @@ class SiteRun(Registration):
         self._begun = threading.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._main: asyncio.Task[Any] | None = None
-        self._process: UserWorkerProcess | None = None
+        self._process: WorkerProcess | None = None
         self._after_leaving = contextlib.ExitStack()
         # The thread that called `start`, or last called `step`; None if `with` started the run.
         self._started_in: threading.Thread | None = None
@@ -448,7 +448,7 @@ class SiteRun(Registration):
         if self._phase is not _Phase.INSIDE:
             raise ConfigError("run.finish: this run has not been started; call `run.start()` first")
         cause = error or sys.exception()  # a program may call this in a `finally`
-        if is_clean_exit(cause) and not self._watchdog._signals.was_told_to_stop():
+        if is_clean_exit(cause) and not self._watchdog.was_told_to_stop():
             cause = None
             error = None
         try:
@@ -518,7 +518,7 @@ class SiteRun(Registration):
             found = self._destination()
         if found is None:
             return
-        delivery = None if self._process is None else self._process.take_late_delivery()
+        delivery = None if self._process is None else self._process.results.take_late_delivery()
         self._after_loop = AfterLoop(
             model,
             engine.values.layout.names,
@@ -576,7 +576,7 @@ class SiteRun(Registration):
 
     def _finish_at_exit(self, error: BaseException | None, is_clean: bool) -> None:
         self._is_exiting = True
-        if not is_clean or self.over or self._watchdog._signals.was_told_to_stop():
+        if not is_clean or self.over or self._watchdog.was_told_to_stop():
             self._finish(error)  # a pre-empted program resumes later, whatever its exit code
             return
         if self._site.size > 1 and not torch.distributed.is_initialized():
@@ -586,7 +586,7 @@ class SiteRun(Registration):
                 "model; put `with run:` around a loop that leaves early"
             )
         self.finish()
-        if self._process is not None and self._process.summary and self._process.has_peers:
+        if self._process is not None and self._process.summary and self._process.member.has_peers:
             notify(
                 "finished_at_exit",
                 "the run has finished at the program's exit, so any code after the loop had this "
@@ -737,7 +737,9 @@ class SiteRun(Registration):
 
         def ask() -> float:
             assert self._process is not None and self._loop is not None
-            averaging = self._process._client.average_metric(step, scheduler, value, patience_s)
+            averaging = self._process.member.client.average_metric(
+                step, scheduler, value, patience_s
+            )
             # The network thread may have ended, which the next step reports.
             with (
                 self._busy("waiting for the other sites' metric", 2 * patience_s, "overhead"),
@@ -754,7 +756,7 @@ class SiteRun(Registration):
         """Broadcast rank 0's evaluation results to `held_out`, so that all ranks decide alike."""
 
         def changes() -> dict[str, Any]:
-            known = self._process._client.held_out if self._process is not None else ()
+            known = self._process.member.client.held_out if self._process is not None else ()
             same = takewhile(bool, map(operator.is_, known, self._last_known))
             kept = len(list(same))
             self._last_known = known
@@ -945,7 +947,7 @@ class SiteRun(Registration):
             self._in_network_thread(self._stop, error)
             self._engine.end(EndOfPart())
         self._thread.shutdown(wait=True)
-        delivery = None if self._process is None else self._process.take_late_delivery()
+        delivery = None if self._process is None else self._process.results.take_late_delivery()
         if delivery:
             delivery.end(is_revised=False)  # the program has failed, or has not trained to the end
         if is_aborted and self._process is not None:
@@ -997,9 +999,10 @@ class SiteRun(Registration):
                 settings=options.shared_settings(self._settings),
                 checkpoint_every=options.checkpoint_every,
                 engine=proxy,
+                program=self._hooks(proxy),
                 tokenizer=self._tokenizer,
             )
-            process = UserWorkerProcess(
+            process = WorkerProcess(
                 work,
                 ProcessLink(
                     options.address, credentials=self._credentials, **options.link_options()
@@ -1010,33 +1013,36 @@ class SiteRun(Registration):
                 digests=False,
                 journal=True,
                 evaluates=True,
-                program=ProgramHooks(
-                    notices=options.events.notices,
-                    position=self._engine.setup.position,
-                    loader_length=self._state.loader_length(),
-                    has_own_data=self._has_own_data,
-                    batch_growth=float(self._engine.setup.plan.batch_growth),
-                    batch_divisor=float(self._engine.setup.plan.batch_divisor),
-                    can_divide_batch=self._division.would_gain_by_keep,
-                    used_rates=lambda: self._program.rates.used,
-                    on_step_offset=self._set_step_offset,
-                    read_bounds=proxy.read_bounds,
-                    project=proxy.project,
-                    may_revise=lambda: proxy.steps_here > 0 and not self._is_exiting,
-                    keep_frozen=proxy.keep_frozen,
-                    write_template=work.write_template,
-                    await_conclusion=proxy.await_conclusion if self._concludes else None,
-                    best_metric=lambda: self._best_metric,
-                ),
+                program=work.program,
             )
             self._process = process
             self._watchdog.watch_worker(NetworkThread(process, self._in_network_thread, self._stop))
             announce: Callable[..., None] = self._process.announce
             calls = WorkerCalls(
                 count_rounds=lambda: process.progress.rounds_completed,
-                shared_model=process.shared_model,
+                shared_model=process.measurements.shared_model,
                 copying=partial(process.progress.working, "copying its model", is_awaited=True),
                 announce=partial(self._loop.call_soon_threadsafe, announce),
             )
             proxy.connect(calls)
             return await self._process.run()
+
+    def _hooks(self, proxy: EngineProxy) -> ProgramHooks:
+        return ProgramHooks(
+            notices=self._options.events.notices,
+            position=self._engine.setup.position,
+            loader_length=self._state.loader_length(),
+            has_own_data=self._has_own_data,
+            batch_growth=float(self._engine.setup.plan.batch_growth),
+            batch_divisor=float(self._engine.setup.plan.batch_divisor),
+            can_divide_batch=self._division.would_gain_by_keep,
+            used_rates=lambda: self._program.rates.used,
+            on_step_offset=self._set_step_offset,
+            read_bounds=proxy.read_bounds,
+            project=proxy.project,
+            may_revise=lambda: proxy.steps_here > 0 and not self._is_exiting,
+            keep_frozen=proxy.keep_frozen,
+            write_template=partial(write_template, proxy, self._tokenizer),
+            await_conclusion=proxy.await_conclusion if self._concludes else None,
+            best_metric=lambda: self._best_metric,
+        )

@@ -121,10 +121,12 @@ class TrainableSiteRun(SiteRun, TrainableRun):
             return
         rounds = self.rounds_completed
         if self.over:
-            report = process.report_last_evaluation(rounds, sums)
+            report = process.measurements.report_last_evaluation(rounds, sums)
         else:
-            is_own = process.evaluates_own_model(self._is_at_boundary)
-            report = process.report_evaluation(rounds, self.steps_completed, sums, is_own=is_own)
+            is_own = process.measurements.evaluates_own_model(self._is_at_boundary)
+            report = process.measurements.report_evaluation(
+                rounds, self.steps_completed, sums, is_own=is_own
+            )
         assert self._loop is not None
         # The network thread may have ended, which the next step reports.
         with suppress(RuntimeError, CancelledError, TimeoutError):
@@ -133,7 +135,7 @@ class TrainableSiteRun(SiteRun, TrainableRun):
     def _renew_evaluations(self) -> None:
         def read() -> dict[str, Any]:
             assert self._process is not None
-            new = self._process.pooled_evaluations[len(self.evaluations) :]
+            new = self._process.measurements.evaluator.pooled[len(self.evaluations) :]
             return {"new": [result.model_dump() for result in new]}
 
         new = self._site.broadcast(read)["new"]
@@ -143,7 +145,7 @@ class TrainableSiteRun(SiteRun, TrainableRun):
         """Return whether a Trainer that stops now, after `end_early`, gets the final model."""
         if self._has_given_rounds or self.tokens is not None or not self.has_trained:
             return False
-        is_cut_off = self._process is not None and not self._process.reaches_coordinator
+        is_cut_off = self._process is not None and not self._process.member.client.connected
         return not self._site.sum([is_cut_off])[0]
 
     # ----------------------------------------------------------------------------------- at the end

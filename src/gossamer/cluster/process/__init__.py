@@ -4,14 +4,16 @@ This package has those processes, for workers and for syncers (the servers that 
 updates). A *program* is a user's own training loop under `gossamer.join`, as opposed to a recipe. A
 *boundary* is the point between two rounds.
 
-- `base`: what both roles share: the transport, the connection to the coordinator, start and end.
-- `worker`, `syncer`: the checkpoints, reports and results of each role.
-- `user_worker`, `user_syncer`, `user_learners`: what differs for programs.
-- `state_source`, `shutdown`, `run_end`: a worker's initial state, exit at a signal, and results;
-  `member` is their input.
-- `ending`: the steps from a worker's last round to its results, with `final_exchanges` and
-  `late_sites`.
-- `program_hooks`, `state_copies`, `data_order`: further parts of a program's worker.
+- `base`: what both roles share: the transport, the connection to the coordinator, start and end;
+  `folder` has their files.
+- `worker`, `syncer`: the two roles. `user_syncer`, `user_learners`: a syncer for programs.
+- A worker's parts, which know it only by the record in `member`, and its program by
+  `program_hooks`:
+  - at its start, `offers` and `state_source`;
+  - while it trains, `checkpointer`, `state_copies`, `measurements`, `reporter`, `equal_work` and
+    `data_order`;
+  - before the last round, `shutdown` (at a signal) and `early_ending`;
+  - after it, `ending`, with `final_exchanges`, `late_sites` and `run_end`.
 - `stranding`, `last_round`: a run's end without a coordinator, and the resume after it.
 - `continuing`: the settings that have changed since a checkpoint.
 - `trainer`: training in a thread, outside the event loop.

@@ -27,11 +27,11 @@ from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.outcome import RESTARTS, is_supervised, report_outcome, resuming_command
 from gossamer.cluster.process.continuing import method_in, task_in, with_defaults_of
+from gossamer.cluster.process.folder import ProcessFolder
 from gossamer.cluster.process.locality import is_unlimited
 from gossamer.cluster.process.logged import LoggedValues
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
-from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.process.run_end import left_alone, too_late
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.process.versions import gpus_of, platform_of
@@ -39,13 +39,11 @@ from gossamer.cluster.process.wait_log import WaitLog
 from gossamer.cluster.progress_lines import ProgressPoint, showing_progress
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.site_name import site_name
-from gossamer.cluster.storage.checkpoint import Checkpoints
 from gossamer.cluster.storage.folder_settings import restart_warning
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.results import supersede_results
-from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.cluster.transport.copier import Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
@@ -109,13 +107,6 @@ class Process(Participant):
     summary: dict[str, Any] | None = None  # set once the results are written
     stop_reason = "stopped by its program"  # sent to the coordinator after a cancellation
     show_progress: Callable[[str], None] | None = None  # prints a progress line
-    root: Path | None = None  # this process's output folder
-    _runs_home: Path | None = None  # the run's folder as the user gave it, with "{run}" unexpanded
-    _copies: UrlCopy | None = None  # uploads `root`, if the folder has a URL
-    _checkpoints: Checkpoints | None = None  # in `root`
-    _keeper: Keeper | None = None  # retains the checkpoints that a rollback can go to
-    _tape: Tape | None = None  # in `root`
-    _journal: Journal | None = None  # in `root`
     _entered: Entry  # the coordinator's latest decision on where this process gets its state
     first_step_s = FIRST_STEP_S  # the time that the coordinator allows for a first step
     progress: ProcessProgress
@@ -129,6 +120,7 @@ class Process(Participant):
         self._given_job = job
         self._machine = site_name()
         self._link = link
+        self._folder = ProcessFolder()  # until the run is known
         self._events: Events = partial(self._record, events)
         self._engine, self._replica = self._build()
         self.notices = Channel(inherits=True)
@@ -147,6 +139,11 @@ class Process(Participant):
         self._copier = Copier(self._device, self.progress.run)
         self._trainer: ThreadTrainer | None = None  # of the method's present run
         self.stopped = False
+
+    @property
+    def root(self) -> Path | None:
+        """This process's output folder, if it has one."""
+        return self._folder.root
 
     # --------------------------------------------------------------------------------- what differs
 
@@ -194,7 +191,7 @@ class Process(Participant):
     def _expect_checkpoints(self) -> None:
         """Start the timers that report the time since the last checkpoint and the last upload."""
         self.progress.expect("checkpoint")
-        if self._copies is not None:
+        if self._folder.copies is not None:
             self.progress.expect("upload")
 
     @abstractmethod
@@ -457,7 +454,7 @@ class Process(Participant):
             )
             await leave(timeout_s=RESTART_S)
         except TooLate:
-            supersede_results(self.root, self.job.result, self._copies)
+            supersede_results(self.root, self.job.result, self._folder.copies)
             raise
         except (OutOfSync, RunFailed):  # the work is done all the same
             return
@@ -539,23 +536,13 @@ class Process(Participant):
         If `home` has a URL, uploads to it are set up; `stem` is the prefix of checkpoint names.
         """
         process_home = home.below(name, run_id=self.run_id)
-        self.root = process_home.folder
-        self._runs_home = home.folder
-        self._tape = None
-        claim = Claim(self._link.credentials)
-        if process_home.url is None:
-            self._copies = None
-        else:
-            self._copies = UrlCopy(process_home, stem=stem, claim=claim)
-            self._copies.on_copied = partial(self.progress.mark, "upload")
-            self._copies.rate = self._link.rate
+        copies = None
+        if process_home.url is not None:
+            copies = UrlCopy(process_home, stem=stem, claim=Claim(self._link.credentials))
+            copies.on_copied = partial(self.progress.mark, "upload")
+            copies.rate = self._link.rate
+        self._folder = ProcessFolder(home, process_home.folder, copies)
         return process_home.folder
-
-    def _keep(self, checkpoints: Checkpoints) -> None:
-        """Apply the run's retention policy to `checkpoints`, and list them to the coordinator."""
-        self._keeper = Keeper(checkpoints, self._copies, self._emit)
-        self._client.kept = self._keeper.kept
-        self._client.on_verdict = self._keeper.take_verdict
 
     def _new_journal(self, root: Path, **more: int) -> Journal:
         job = self.job
@@ -578,11 +565,7 @@ class Process(Participant):
 
     def _end_journal(self, kind: str, **fields: str | None) -> None:
         """Write the last event, with the final totals, to this process's event log (journal)."""
-        journal, self._journal = self._journal, None
-        if journal is not None:
-            journal.on_event(kind, self.totals() | fields)
-            if self._copies is not None and journal.path.is_file():
-                self._copies.push()
+        self._folder.end_journal(kind, self.totals() | fields)
 
     def totals(self) -> ProcessTotals:
         """Return this process's cumulative samples, times and bytes, for the summary."""
@@ -590,10 +573,7 @@ class Process(Participant):
 
     async def _leave_folder(self) -> None:
         """Wait for pending uploads, and release the checkpoint folder."""
-        if self._copies is not None:
-            await self._copies.settle()
-        if self._checkpoints is not None:
-            self._thread.submit(self._checkpoints.release)  # after any write under way
+        await self._folder.leave(self._thread)
 
     def _limits(self) -> Limits:
         """Return the transport's limits on incoming message size, buffered bytes and connections.
@@ -626,24 +606,22 @@ class Process(Participant):
     def apply(self, view: View) -> None:
         self._transport.revoke(dict(view.editions))  # before any connection to a peer in it
         super().apply(view)
-        if self._keeper is not None:
-            self._keeper.follow(self._newest_view())
-            with suppress(OSError):  # it is tried again before anything depends on it
-                self._keeper.record(self._newest_view())
+        self._folder.follow(self._newest_view())
 
     def _settle_job(self, offer: Offer) -> None:
         """Adopt from the newest checkpoint the defaults of the release that began the run.
 
         The coordinator may have lost them.
         """
-        if self._checkpoints is None:
+        checkpoints = self._folder.checkpoints
+        if checkpoints is None:
             return
         if offer.numbers:
-            newest = self._checkpoints.about(max(offer.numbers))
+            newest = checkpoints.about(max(offer.numbers))
             self.job = with_defaults_of(self.job, method_in(newest, self.job))
-            task = task_in(newest, self._checkpoints.root, self.job)
+            task = task_in(newest, checkpoints.root, self.job)
             self.job = self.job.with_stored_task(task, self._engine)
-        self._checkpoints.settings = self.job.configuration
+        checkpoints.settings = self.job.configuration
 
     async def _prepare_kernels(self, num_values: int) -> None:
         """Compile the kernels for a model of this size now, so that no merge waits for that."""
@@ -652,7 +630,7 @@ class Process(Participant):
 
     async def _join(self) -> None:
         offer = await asyncio.get_running_loop().run_in_executor(self._thread, self._offer)
-        keeper = self._keeper
+        keeper = self._folder.keeper
         await asyncio.get_running_loop().run_in_executor(self._thread, self._settle_job, offer)
         await self._prepare_kernels(self._replica.layout.numel)
         run_id = offer.run_id or self.run_id
@@ -677,8 +655,8 @@ class Process(Participant):
             await self._client.leave("stopped", "it joins again, as the run here has changed")
             raise OtherRun(f"the coordinator holds run {reply.view.run_id}, not {self.run_id}")
         self.incarnation = reply.incarnation
-        if self._journal is not None:
-            self._journal.set_clock(reply.clock_s)
+        if self._folder.journal is not None:
+            self._folder.journal.set_clock(reply.clock_s)
         self._report_every_s = reply.report_every_s
         self.first_step_s = reply.first_step_s
         self.apply(reply.view)
@@ -687,21 +665,12 @@ class Process(Participant):
         entry = await super()._entry()
         self._entered = entry
         _log.debug("%s %d is admitted: %s", self.role, self.index, entry)
-        if self._journal is not None:
-            self._journal.generation = entry.generation
-        if self._checkpoints is not None and entry.start != "over":
-            await self._in_thread("taking its folder over", self._checkpoints.take_over)
-            self._checkpoints.generation = entry.generation
-            self._checkpoints.data_weights = self.data_weights
-            if self._keeper is not None:
-                enter = partial(self._keeper.enter, self._newest_view(), entry.generation)
-                await self._in_thread("sorting its checkpoints", enter)
-                self._keeper.follow(self._newest_view())
-        if self._runs_home is not None and entry.start == "seed":
+        await self._folder.take_over(entry, self._newest_view, self._in_thread)
+        if self._folder.home is not None and entry.start == "seed":
             option = 'folder="{}"' if self.job.recipe is None else "--out {}"
             chosen = OuterValues._fields if is_auto(self._given_job.method) else ()
             search = partial(restart_warning, option=option, ignored=chosen)
-            known = self._runs_home, self.run_id, self.job.configuration
+            known = self._folder.home.folder, self.run_id, self.job.configuration
             if warning := await self._in_thread("looking for earlier checkpoints", search, *known):
                 notify("starts_anew", warning)
         if self.root and entry.start == "checkpoint" and is_auto(self._given_job.method):
@@ -720,26 +689,24 @@ class Process(Participant):
         """
         if self.root is None or not self.job.tape:
             return nullcontext()
-        if self._tape is None:
-            process = {
-                "run_id": self.run_id,
-                "place": self.peer_id,
-                "role": self.role,
-                "life": self._transport.process_id.hex(),
-                "workers": self.job.training.workers,
-                "syncers": self.job.method.num_syncers,
-                "rounds": self.job.training.rounds,
-                "machine": numerics_of(self._device),
-                "configuration": self.job.configuration,
-            }
-            has_recipe = self.job.recipe is not None
-            self._tape = Tape(self.root / TAPE, process, is_replayable=has_recipe)
-        ctx.recorder = self._tape
+        process = {
+            "run_id": self.run_id,
+            "place": self.peer_id,
+            "role": self.role,
+            "life": self._transport.process_id.hex(),
+            "workers": self.job.training.workers,
+            "syncers": self.job.method.num_syncers,
+            "rounds": self.job.training.rounds,
+            "machine": numerics_of(self._device),
+            "configuration": self.job.configuration,
+        }
+        tape = self._folder.tape(process, is_replayable=self.job.recipe is not None)
+        ctx.recorder = tape
         entry = self._entered.model_dump(exclude={"worker", "attempt"})
         rules = {"beside": ctx.computes_in_thread, **asdict(ctx.rules)}
         if ctx.data_weights is not None:
             entry["data_weights"] = list(ctx.data_weights)
-        return self._tape.part({**entry, **about, **rules})
+        return tape.part({**entry, **about, **rules})
 
     async def _leave(self, error: OutOfSync) -> None:
         with suppress(OutOfSync):
@@ -769,8 +736,8 @@ class Process(Participant):
 
     def _record(self, listener: Events, kind: str, fields: dict[str, Any]) -> None:
         """Write an event to the event log, queue it for the coordinator, and call `listener`."""
-        if self._journal is not None and kind != "stopped":  # see `_end_journal`
-            self._journal.on_event(kind, fields)
+        if kind != "stopped":  # see `_end_journal`
+            self._folder.record(kind, fields)
         if hasattr(self, "_entered"):  # before that it has no part in the run
             self._client.outbox.put(kind, fields, self._entered.generation)
         listener(kind, fields)
@@ -780,9 +747,7 @@ class Process(Participant):
 
         May be called from any thread.
         """
-        journal = self._journal
-        if journal is not None:
-            journal.on_event(*notice.event())
+        self._folder.record(*notice.event())
         if notice.code != "advice":  # advice came from the coordinator
             generation = self._entered.generation if hasattr(self, "_entered") else 0
             self._client.outbox.put(*notice.shortened().event(), generation)

@@ -14,9 +14,12 @@ from typing import Any, Literal
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.keepalive import grown
+from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.events import LOOPS_ENDED
+from gossamer.events import LOOPS_ENDED, cause_of_end
 from gossamer.membership.protocol import View
+from gossamer.notices import notify
+from gossamer.runtime.context import WorkerContext
 
 _POLL_S = 0.05
 
@@ -72,6 +75,28 @@ class EarlyEnding:
         if view.early_end is not None:
             self._reason = None
             self._progress.report_now.set()
+
+    async def is_last_boundary(self, member: Member, ctx: WorkerContext, index: int) -> bool:
+        """Return whether the run stops early after round `index`, and if so tell the user why.
+
+        If an early stop was requested, this first waits for the coordinator's decision.
+        """
+        if self.loop != "trains":
+            limit = index
+            if ctx.syncers:
+                # Learners do not reach their boundaries together, so those ahead get a round more.
+                limit += 1
+            timeout_s = member.job.settings.keepalive_s
+            await self.await_loops(member.client, member.worker, limit, timeout_s)
+        await self.hold(member.client, index)
+        end = self._view().early_end
+        earliest_end = 1 if member.job.method.num_syncers else member.last_round
+        if end is None or index < earliest_end:
+            self.next_boundary += 1
+            return False
+        cause = cause_of_end(f"worker {end.worker}", end.reason)
+        notify("ends_early", f"the run ends early, as {cause}", severity="info")
+        return True
 
     async def await_loops(self, client: Client, worker: int, rounds: int, timeout_s: float) -> None:
         """After this worker's training loop has exited, wait to see whether the other loops do too.

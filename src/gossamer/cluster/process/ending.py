@@ -21,6 +21,7 @@ from gossamer.cluster.process.data_order import DataOrder
 from gossamer.cluster.process.evaluation import EVALUATION_S, Evaluator
 from gossamer.cluster.process.final_exchanges import FinalExchanges
 from gossamer.cluster.process.member import Member
+from gossamer.cluster.process.offers import CheckpointOffers
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.run_end import Results
 from gossamer.cluster.process.saving import Saver
@@ -32,7 +33,6 @@ from gossamer.comm.state import shared_tensors
 from gossamer.membership.protocol import (
     Entry,
 )
-from gossamer.membership.records import Offer
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.state_transfer import digest
 from gossamer.training.replica import Replica
@@ -55,8 +55,7 @@ class Ending:
     evaluator: Evaluator
     results: Results
     saver: Saver | None
-    reopening_offer: Callable[[], Offer | None]
-    is_settled: Callable[[], bool]
+    offers: CheckpointOffers
     journal: Journal | None
     _failure: str | None = None
     _saved_average: Path | None = None  # of an earlier process that has finished
@@ -95,7 +94,7 @@ class Ending:
         """Before training, keep an earlier result of this same end, and remove one of another."""
         member = self.member
         if member.job.shares_final_model and self.state.rounds_completed >= member.last_round:
-            self._has_checked_data = self.is_settled()
+            self._has_checked_data = self.offers.is_end_settled(member.job)
             self._saved_average = self.results.saved_average(member, self.state)
         if self._root is not None and self._saved_average is None:
             (self._root / FINAL).unlink(missing_ok=True)
@@ -120,7 +119,7 @@ class Ending:
     async def _check_data(self) -> None:
         """Fail if the model lacks many examples; raise `OutOfSync` if they can be trained yet."""
         if self.order is not None and not self._has_checked_data:
-            failure = await self.order.check_end(self.reopening_offer)
+            failure = await self.order.check_end(partial(self.offers.reopening, self.member.job))
             self._failure = self._failure or failure
 
     async def _restore_bounds(self) -> None:

@@ -8,13 +8,16 @@ folder or in the bucket.
 from __future__ import annotations
 
 import asyncio
+import math
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
+from gossamer.cluster.outcome import report_outcome
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.run_end import finished_workers
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
@@ -88,6 +91,23 @@ class LateArrival:
         return home is not None and load_saved(
             replica, home, member.run_id, rounds, workers, is_averaged=is_averaged
         )
+
+
+def end_late(member: Member) -> dict[str, Any]:
+    """Tell the user that this site has only loaded the final model, and return its summary."""
+    text = "the run has ended before this site could take part; its program has the final model"
+    notify("too_late", text, severity="info")
+    report_outcome("late", text)
+    rounds = member.last_round
+    member.progress.rounds_completed = rounds
+    return {
+        "worker": member.worker,
+        "run_id": member.run_id,
+        "rounds_completed": rounds,
+        "came_late": True,
+        "train_loss": math.nan,  # programs print it
+        **member.progress.totals(),
+    }
 
 
 def waiting_in(view: View) -> set[int]:

@@ -10,12 +10,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.job import WorkerJob
+from gossamer.cluster.job import StepEngine, WorkerJob
 from gossamer.cluster.process.saving import InThread
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.errors import OutOfSync
 from gossamer.membership.protocol import SiteTime, View
+from gossamer.training.replica import Replica
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,8 @@ class Member:
 
     Args:
         view: returns the coordinator's latest snapshot of the membership.
+        engine, replica: return the present ones, which a new start from the seed replaces.
+        has_own_data: returns whether nothing of this site's data may be quoted.
         eviction: returns the error with which the worker was evicted, if it was.
         unless_evicted: runs work that involves other workers; raises `OutOfSync` at an eviction.
         settle: waits until all that was sent has arrived or has failed.
@@ -39,6 +42,9 @@ class Member:
     progress: ProcessProgress
     in_thread: InThread
     view: Callable[[], View]
+    engine: Callable[[], StepEngine]
+    replica: Callable[[], Replica]
+    has_own_data: Callable[[], bool]
     eviction: Callable[[], OutOfSync | None]
     unless_evicted: Callable[[Coroutine[Any, Any, object]], Awaitable[None]]
     settle: Callable[[], Awaitable[None]]
@@ -48,6 +54,17 @@ class Member:
         """Return the run's total number of rounds: as planned, or as agreed for an early stop."""
         end = self.view().early_end
         return self.job.training.rounds if end is None or end.round is None else end.round
+
+    @property
+    def has_peers(self) -> bool:
+        """Return whether the run was planned with other workers, or has some now."""
+        members = self.view().log.member_log.of_round(self.progress.rounds_completed).workers
+        return max(self.job.training.workers, len(members)) > 1
+
+    @property
+    def has_own_replica(self) -> bool:
+        """Return whether this worker's weights differ from the other workers' at a round's end."""
+        return not self.job.method.workers_agree and self.has_peers
 
     def goodput(self) -> float | None:
         """Return this site's goodput: the share of its time whose training reached the model.

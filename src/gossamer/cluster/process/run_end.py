@@ -123,6 +123,12 @@ class Results:
                 f"{NOT_ARRIVED} {place}; keep {self._root}, from which `gossamer export` writes it"
             )
 
+    def take_late_delivery(self) -> LateDelivery | None:
+        """Return, once, the coordinator's wait for the program's end; the caller must end it."""
+        delivery = self.late_delivery
+        self.late_delivery = None
+        return delivery
+
     def has_succeeded(self, run_id: str | None, rounds: int) -> bool:
         """Return whether this worker has finished that run before, without a failure."""
         summary = {} if self._root is None else read_summary(self._root)

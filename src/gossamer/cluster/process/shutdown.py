@@ -53,6 +53,7 @@ class Shutdown:
     is_training: Callable[[], bool]
     member: Callable[[], Member]
     second_signal_note: str
+    handles_signals: bool = False  # True in a program whose signal handlers call `end_within`
     round_s: float = 0.0  # the duration of the last round; 0: unknown
     leaving: Leaving = Leaving.NO
     saver: Saver | None = None  # once the run, and so the folder, is known

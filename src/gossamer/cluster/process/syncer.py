@@ -195,17 +195,18 @@ class SyncerProcess(Process):
         name = syncer_folder(Path(), self.index).name
         root = self._use_folder(self._home, name, stem=SyncerRounds.stem)
         self._checkpoints = SyncerCheckpoints(root, self.run_id)
-        fetch = None if self._copies is None else self._copies.fetch
+        fetch = None if self._folder.copies is None else self._folder.copies.fetch
         self._rounds = SyncerRounds(self._checkpoints, fetch)
         self._saver = MergeSaver(
             self._rounds, self._write, in_thread=self._in_thread, on_kept=self._on_kept
         )
         self._others_train = status.phase == "running"
-        if self._copies is not None:
+        if self._folder.copies is not None:
             syncer_home = self._home.below(name, run_id=self.run_id)
-            self._at_url = SyncerCopies(syncer_home, self._rounds, self._copies)
-        self._keep(self._rounds)
-        self._journal = self._new_journal(root)
+            self._at_url = SyncerCopies(syncer_home, self._rounds, self._folder.copies)
+        self._folder.checkpoints = self._checkpoints
+        self._folder.retain(self._rounds, self._client, self._emit)
+        self._folder.journal = self._new_journal(root)
 
     def _offer(self) -> Offer:
         self._checkpoints.sweep()
@@ -245,7 +246,7 @@ class SyncerProcess(Process):
             await self._at_url.finish(
                 self._newest_view().rollbacks_until(self._checkpoints.generation)
             )
-            self._copies = None
+            self._folder.copies = None
         await super()._leave_folder()
 
     def _works_without_coordinator(self) -> bool:
@@ -279,8 +280,8 @@ class SyncerProcess(Process):
                 gpus=self._gpus,
                 **self._rates.for_report(),
             )
-            if self._copies is not None:
-                timed = {"upload_s": self._copies.upload_s}
+            if self._folder.copies is not None:
+                timed = {"upload_s": self._folder.copies.upload_s}
                 self._client.saving = self._client.saving.model_copy(update=timed)
             await self._send(report)
             if self.show_progress is not None and self._client.connected:
@@ -522,11 +523,11 @@ class SyncerProcess(Process):
             self._rounds.note(passed, lambda n: n == last or view.checkpoints.is_due(n))
 
     def _on_kept(self) -> None:
-        if self._copies is not None:
+        if self._folder.copies is not None:
             every = self._newest_view().checkpoints.upload_every
-            self._copies.note_saved(max(self._rounds.labels()), every)
-        if self._keeper is not None:
-            self._keeper.tell_need(self.job.training.rounds, beside=self._checkpoints.kept)
+            self._folder.copies.note_saved(max(self._rounds.labels()), every)
+        if self._folder.keeper is not None:
+            self._folder.keeper.tell_need(self.job.training.rounds, beside=self._checkpoints.kept)
 
     def totals(self) -> ProcessTotals:
         """Return the cumulative figures for the summary; times are 0: a syncer does not train."""

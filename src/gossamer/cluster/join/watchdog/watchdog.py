@@ -26,7 +26,7 @@ from gossamer.cluster.join.watchdog.hangs import (
 from gossamer.cluster.join.watchdog.heartbeats import BEAT_S, Heartbeat, Heartbeats
 from gossamer.cluster.join.watchdog.signals import CaughtSignals, die_by
 from gossamer.cluster.process.trainer import print_stacks
-from gossamer.cluster.process.user_worker import UserWorkerProcess
+from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.signal_relay import follow_relay
 from gossamer.errors import Interrupted, RunFailed
 from gossamer.membership.records import OWN_WORK_PATIENCE_S
@@ -48,7 +48,7 @@ class NetworkThread(NamedTuple):
             there is one.
     """
 
-    process: UserWorkerProcess
+    process: WorkerProcess
     call: Callable[..., None]
     stop: Callable[[BaseException | None], None]
 
@@ -97,8 +97,12 @@ class RankWatchdog:
 
     def watch_worker(self, network: NetworkThread) -> None:
         """Register rank 0's worker, so that the watchdog can make it save or stop."""
-        network.process.handles_signals = bool(self._signals.taken)
+        network.process.shutdown.handles_signals = bool(self._signals.taken)
         self._network = network
+
+    def was_told_to_stop(self) -> bool:
+        """Return whether this rank has received a signal to stop."""
+        return self._signals.was_told_to_stop()
 
     def leave_ranks(self) -> None:
         """Stop the heartbeats between ranks. If a rank hangs meanwhile, the program is ended."""
@@ -180,7 +184,7 @@ class RankWatchdog:
         notice_s = 0.0 if self.ends_program else NOTICE_S
         has_ended = self._ended_s > notice_s
         is_overdue = self._signalled_s > self._grace_s + ANSWER_S
-        if has_ended or (is_overdue and not process.is_saving):
+        if has_ended or (is_overdue and not process.shutdown.is_saving):
             self._exit(-number, f"interrupted: {process.stop_note()}")
 
     @property
@@ -206,7 +210,7 @@ class RankWatchdog:
             return self._trains and self._beats.heard.get(0, Heartbeat()).is_unsaved
         return self._trains and network.process.shutdown.is_unsaved
 
-    def _save_at_interrupt(self, process: UserWorkerProcess) -> None:
+    def _save_at_interrupt(self, process: WorkerProcess) -> None:
         if process.end_after_round():
             notify("interrupt_deferred", "Ctrl-C again ends at once, unsaved", severity="info")
         elif self._trains:  # the round was saved meanwhile

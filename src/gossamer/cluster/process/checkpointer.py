@@ -1,0 +1,236 @@
+"""A worker's checkpoints: when one is taken, and what it holds.
+
+`save_schedule` has the planned rounds, and `saving` writes the files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import (
+    suppress,
+)
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.job import Work
+from gossamer.cluster.process.folder import ProcessFolder
+from gossamer.cluster.process.member import Member
+from gossamer.cluster.process.save_schedule import SaveSchedule
+from gossamer.cluster.process.saving import Saver
+from gossamer.cluster.process.shutdown import Leaving, Shutdown
+from gossamer.cluster.process.state_copies import (
+    StateCopySender,
+)
+from gossamer.cluster.storage.checkpoint import (
+    ANCHORED,
+    SHARED_MODEL,
+    Snapshot,
+)
+from gossamer.cluster.storage.user_state import GENERATORS, SHARDS
+from gossamer.comm.context import MethodState
+from gossamer.membership.lineage import ALL_SITES, whole_round
+from gossamer.membership.protocol import (
+    CheckpointPlan,
+    Rollback,
+    View,
+)
+from gossamer.notices import notify_once
+from gossamer.runtime.context import WorkerContext
+from gossamer.training.replica import Replica
+
+_LAST_COPY_S = 2.0  # the wait for the last copy of `state=` to be stored
+
+
+@dataclass(eq=False, kw_only=True)
+class Checkpointer:
+    """Takes one worker's checkpoints at its boundaries. Without a folder it takes none.
+
+    Args:
+        member: returns the worker's current connections; called only once it has joined.
+        may_overlap: the model is large enough to write checkpoints while it trains.
+        state_copies, write_template: of a program.
+    """
+
+    schedule: SaveSchedule
+    shutdown: Shutdown
+    member: Callable[[], Member]
+    may_overlap: bool
+    state_copies: StateCopySender | None
+    write_template: Callable[[Path], None] | None
+    saver: Saver | None = None
+    rollbacks: Sequence[Rollback] = ()  # of the run, until the worker's last entry
+    _folder: ProcessFolder = field(default_factory=ProcessFolder)
+    _has_template: bool = False  # the template for exports of checkpoints is in the folder
+
+    def use(self, folder: ProcessFolder, saver: Saver) -> None:
+        """Save to this folder from now on."""
+        self._folder = folder
+        self.saver = saver
+        self.shutdown.saver = saver
+
+    @property
+    def every(self) -> int:
+        """The present number of rounds between checkpoints; 0: there are none."""
+        return self.schedule.every(self.member().view().checkpoints)
+
+    @property
+    def holds_copies(self) -> bool:
+        """True if rounds without a checkpoint are copied to memory, in case of SIGTERM."""
+        return bool(self.every) and self.shutdown.needs_copies
+
+    def is_due(self, ctx: WorkerContext, index: int) -> bool:
+        """Return whether round `index` gets a checkpoint.
+
+        It does if the schedule says so, or if the latest rollback has returned the run to it.
+        """
+        is_end = index >= ctx.num_rounds
+        is_first = any(index == last.to_round for last in self.rollbacks[-1:])
+        return is_first or self.schedule.is_due(self.member().view(), index, is_end=is_end)
+
+    async def pass_boundary(
+        self, ctx: WorkerContext, state: MethodState, *, leaves: Callable[[], bool], is_first: bool
+    ) -> bool:
+        """Save the completed round if that is due, and return whether the worker can leave now.
+
+        Args:
+            leaves: returns whether the worker is to leave at this boundary.
+            is_first: the worker has entered the run at this boundary.
+        """
+        index = state.rounds_completed
+        is_last = leaves()
+        if index and (is_last or self.is_due(ctx, index)):
+            trains_on = not is_last and index < ctx.num_rounds
+            await self.save(ctx, state, overlaps=self.may_overlap and trains_on, is_last=is_last)
+            if not is_last and self.saver is not None and leaves():  # a signal came
+                await self.saver.finish()
+                is_last = self.saver.saved_round == index
+        elif not is_first:
+            await self._pass_unsaved(ctx, state)
+        if self._folder.keeper is not None:
+            self._folder.keeper.tell_need(ctx.num_rounds, self.every)
+        return is_last
+
+    async def save(
+        self,
+        ctx: WorkerContext,
+        state: MethodState,
+        *,
+        overlaps: bool = False,
+        is_last: bool = False,
+    ) -> None:
+        """Write a checkpoint; in the background if it `overlaps` the training."""
+        await self._save_template()
+        await ctx.complete_boundary()  # also for a program that ends here without a folder
+        if self.saver is None:
+            return
+        take = partial(self._snapshot, ctx.replica, state, tuple(ctx.left_out))
+        if overlaps:
+            await self.saver.save_in_background(take, self._workers_here())
+        else:
+            await self.saver.save(take, is_last=is_last)
+        if self.state_copies is not None:
+            sending = self.state_copies.start_sending()
+            if is_last or state.rounds_completed >= self.member().last_round:
+                await asyncio.wait([sending], timeout=_LAST_COPY_S)
+
+    def hold(self, ctx: WorkerContext, index: int, loss: float) -> None:
+        """Protect an evaluated round's checkpoint, if any, from removal, as it may be the best."""
+        if self._folder.keeper is not None and index and self.is_due(ctx, index):
+            layout = ctx.replica.layout
+            self._folder.keeper.hold(index, loss, layout.numel * layout.dtype.itemsize)
+
+    def upload(self) -> None:
+        """Upload the new checkpoint to remote storage if that is due, or if it may be the last."""
+        if self._folder.copies is not None and self.saver is not None:
+            is_planned = self.shutdown.leaving is Leaving.NO and self.schedule.own_rounds is None
+            every = self.member().view().checkpoints.upload_every if is_planned else 1
+            self._folder.copies.note_saved(self.saver.saved_round, every)
+
+    def update_report(self, client: Client, job: Work, view: View | None) -> None:
+        """Refresh the checkpoint settings and timings that `client` reports to the coordinator."""
+        folder = self._folder
+        if self.saver is not None:
+            assert folder.keeper is not None and folder.checkpoints is not None
+            plan = CheckpointPlan() if view is None else view.checkpoints
+            upload_s = None if folder.copies is None else folder.copies.upload_s
+            whole = whole_round(folder.checkpoints.labels()) or 0
+            kept = {"verdict": folder.keeper.best.verdict, "whole_round": whole}
+            saving = self.schedule.report(plan, self.saver.cost_s, upload_s)
+            client.saving = saving.model_copy(update=kept)
+        if job.method.starts_from_syncers(job.training.workers):
+            borrows = not job.settings.needs_donor
+            client.saving = client.saving.model_copy(update={"borrows": borrows})
+
+    async def close(self) -> None:
+        """Wait for a checkpoint that is being written, and free the memory of its copy."""
+        if self.saver is not None:
+            await self.saver.close()
+
+    async def _save_template(self) -> None:
+        root = self._folder.root
+        if root is not None and self.write_template is not None and not self._has_template:
+            with suppress(OSError):  # the checkpoint says what is wrong with the disk
+                await self.member().in_thread("saving the configuration", self.write_template, root)
+                self._has_template = True
+
+    async def _pass_unsaved(self, ctx: WorkerContext, state: MethodState) -> None:
+        """After a round without a checkpoint, copy the state to memory if SIGTERM would need it.
+
+        Also back up the user's `state=`, so that a site that restarts repeats no data.
+        """
+        if self.saver is None:
+            return
+        if self.holds_copies:
+            await ctx.complete_boundary()
+            take = partial(self._snapshot, ctx.replica, state, tuple(ctx.left_out))
+            await self.saver.hold(take, self._workers_here())
+        copies = self.state_copies
+        if copies is not None and copies.is_small:
+            await self.member().in_thread("copying `state=`", copies.take, state.rounds_completed)
+            copies.start_sending()
+
+    def _snapshot(self, replica: Replica, state: MethodState, left_out: Sequence[int]) -> Snapshot:
+        member = self.member()
+        job = member.job
+        view = member.view()
+        snapshot = Snapshot.at_boundary(replica, state, left_out)
+        if anchored := job.method.anchored(state, replica.layout, job.training.workers):
+            snapshot.tensors.update(anchored.tensors())
+            snapshot.document[ANCHORED] = True
+        snapshot.document.update(self.schedule.label(view.checkpoints))
+        if view.data_weights is not None:
+            log = view.log.member_log
+            last = max(0, snapshot.number - 1)
+            here = {worker for worker in log.of_round(last).workers if log.takes_part(worker, last)}
+            here |= {peer.worker for peer in view.peers if peer.phase == "finished"}
+            needed = {worker for worker, share in enumerate(view.data_weights) if share}
+            snapshot.document[ALL_SITES] = needed <= here.difference(left_out)
+            if state.update_base and member.has_peers:
+                snapshot.document[SHARED_MODEL] = f"state.{state.update_base}"
+        return self._with_user_state(snapshot)
+
+    def _with_user_state(self, snapshot: Snapshot) -> Snapshot:
+        if self.state_copies is None:
+            return snapshot
+        states = self.state_copies.take(snapshot.number)
+        has_objects = bool(states.keys() - {GENERATORS, SHARDS})
+        uploads = self._folder.copies
+        if has_objects and self.member().has_own_data() and uploads is not None:
+            notify_once(
+                "state_in_bucket",
+                f"this site's checkpoints go to {uploads.url} with the objects of `state=`, "
+                f"which may hold examples of its own data; whoever can read that URL can read them",
+                severity="info",
+            )
+        return snapshot.with_user_state(states)
+
+    def _workers_here(self) -> int:
+        """Return the number of running or joining workers on this worker's host, at least 1."""
+        member = self.member()
+        view = member.view()
+        workers = {*view.running_workers(), *view.joining_workers()}
+        hosts = {peer.worker: peer.address.rpartition(":")[0] for peer in view.peers}
+        return max(1, sum(hosts.get(worker) == hosts.get(member.worker) for worker in workers))
