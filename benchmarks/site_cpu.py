@@ -82,7 +82,7 @@ class Loop:
 
 def totals(run: Any, loop: Loop) -> Row:
     """Return what this rank has spent on Gossamer so far."""
-    group = getattr(run._engine.replica.parameters, "group", None)
+    group = getattr(run.engine.replica.parameters, "group", None)
     counts = {kind: getattr(group, f"num_{kind}", 0) for kind in ("calls", "posts")}
     return {"cpu_s": time.process_time() - loop.own_s, **counts}
 

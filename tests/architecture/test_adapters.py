@@ -34,7 +34,7 @@ def private_uses(source: str) -> set[str]:
 def test_no_adapter_uses_a_private_name_of_cluster() -> None:
     sources = (path.read_text() for path in (PACKAGE / "cluster").rglob("*.py"))
     private = {name for source in sources for name in _DEFINITION.findall(source)}
-    assert {"_engine", "_site", "_wanted", "_has_completed_round"} <= private
+    assert {"_engine", "_site", "_agreed", "_has_completed_round"} <= private
     found = [
         f"{path.relative_to(PACKAGE)}: {name}"
         for files in ("integrations/**/*.py", "torchtitan/**/*.py", "cluster/join/train*.py")

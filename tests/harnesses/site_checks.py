@@ -345,7 +345,7 @@ def step_averaging(
             dist.all_reduce(parameter.grad)
         return 1.0
 
-    if isinstance(run._engine, ClosureEngine):
+    if isinstance(run.engine, ClosureEngine):
         run.step(backward)
     else:
         optimizer.step(backward)

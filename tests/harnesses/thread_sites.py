@@ -79,7 +79,7 @@ def train_sites(
 
         given = {"method": method, "model": model, "optimizer": optimizer, "worker": worker}
         with gm.join(address, site=site, **given) as run:
-            group = getattr(run._engine.replica.parameters, "group", None)
+            group = getattr(run.engine.replica.parameters, "group", None)
             while not run.over:
                 step = backward if method.makes_own_steps else optimizer.step(backward)
                 if run.step(step, num_samples=6 // site.size) and group and not worker:

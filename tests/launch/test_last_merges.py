@@ -39,7 +39,7 @@ import time, torch, gossamer as gm
 model = torch.nn.Linear(2, 1, bias=False)
 with gm.join(model=model, checkpoint_every=50) as run:
     end_within = run._process.end_within
-    run._process.end_within = lambda _, stop: run._loop.call_later(2, end_within, 600, stop)
+    run._process.end_within = lambda _, stop: run.network._loop.call_later(2, end_within, 600, stop)
     while run.step(0.0):
         model.weight.data += 1 + run.worker
         if run.steps_completed == 5 + 4 * run.worker:
@@ -104,7 +104,7 @@ def test_a_learner_saves_in_time_although_its_syncer_is_silent(
     ):
         while run.step(0.0):
             if run.steps_completed == 3:  # it would wait for the deadline, 20 s
-                run._in_network_thread(run._process.end_within, 20.0, lambda: run._stop(None))
+                run.network.call(run._process.end_within, 20.0, lambda: run.network.stop(None))
     assert newest(tmp_path / "worker-000")["state.steps"].tolist() == [4]
 
 
@@ -130,7 +130,7 @@ def test_a_syncer_that_is_signalled_as_it_starts_does_the_last_merge(
     ):
         while run.step(0.0):
             if run.steps_completed == 3:
-                run._in_network_thread(run._process.end_within, 600.0, lambda: run._stop(None))
+                run.network.call(run._process.end_within, 600.0, lambda: run.network.stop(None))
                 is_signalled.set()
     assert newest(tmp_path / "worker-000")["state.steps"].tolist() == [0]
 
@@ -158,7 +158,7 @@ def test_a_stopped_run_exports_what_partial_merges_have_not_sent(
             if not is_stopping and run._process.shutdown._last_merge_s:
                 is_stopping = True
                 if by_signal:
-                    run._in_network_thread(run._process.end_within, 600.0, lambda: run._stop(None))
+                    run.network.call(run._process.end_within, 600.0, lambda: run.network.stop(None))
                 else:
                     stop(address)
 

@@ -58,5 +58,5 @@ def test_an_adapter_still_has_the_questions_of_0_7(monkeypatch: pytest.MonkeyPat
     run = gm.join()
     part = TrainerRun(run)
     assert (part.began_before_0_6, part.data.began_before_0_7) == (False, False)
-    monkeypatch.setattr(run, "_began_with", lambda: "0.6.0")
+    monkeypatch.setattr(run.sites, "began_with", lambda: "0.6.0")
     assert (part.began_before_0_6, part.data.began_before_0_7) == (False, True)

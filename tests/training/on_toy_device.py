@@ -840,14 +840,14 @@ def test_the_state_is_on_the_device_where_there_is_clearly_room(
 ) -> None:
     monkeypatch.setattr(Module, "free_bytes", free_models * MODEL_BYTES)
     model = Deep().build().to("toy")
-    own = gm.join("127.0.0.1:1", method=method(), model=model, state_on=state_on)._program
+    own = gm.join("127.0.0.1:1", method=method(), model=model, state_on=state_on).given.program
     assert own.values.whole.device.type == device
     assert why in (own.values.device_note or "")
 
 
 def test_a_model_on_several_devices_keeps_its_state_on_the_host() -> None:
     model = nn.Sequential(nn.Linear(2, 2).to("toy"), nn.Linear(2, 2))
-    own = gm.join("127.0.0.1:1", method=gm.DiLoCo(), model=model)._program
+    own = gm.join("127.0.0.1:1", method=gm.DiLoCo(), model=model).given.program
     assert own.values.whole.is_cpu
     with pytest.raises(ConfigError, match="on one device"):
         gm.join("127.0.0.1:1", method=gm.DiLoCo(), model=model, state_on="device")

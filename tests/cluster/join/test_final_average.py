@@ -120,7 +120,7 @@ def test_a_finished_run_keeps_its_average_and_a_longer_one_goes_on_from_checkpoi
 
     def look(run: Any) -> None:
         if run.worker == 1 and not first:
-            model = run._engine.values.model  # before the step that was just made
+            model = run.engine.values.model  # before the step that was just made
             first.append(flat({n: p.data + 0.05 * p.grad for n, p in model.named_parameters()}))
 
     longer = run_all(tmp_path, STREAMING, rounds=3, at_step=look)
@@ -187,7 +187,7 @@ def test_a_stop_in_the_last_rounds_leaves_the_average_to_be_made(tmp_path: Path)
 
     def stop_once(run: Any) -> None:
         if run.worker == 0 and run.steps_completed == 7:
-            asyncio.run(asyncio.wait_for(stop(run._options.address), PATIENCE_S))
+            asyncio.run(asyncio.wait_for(stop(run.options.address), PATIENCE_S))
 
     ends = run_all(tmp_path, STREAMING, at_step=stop_once)
     check_is_mean(tmp_path, [done.result() for done in ends])

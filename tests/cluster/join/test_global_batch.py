@@ -511,7 +511,7 @@ def test_a_loop_that_contradicts_its_answer_is_refused(tmp_path):
         run.prepare(DataLoader(range(8)))
         with pytest.raises(ConfigError, match=r"got 4, but `run.accumulation\(4\)` has given"):
             run.epochs(1, accumulate=4)
-        run._release_index()
+        run._reservation.release()
 
 
 @pytest.mark.extended

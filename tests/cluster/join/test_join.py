@@ -236,7 +236,7 @@ def test_places_are_known_before_with_and_nobody_waits_for_them(tmp_path: Path) 
         assert [(run.worker, run.num_workers, run.num_rounds) for run in runs] == [
             (0, 3, 3), (1, 3, 3), (2, 3, 3),
         ]  # fmt: skip
-        runs[1]._holder.close()  # as when the process ends
+        runs[1]._reservation.holder.close()  # as when the process ends
         late = program()
         assert late.worker == 1
         with runs[2] as run:  # alone, as the others have not entered
@@ -245,7 +245,7 @@ def test_places_are_known_before_with_and_nobody_waits_for_them(tmp_path: Path) 
                 pass
         assert run.summary["worker"] == 2
         for run in (runs[0], late):
-            run._holder.close()
+            run._reservation.holder.close()
 
 
 def test_a_certified_place_at_a_fixed_port_is_known_before_with(tmp_path: Path) -> None:
@@ -264,7 +264,10 @@ def test_a_certified_place_at_a_fixed_port_is_known_before_with(tmp_path: Path) 
             listen=listen,
         )  # fmt: skip
         assert run.worker == 1
-        with run._holder.dup(), run:  # a data loader's processes have it too, forked by now
+        with (
+            run._reservation.holder.dup(),
+            run,
+        ):  # a data loader's processes have it too, forked by now
             while run.step(1.0):
                 pass
     assert run.summary["worker"] == 1

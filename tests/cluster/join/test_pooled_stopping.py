@@ -144,7 +144,7 @@ def test_patience_counts_evaluations_within_a_round(tmp_path, notices, monkeypat
             trainer.train()
         return len(steps), model.layer.weight.sum().item()
 
-    for module in ("process.evaluation", "join.trainable_site_run"):
+    for module in ("process.evaluation", "join.trainer_site"):
         monkeypatch.setattr(f"gossamer.cluster.{module}.DELIVERY_S", PATIENCE_S)
     in_step = threading.Barrier(2, timeout=PATIENCE_S)
     building = threading.Lock()

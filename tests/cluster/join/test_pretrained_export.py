@@ -42,7 +42,7 @@ def test_the_best_round_has_its_configuration_and_tokenizer(folder, gossamer, ki
     with coordinator(Path("store"), METHOD, workers=1, rounds=6, measure_every=1) as address:
         run = gm.join(address, model=model, evaluate=evaluate, folder=url, checkpoint_every=1)
         words = Tokenizer(models.WordLevel({"a": 0, "b": 1}))
-        run._tokenizer = PreTrainedTokenizerFast(tokenizer_object=words)  # as a Trainer does
+        run.inputs.tokenizer = PreTrainedTokenizerFast(tokenizer_object=words)  # as a Trainer does
         for _ in run.steps(6):
             model(IDS, labels=IDS).loss.backward()
             optimizer.step()

@@ -197,7 +197,7 @@ def with_ema(join: Join, worker: int) -> Any:
             seen.append(model.weight.detach().clone())
             run.step(1.0)
         twin.weight.data.add_(worker)
-        run._has_reported_end = False  # as `inclusive=True` allows a further step
+        run._loops.has_reported_end = False  # as `inclusive=True` allows a further step
         run.step(1.0)
     return [held.state_dict() for held in (shadows, averaged, twin)], seen
 
@@ -225,7 +225,7 @@ def test_learners_end_with_the_emas_that_had_the_most_updates(tmp_path: Path) ->
     def program(join: Join, worker: int) -> Any:
         def join_experienced(**given: Any) -> Any:
             run = join(**given)
-            run._ema.steps = 0 if worker else 10_000
+            run.given.ema.steps = 0 if worker else 10_000
             return run
 
         return with_ema(join_experienced, worker)

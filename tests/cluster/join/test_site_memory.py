@@ -95,7 +95,7 @@ def test_a_fork_has_the_users_tensors_and_no_page_of_the_workers(
         ours = [own for state in states for own in state_tensors(state).values()]
         ours = [own for own in ours if own.is_cpu and own.numel() >= NUMEL]
         assert ours
-        ours += [run._engine.values.flat] * run._engine.proxy.copies_parameters
+        ours += [run.engine.values.flat] * run.engine.proxy.copies_parameters
 
         def look() -> tuple[float, bool]:
             torch.set_num_threads(1)

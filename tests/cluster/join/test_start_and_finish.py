@@ -20,11 +20,11 @@ import multiprocessing, sys
 import gossamer as gm, torch
 from gossamer.cluster.join.site_run import SiteRun
 
-def leave(run, error=None, leave=SiteRun._leave):
+def leave(run, error=None, leave=SiteRun.leave):
     print("left with", repr(error), flush=True)
     leave(run, error)
 
-SiteRun._leave = leave
+SiteRun.leave = leave
 run = gm.join(sys.argv[1], method=gm.LocalSGD(inner_steps=2), model=torch.nn.Linear(1, 1)).start()
 child = multiprocessing.get_context("fork").Process()  # as of a data loader
 child.start()
@@ -90,10 +90,10 @@ def test_an_uncaught_error_frees_the_reserved_index(
             if has_failed:  # as a notebook and Python's prompt note it
                 monkeypatch.setattr(sys, "last_value", KeyError("data"), raising=False)
             runs.append(gm.join(address, method=METHOD, model=nn.Linear(1, 1)))
-            assert not has_failed or runs[0]._holder is None
+            assert not has_failed or runs[0]._reservation.holder is None
             assert runs[-1].worker == (len(runs) == 2)
-        assert runs[-1]._holder is not None
-        runs[-1]._holder.close()
+        assert runs[-1]._reservation.holder is not None
+        runs[-1]._reservation.holder.close()
 
 
 @pytest.mark.extended

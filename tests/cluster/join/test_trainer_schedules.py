@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.join.registration import Registration
+from gossamer.cluster.join.reservation import Reservation
 from gossamer.integrations import GossamerCallback, LightningCallback
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.tiers import scheduled
@@ -112,7 +112,7 @@ def test_two_sites_have_every_other_rate(tmp_path, notices, monkeypatch, fit, fo
 
 @pytest.mark.parametrize(("fit", "warmup"), [(hugging_face, 3), *scheduled((lightning, 5))])
 def test_a_run_of_an_earlier_release_keeps_its_warmup(tmp_path, monkeypatch, fit, warmup):
-    read, old = Registration._run_settings, {"began_with": "0.5.0"}
-    monkeypatch.setattr(Registration, "_run_settings", lambda run: read(run).model_copy(update=old))
+    read, old = Reservation.settings, {"began_with": "0.5.0"}
+    monkeypatch.setattr(Reservation, "settings", lambda run: read(run).model_copy(update=old))
     rates = at_two_sites(tmp_path, fit, "planned")
     assert rates[1] == pytest.approx(0.1 / warmup) and rates[-1] < 0.013

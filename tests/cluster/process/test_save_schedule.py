@@ -77,8 +77,8 @@ def test_sigterm_within_a_long_round_saves_the_one_before(
             model.weight.data += 1
             run.step(1.0)
         model.weight.data += 1
-        run._loop.call_soon_threadsafe(run._process.end_within, 30.0, lambda: run._stop(None))
-        run._result.exception(PATIENCE_S)
+        run.network.call(run._process.end_within, 30.0, lambda: run.network.stop(None))
+        run.network.result.exception(PATIENCE_S)
         raise Interrupted("by SIGTERM")
     with joined(tmp_path, 9) as (run, model):
         assert torch.equal(model.weight, torch.tensor([[3.0]]))

@@ -119,8 +119,8 @@ def test_a_signal_ends_a_worker_when_its_newest_round_is_written(worker: Worker)
     stopped = pytest.raises(Interrupted, match="after saving round 1")
     with stopped, worker.joined(rounds=9, every=1) as run:
         worker.train(run, 1)
-        run._loop.call_soon_threadsafe(run._process.end_after_round)
-        run._result.exception(PATIENCE_S)  # it ends without another step
+        run.network.call(run._process.end_after_round)
+        run.network.result.exception(PATIENCE_S)  # it ends without another step
         worker.train(run, 9)
     assert WorkerCheckpoints(worker.checkpoints).numbers() == (1,)
 
@@ -153,6 +153,6 @@ def test_a_round_that_would_outlast_the_grace_period_is_not_awaited(worker: Work
         worker.train(run, 1)
         assert run._process.shutdown.round_s > 0
         run._process.shutdown.round_s = 7200.0
-        run._loop.call_soon_threadsafe(run._process.end_within, 3600.0, left.set)
+        run.network.call(run._process.end_within, 3600.0, left.set)
         assert left.wait(PATIENCE_S)
         worker.train(run, 2)

@@ -7,18 +7,17 @@ and saves the final model, but writes no checkpoints and exchanges nothing with 
 from __future__ import annotations
 
 import contextlib
-import json
-import os
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, Self
 
-import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 from gossamer.cluster.join.after_loop import AfterLoop, is_sharded, stop_watching
 from gossamer.cluster.join.alone_results import AloneResults
+from gossamer.cluster.join.alone_site import AloneSite
 from gossamer.cluster.join.engine.closure import Closure
 from gossamer.cluster.join.engine.evaluation import (
     Evaluate,
@@ -28,27 +27,45 @@ from gossamer.cluster.join.engine.evaluation import (
     sums_of,
 )
 from gossamer.cluster.join.engine.setup import Optimizers, Schedulers
-from gossamer.cluster.join.loop_exit import is_clean_exit, is_left_by_break
-from gossamer.cluster.join.options import NEEDS_ADDRESS
+from gossamer.cluster.join.loop import LoopDriver
+from gossamer.cluster.join.loop_exit import (
+    is_clean_exit,
+    is_left_by_break,
+)
+from gossamer.cluster.join.options import (
+    NEEDS_ADDRESS,
+)
+from gossamer.cluster.join.preparing import ProgramInputs
 from gossamer.cluster.join.ranks.site import named_parameters
-from gossamer.cluster.join.ranks.tensor_parallel import data_rank, ranks_per_batch
+from gossamer.cluster.join.ranks.tensor_parallel import ranks_per_batch
 from gossamer.cluster.join.revision import Destination
+from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.schedule.loop_rates import LoopRates
 from gossamer.cluster.join.state.ema import Ema
 from gossamer.cluster.join.state.held_weights import Fingerprint
-from gossamer.cluster.join.state.models import Models, as_module, outside_parameters, with_outside
+from gossamer.cluster.join.state.models import (
+    Models,
+    as_module,
+    outside_parameters,
+    with_outside,
+)
 from gossamer.cluster.join.state.optimizer import parameters_by_optimizer
 from gossamer.cluster.join.state.parameters import unwrapped
 from gossamer.cluster.join.state.projections import ProjectSetting
 from gossamer.cluster.join.state.user_state import Stateful
-from gossamer.cluster.join.state.zero_engines import is_engine, optimizer_and_scheduler
-from gossamer.cluster.join.trainable_run import TrainableRun
+from gossamer.cluster.join.state.zero_engines import (
+    is_engine,
+    optimizer_and_scheduler,
+)
 from gossamer.cluster.join.zero.projection import ZeroFunction
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.position import ENDLESS
+from gossamer.cluster.process.trainer import BusyKind
 from gossamer.errors import ConfigError
 from gossamer.measure.pooled import Sums
-from gossamer.membership.protocol import HeldOutLoss, SiteData
+from gossamer.membership.protocol import (
+    HeldOutLoss,
+)
 from gossamer.methods.base import Method
 from gossamer.methods.data_parallel import DataParallel
 from gossamer.notices import notify
@@ -60,7 +77,7 @@ ROUNDS = 10  # number of points in the loss curves; nothing is exchanged at a ro
 _STEPS_QUEUED = 64
 
 
-class AloneRun(TrainableRun):
+class AloneRun(Run):
     """The `Run` of a program without a coordinator: plain training, as worker 0 of 1.
 
     It records losses and saves the final model. Only `project=` changes the weights.
@@ -69,14 +86,11 @@ class AloneRun(TrainableRun):
         unused: names of the given `gm.join` arguments that have an effect only between sites.
     """
 
-    _given_model: nn.Module | None = None
     _optimizers: Sequence[Any] = ()
     _first_weights: Sequence[Fingerprint] = ()
     _is_exiting = False
     _rates: LoopRates | None = None
     is_alone = True
-    worker = 0
-    seed = 0
     num_workers = 1
     batch_sizes = None
     tokens = None
@@ -97,11 +111,12 @@ class AloneRun(TrainableRun):
         unused: Sequence[str],
         project: ProjectSetting = None,
     ) -> None:
+        self.inputs = ProgramInputs()
+        self.sites = AloneSite(site, seed or 0)
+        super().__init__(self.inputs, self.sites)
         self.method = method or self.method
         self._evaluate = evaluate
         self._project = project
-        self._given_group = site
-        self.seed = seed or 0
         self._results = AloneResults(folder, events)
         self._unused = set(unused)
         self._step_queue: StepQueue | None = None
@@ -116,12 +131,12 @@ class AloneRun(TrainableRun):
         state: Mapping[str, Stateful] | None = None,
         ema: object = None,
     ) -> None:
-        self._check_new()
+        self.check_new()
         optimizer, scheduler = optimizer_and_scheduler(model, optimizer, scheduler)
         if model is not None or scheduler is not None:
-            self._schedules.use(scheduler, model)
+            self.inputs.schedules.use(scheduler, model)
         if model is not None:
-            self._given_model = as_module(model, None)
+            self.sites.model = as_module(model, None)
         if ema is not None:
             self._results.ema = Ema(ema)
         if model is not None or optimizer is not None:
@@ -138,15 +153,15 @@ class AloneRun(TrainableRun):
 
     def finish(self, error: BaseException | None = None) -> None:
         """End the training, and save the model unless `error` is a failure. Idempotent."""
-        self._at_exit.cancel()
+        self._loops.at_exit.cancel()
         is_clean = error is None or (is_clean_exit(error) and self.steps_completed)
         if is_clean and not self.over:
             self._started()
             self._ends_early = True
             self._end_round()
         self.over = True
-        if self._loader is not None:
-            self._loader.close()
+        if self.inputs.loader is not None:
+            self.inputs.loader.close()
 
     def _step(
         self, loss: Tensor | float | Closure | None, num_samples: Tensor | int | None
@@ -156,13 +171,13 @@ class AloneRun(TrainableRun):
         If `loss` is a closure, it is first passed to the optimizer's `step`.
         """
         queue = self._started()
-        self._num_step_calls += 1
+        self._loops.num_step_calls += 1
         if self.over:
             self._watch_weights()  # anew: a step after the last one is no part of the result
             return False
         if callable(loss):
             loss = self._step_with(loss)
-        counted = 1 if self._loader is None else self._loader.count_step()
+        counted = 1 if self.inputs.loader is None else self.inputs.loader.count_step()
         if counted is None:
             return True
         if self._project:
@@ -180,7 +195,7 @@ class AloneRun(TrainableRun):
             self._end_round()
         return not self.over
 
-    def _begin_pass(self, epoch: int | None) -> None:
+    def begin_pass(self, epoch: int | None) -> None:
         if self._rates is not None and epoch is not None:
             self._rates.begin_epoch(epoch)
 
@@ -195,7 +210,7 @@ class AloneRun(TrainableRun):
     def end_early(self, reason: str = "early stopping") -> None:
         """End the training after the next step, or at once if called from `evaluate=`."""
         self._started()
-        if not (self.over or self._ends_early or self._rank):
+        if not (self.over or self._ends_early or self.sites.rank):
             notify("ends_early", f"the run ends early: {reason}", severity="info")
         self._ends_early = True
 
@@ -219,30 +234,13 @@ class AloneRun(TrainableRun):
         return self._results.summary
 
     @property
-    def _size(self) -> int:
-        """The number of ranks; looked up on each use, as a Trainer makes its process group late."""
-        if dist.is_available() and dist.is_initialized():
-            return dist.get_world_size(self._given_group)
-        size = os.environ.get("WORLD_SIZE", "1")
-        if "RANK" in os.environ and size != "1":
-            raise ConfigError(
-                f"torchrun has started {size} processes, which have no process group; call "
-                f"`dist.init_process_group` before `gm.join`"
-            )
-        return 1
-
-    @property
-    def _rank(self) -> int:
-        return dist.get_rank(self._given_group) if self._size > 1 else 0
-
-    @property
     def _model(self) -> nn.Module:
-        if not isinstance(self._given_model, nn.Module):
+        if not isinstance(self.sites.model, nn.Module):
             raise ConfigError(
-                f"model: got {self._given_model!r:.60}; pass an `nn.Module` as `model=` to "
+                f"model: got {self.sites.model!r:.60}; pass an `nn.Module` as `model=` to "
                 f"`gm.join`, or call `run.use(model)` first"
             )
-        return unwrapped(self._given_model, None)
+        return unwrapped(self.sites.model, None)
 
     def _started(self) -> StepQueue:
         """Return the queue of training steps. Raises `ConfigError` if training has not started."""
@@ -253,35 +251,41 @@ class AloneRun(TrainableRun):
             )
         return self._step_queue
 
-    def _check_new(self) -> None:
+    def check_new(self) -> None:
         if self._step_queue is not None:
             raise ConfigError(
                 "this run has already started: call `run.prepare` and `run.use` before "
                 "`run.steps` and `run.epochs`. For another run, call `gm.join` again"
             )
 
-    def _data_rank(self) -> tuple[int, int]:
-        return data_rank(self._given_model, self._rank, self._size)
-
-    def _planned_sites(self) -> int:
-        return 1
-
-    def _site_data(self, data: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
-        return (data,)
-
-    def _queue(self) -> StepQueue | None:
+    def step_queue(self) -> StepQueue | None:
         return None if self.over else self._step_queue
 
-    def _pass_step(self) -> None:
+    @property
+    def _driver(self) -> LoopDriver:
+        return self
+
+    def next_step(self) -> int | None:
+        queue = self.step_queue()
+        return None if queue is None else queue.step
+
+    def announced(
+        self, reason: str, at_most_s: float, kind: BusyKind
+    ) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def pass_step(self) -> None:
         self.step(num_samples=0)
 
     @contextlib.contextmanager
-    def _training(self, steps: int, epochs: float | None) -> Iterator[None]:
-        self._check_new()
-        self._ranks_per_batch = ranks_per_batch(self._model, self._size)
-        if self._loader is not None:
-            self._loader.check_rank(*self._data_rank())
-        batching = Batching(ENDLESS, (1,)) if self._loader is None else self._loader.batching()
+    def training(self, steps: int, epochs: float | None) -> Iterator[None]:
+        self.check_new()
+        self._ranks_per_batch = ranks_per_batch(self._model, self.sites.size)
+        if self.inputs.loader is not None:
+            self.inputs.loader.check_rank(*self.sites.data_rank())
+        batching = (
+            Batching(ENDLESS, (1,)) if self.inputs.loader is None else self.inputs.loader.batching()
+        )
         settings = QueueSettings(
             division=Division.of(batching),
             site=0,
@@ -291,15 +295,15 @@ class AloneRun(TrainableRun):
             inner_steps=_STEPS_QUEUED,
         )
         self._step_queue = StepQueue(settings, lambda _: Grant())
-        self._rates = self._schedules.rates_alone(self._optimizers, epochs, self._size)
-        if self._project and is_engine(self._given_model):
-            self._project = ZeroFunction(self._given_model, self._project)
+        self._rates = self.inputs.schedules.rates_alone(self._optimizers, epochs, self.sites.size)
+        if self._project and is_engine(self.sites.model):
+            self._project = ZeroFunction(self.sites.model, self._project)
         stop_watching(self._model)
-        self._results.begin(is_leader=self._rank == 0)
-        if self._rank == 0:
+        self._results.begin(is_leader=self.sites.rank == 0)
+        if self.sites.rank == 0:
             notify("trains_alone", self._announcement(), severity="info")
         if self._results.home is not None:
-            self._at_exit.register(self._finish_at_exit)
+            self._loops.at_exit.register(self._finish_at_exit)
             model = self._whole_model()
             self._first_weights = [Fingerprint(model, self._trained_in(model))]
         try:
@@ -350,19 +354,19 @@ class AloneRun(TrainableRun):
         )
         if self._ends_early or self._started().is_over:
             self.over = True
-            self._results.finish(self._whole_model(), self._tokenizer)
+            self._results.finish(self._whole_model(), self.inputs.tokenizer)
             if self._rates is not None:
                 self._rates.close()
             self._sum([0.0])  # a barrier, as any rank may read the folder after the loop
             self._watch_weights()
 
     def _whole_model(self) -> nn.Module:
-        outside = outside_parameters(self._given_model or self._model, self._optimizers)
+        outside = outside_parameters(self.sites.model or self._model, self._optimizers)
         return with_outside(self._model, outside, None)
 
     def save_again(self) -> None:
         """Save the model once more, after a Trainer has changed it."""
-        self._results.save(self._model, self._tokenizer)
+        self._results.save(self._model, self.inputs.tokenizer)
         self._watch_weights()
 
     def _watch_weights(self) -> None:
@@ -377,16 +381,16 @@ class AloneRun(TrainableRun):
         destination = Destination.of(home, summary)
         stop_watching(model)
         if is_sharded(model):
-            destination = Destination(*self._of_all_ranks(destination)[0])
-        elif self._rank:
+            destination = Destination(*self.sites.of_all_ranks(destination)[0])
+        elif self.sites.rank:
             return
         self._after_loop = AfterLoop(
             model,
             self._trained_in(model),
             destination,
             first=self._first_weights,
-            rank=self._rank,
-            num_ranks=self._size,
+            rank=self.sites.rank,
+            num_ranks=self.sites.size,
         )
 
     def _trained_in(self, model: nn.Module) -> set[str]:
@@ -395,27 +399,8 @@ class AloneRun(TrainableRun):
         named = named_parameters(model).items()
         return {name for name, own in named if own.requires_grad or own in stepped}
 
-    def _of_all_ranks(self, value: Any) -> list[Any]:
-        # `all_gather_object` would unpickle, so each rank fills its own range of a sum.
-        text = list(json.dumps(value).encode() + b"\n")
-        own_sizes = [len(text) if rank == self._rank else 0 for rank in range(self._size)]
-        sizes = self._all_reduce(own_sizes)
-        before = int(sum(sizes[: self._rank]))
-        after = int(sum(sizes[self._rank + 1 :]))
-        joined = bytes(map(int, self._all_reduce([0] * before + text + [0] * after)))
-        return [json.loads(line) for line in joined.splitlines()]
-
     def _sum(self, values: list[float]) -> list[float]:
         """Return `values` summed over the data-parallel ranks; unchanged during Python's exit."""
         if self._is_exiting:
             return values
-        return [total / self._ranks_per_batch for total in self._all_reduce(values)]
-
-    def _all_reduce(self, values: Sequence[float]) -> Sequence[float]:
-        if self._size == 1:
-            return values
-        has_gloo = "gloo" in dist.get_backend_config(self._given_group)
-        device = "cpu" if has_gloo else torch.accelerator.current_accelerator()
-        sums = torch.tensor(values, dtype=torch.float64, device=device)
-        dist.all_reduce(sums, group=self._given_group)
-        return sums.tolist()
+        return [total / self._ranks_per_batch for total in self.sites.all_reduce(values)]

@@ -36,13 +36,12 @@ from gossamer.cluster.join.options import (
 from gossamer.cluster.join.ranks.process_group import site_of
 from gossamer.cluster.join.ranks.site import Site
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.site_run import leave_abandoned
+from gossamer.cluster.join.site_run import SiteRun, leave_abandoned
 from gossamer.cluster.join.state.models import Models
 from gossamer.cluster.join.state.parameters import MasterWeights
 from gossamer.cluster.join.state.projections import ProjectArgument, checked_project
 from gossamer.cluster.join.state.user_state import Stateful
 from gossamer.cluster.join.state.zero_engines import group_of
-from gossamer.cluster.join.trainable_site_run import TrainableSiteRun
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
 from gossamer.cluster.storage.remote import Home
@@ -229,7 +228,7 @@ def _site_run(method: Method | None, options: Options, site: Site) -> Run:
         method, options = method_of_run(options, site)
         check_method(method, options.master_weights, options.rejoin_moments)
     check_projects(method, options.project)
-    return TrainableSiteRun(method, options, site)
+    return SiteRun(method, options, site)
 
 
 def _alone(given: dict[str, Any]) -> AloneRun:

@@ -6,29 +6,44 @@
 from __future__ import annotations
 
 import contextlib
-from abc import abstractmethod
-from collections.abc import Iterator, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar, overload
 
+import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.join.after_loop import AfterLoop
 from gossamer.cluster.join.engine.closure import Closure
 from gossamer.cluster.join.engine.setup import Optimizers, Schedulers
-from gossamer.cluster.join.loop import Loops
-from gossamer.cluster.join.options import allowance_s
-from gossamer.cluster.join.state.models import Models
+from gossamer.cluster.join.loaders import PreparedLoader
+from gossamer.cluster.join.loop import LoopDriver, Loops
+from gossamer.cluster.join.loop_exit import (
+    Loop,
+)
+from gossamer.cluster.join.options import (
+    allowance_s,
+)
+from gossamer.cluster.join.preparing import Preparation, ProgramInputs, Sites, whole_count
+from gossamer.cluster.join.schedule.scheduler_kinds import is_scheduler
+from gossamer.cluster.join.state.models import (
+    Models,
+)
 from gossamer.cluster.join.state.user_state import Stateful
 from gossamer.cluster.process.logged import checked_values
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import HeldOutLoss
+from gossamer.membership.protocol import (
+    HeldOutLoss,
+)
 from gossamer.methods.base import Method
 from gossamer.migrations.modules import former_names
 from gossamer.notices import notify
 
+T = TypeVar("T")
 
-class Run(Loops):
+
+class Run(ABC):
     """A training program's handle on a distributed run, returned by `join`.
 
     `epochs` or `steps` starts it, which is possible only once. Starting waits until the run begins,
@@ -36,7 +51,14 @@ class Run(Loops):
     `--rounds` uses a `with` block instead, or `start` and `finish`.
     """
 
+    is_alone = False
+    """True if the program trains without a coordinator, as it has no launcher or address."""
     _after_loop: AfterLoop | None = None  # once this rank has a part in a saved final model
+
+    def __init__(self, inputs: ProgramInputs, sites: Sites) -> None:
+        self._preparation = Preparation(inputs, sites)
+        self._inputs = inputs
+        self._loops = Loops()
 
     @abstractmethod
     def use(
@@ -56,6 +78,138 @@ class Run(Loops):
 
         Raises `ConfigError` once the run has started, and for arguments that `join` would refuse.
         """
+
+    def accumulation(self, count: int, *, by_epochs: bool = True) -> int:
+        """Return this site's gradient accumulation, for a program that accumulates `count` batches.
+
+        M sites that divide the program's epochs each get ceil(count / M), and so keep the program's
+        batch and its optimizer steps (`train.global_batch`). Without other sites it is `count`.
+
+        Use the result wherever the program has `count`, as in dividing the loss; `epochs` and
+        `steps` know it. The run's DeepSpeed engine is set to it. Call it before `prepare`.
+
+        Args:
+            by_epochs: False if the sites do not divide the program's epochs: it loops over `steps`,
+                or prepares its loader with `shard=False`. Then only `train.global_batch = "keep"`
+                lowers the accumulation.
+        """
+        self._driver.check_new()
+        return self._preparation.accumulation(count, by_epochs=by_epochs)
+
+    def mean_count(self, count: Tensor | float) -> Tensor | float:
+        """Return the number by which to divide a loss that is summed over a step's `count` tokens.
+
+        If the sites divide the batch by d, it is the mean count of this site's last d steps, so
+        that a token of a short step counts as much as in the whole batch. Otherwise it is `count`.
+        Call it once in each step; a tensor may hold several counts, and is not read.
+        """
+        if self._inputs.counts is None or self.over:  # a later phase has whole batches
+            return count
+        if isinstance(count, Tensor):
+            return self._inputs.counts.mean_with(count.detach().reshape(-1)).view(count.shape)
+        return float(self._inputs.counts.mean_with(torch.tensor([count], device="cpu")))
+
+    @overload
+    def prepare(self, loader: Iterable[Any], *, shard: bool | None = None) -> PreparedLoader: ...
+
+    @overload
+    def prepare(self, loader: object, *schedulers: object, shard: bool | None = None) -> Any: ...
+
+    def prepare(self, loader: object, *schedulers: object, shard: bool | None = None) -> Any:
+        """Wrap the training loader and schedulers for this run, and return them in the same order.
+
+        Give all sites the whole dataset. The returned loader reads only this rank's part of the
+        data order that all sites share. Its `len` is a site's share of an epoch.
+
+        Create and step the schedulers as you would without Gossamer. Under `epochs` each point of
+        the data then gets the learning rate that it would have without Gossamer; under `steps` the
+        learning rate follows the run's step. A loop without a loader calls
+        `run.prepare(scheduler)`.
+
+        Args:
+            loader: a `DataLoader`, or any other iterable of this rank's batches.
+            shard: False if each site has data of its own, which only its ranks divide. Sites are
+                then weighted by `train.data_weights`, or else by the sizes of their data. None:
+                False if the run has that setting.
+        """
+        self._driver.check_new()
+        given: list[Any] = [loader, *schedulers]
+        given_schedulers = [item for item in given if is_scheduler(item)]
+        loader_indices = [
+            index
+            for index, item in enumerate(given)
+            if not is_scheduler(item) and (item is not None or not index)
+        ]
+        if len(loader_indices) > 1:
+            raise ConfigError(
+                f"run.prepare takes the training loader, and schedulers with `step`, `state_dict` "
+                f"and `load_state_dict`; got {', '.join(type(item).__name__ for item in given)}. "
+                f"Give model and optimizer to `gm.join`, and leave other loaders as they are"
+            )
+        if shard is not None and not loader_indices:
+            raise ConfigError("run.prepare: `shard=` is for a loader, and none is given")
+        if given_schedulers:
+            self.use(scheduler=self._inputs.schedules.prepare(given_schedulers))
+        for index in loader_indices:
+            whole = given[index]
+            given[index] = self._preparation.loader(whole, shard, self._loops, self._driver)
+            self._inputs.schedules.note_loader(whole, given[index])
+        return tuple(given) if schedulers else given[0]
+
+    def epochs(self, count: int, *, accumulate: int | None = None) -> Iterator[int]:
+        """Start the run, yield the index of each remaining epoch, and then finish the run.
+
+        An epoch is one pass of all sites together over the prepared loader's dataset. Between
+        two epochs the other sites wait up to an hour for the program's own work. With
+        Decoupled DiLoCo a site that falls behind gets as little as one step of an epoch.
+
+        Args:
+            accumulate: batches that the loop draws for each `step`; default: the result of
+                `accumulation`, or else 1.
+        """
+        count = whole_count("run.epochs", count)
+        if self._inputs.loader is None:
+            raise ConfigError(
+                "run.epochs: the run does not know the dataset; call `loader = "
+                "run.prepare(loader)` first, or use `run.steps(n)`"
+            )
+        self._preparation.settle_accumulation(accumulate)
+        self._inputs.loader.use_epochs()
+        return Loop(
+            self._loops.epochs(self._driver, self._inputs.loader, count), self._loops.at_exit
+        )
+
+    def steps(
+        self, count: int, *, accumulate: int | None = None, inclusive: bool = False
+    ) -> Iterator[int]:
+        """Start the run, yield the run's step number before each training step, and then finish it.
+
+        The number measures the progress of all sites together. So a site that makes up for a
+        missing site gets some numbers twice. A slow site skips some, and so do all sites after new
+        ones have joined.
+
+        Args:
+            count: training steps for each planned site.
+            accumulate: batches that the loop draws from a prepared loader for each `step`; default:
+                the result of `accumulation`, or else 1.
+            inclusive: yield `count` too, once the model is final, for a last evaluation or save. If
+                the loop trains in that iteration, sites undo the step.
+        """
+        count = whole_count("run.steps", count)
+        self._preparation.check_whole_batch("run.steps")
+        self._preparation.settle_accumulation(accumulate)
+        return Loop(
+            self._loops.steps(self._driver, count, inclusive=inclusive), self._loops.at_exit
+        )
+
+    def enumerate(self, loader: Iterable[T]) -> Iterator[tuple[int, T]]:
+        """Yield `(index, batch)` from the prepared loader, with the index in the run's epoch.
+
+        The indices are below `len(loader)`. They follow the progress of all sites together, so they
+        begin in the middle of a resumed epoch, and repeat while this site makes up for a missing
+        site.
+        """
+        return self._loops.enumerate(self._driver, self._inputs.loader, loader)
 
     @abstractmethod
     def start(self) -> Self:
@@ -147,8 +301,8 @@ class Run(Loops):
                 "epoch, copy its `state_dict`, and load that first"
             )
         if self._after_loop is not None:
-            self._after_loop.keep(self._whole_model(), self._tokenizer)
-        elif not self._rank:
+            self._after_loop.keep(self._whole_model(), self._inputs.tokenizer)
+        elif not self._preparation.sites.rank:
             text = "run.keep_model saves nothing, as no `folder=` here has the run's final model"
             notify("changes_not_saved", text, severity="info")
 
@@ -166,8 +320,28 @@ class Run(Loops):
 
         Raises `ConfigError` for an invalid `at_most`, or outside the run's `with`.
         """
-        with self._busy(reason, allowance_s(at_most), "own work"):
+        with self._driver.announced(reason, allowance_s(at_most), "own work"):
             yield
+
+    @property
+    def worker(self) -> int:
+        """This worker's index, 0 .. num_workers - 1.
+
+        It can be read before `with`, to choose a part of the data. The coordinator then reserves
+        the index for an hour, or until this process ends. A reservation alone does not make the
+        other workers wait for this one.
+        """
+        return self._preparation.sites.worker
+
+    @property
+    @abstractmethod
+    def over(self) -> bool:
+        """True once the run has ended, or this worker has left it."""
+
+    @property
+    def seed(self) -> int:
+        """The run's random seed, which can be read before the run starts."""
+        return self._preparation.sites.seed
 
     @property
     @abstractmethod
@@ -241,8 +415,8 @@ class Run(Loops):
 
     @property
     @abstractmethod
-    def _rank(self) -> int:
-        """This process's index in its site."""
+    def _driver(self) -> LoopDriver:
+        """This run, with the calls of a loop, which are no part of the public interface."""
 
     @abstractmethod
     def _step(

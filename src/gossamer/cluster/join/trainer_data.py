@@ -15,17 +15,22 @@ from typing import Any, cast
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.declaring import declare
 from gossamer.cluster.join.loaders.batch_division import BatchDivision
 from gossamer.cluster.join.loaders.comparison import sample_of, sample_of_loader
+from gossamer.cluster.join.loaders.equal_batches import batch_groups
+from gossamer.cluster.join.loaders.rank_parts import collate_differently
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.cluster.join.loop import next_epoch
 from gossamer.cluster.join.ranks.site import notify_of_site
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.trainable_run import TrainableRun
-from gossamer.cluster.join.trainable_site_run import TrainableSiteRun, is_site
+from gossamer.cluster.join.site_run import SiteRun
+from gossamer.cluster.join.trainer_site import is_site
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Declaration, Stage
+from gossamer.migrations.releases import is_before
 
 
 class TrainerData:
@@ -40,10 +45,10 @@ class TrainerData:
     """
 
     def __init__(self, run: Run, shard: bool | None) -> None:
-        self._run = cast(TrainableRun, run)
+        self._run = cast(SiteRun | AloneRun, run)
         self._shard = shard
         if shard is False:
-            self._run.declare_own_data()
+            self._run.inputs.declares_own_data = True
         self._is_shared: bool | None = None  # the result of comparing the sites' data
         self.epoch_steps: int | None = None
         self.epoch: int | None = None
@@ -69,35 +74,37 @@ class TrainerData:
                 the accumulation, and the Trainer must adopt the returned loader's `accumulate`.
         """
         run = self._run
-        if run.loader is None:  # otherwise the program has prepared it
+        if run.inputs.loader is None:  # otherwise the program has prepared it
             if not is_site(run):
                 return None
-            if run.saves_position_of(loader):
+            if run.given.state.has_position_of(loader):
                 obstacle = "`state=` has the data's position"
             elif any(hasattr(sampler, "repeat_count") for sampler in samplers_of(loader)):
                 obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
             try:
                 user_loader = UserLoader(loader)
                 is_unsupported = user_loader.is_plain and (
-                    run.began_before("0.7.0") or not _reads_one_loader(loader)
+                    run.sites.began_before("0.7.0") or not _reads_one_loader(loader)
                 )
             except ConfigError:
                 is_unsupported = True
             if is_unsupported:
                 obstacle = obstacle or f"a {type(loader).__name__} is no single, plain DataLoader"
             if obstacle:
-                run.leave_unprepared(loader)
-                run.implies_size = self._shard is False
+                run.inputs.unprepared = loader
+                run.inputs.implies_size = self._shard is False
                 self.warn_of_own_order(obstacle)
                 return None
-            is_declared = self._shard is not None or run.has_data_weights
+            is_declared = self._shard is not None or run.sites.has_data_weights
             shard = self._shard if is_declared else self._has_shared(user_loader)
             accumulate = self._lowered(accumulate, by_epochs, is_shared=shard is not False)
             run.prepare(loader, shard=shard)
-            run.implies_size &= is_declared  # data that merely differ may be one dataset's shards
+            run.inputs.implies_size &= (
+                is_declared  # data that merely differ may be one dataset's shards
+            )
         else:
             accumulate = self._lowered(accumulate, by_epochs, is_shared=True)
-        prepared = run.loader
+        prepared = run.inputs.loader
         assert prepared is not None
         prepared.accumulate = accumulate
         self.optimizer_steps = optimizer_steps
@@ -124,7 +131,7 @@ class TrainerData:
     @property
     def division(self) -> BatchDivision:
         """The sizes of the program's batch that this site lowers."""
-        return self._run.division
+        return self._run.sites.division
 
     def divides_batch(self, loader: Any, *, by_epochs: bool) -> bool:
         """Return whether a Trainer that lowers its own sizes should, before it calls `prepare`."""
@@ -139,27 +146,27 @@ class TrainerData:
         `loader` is what the Trainer would iterate. All ranks must call this.
         """
         run = self._run
-        if not is_site(run) or run.loader is not None or run.num_data_ranks == 1:
+        if not is_site(run) or run.inputs.loader is not None or run.sites.data_rank()[1] == 1:
             return
         try:
             user = UserLoader(loader)
         except ConfigError:  # `prepare` leaves it as it is
             return
-        if user.is_plain or run.began_before("0.7.0"):
+        if user.is_plain or run.sites.began_before("0.7.0"):
             return
-        run.group_ranks(user)
+        _group_ranks(run, user)
 
     def divide_over_ranks(self) -> None:
         """Make `prepare` shard the loader over the ranks without comparing the ranks' data.
 
         The Trainer would do the same with its `DistributedSampler`.
         """
-        self._run.divide_over_ranks()
+        self._run.inputs.compares_ranks = False
 
     @property
     def began_before_0_7(self) -> bool:
         """The former name of `TrainerRun.began_before("0.7.0")`."""
-        return self._run.began_before("0.7.0")
+        return is_before(self._run.sites.began_with(), "0.7.0")
 
     def warn_of_own_order(self, obstacle: str) -> None:
         """Warn that the run cannot divide the Trainer's data among the sites, due to `obstacle`."""
@@ -174,17 +181,17 @@ class TrainerData:
     @property
     def is_ordered(self) -> bool:
         """True if the Trainer's loader is prepared, and so follows the run's data order."""
-        return self._run.loader is not None
+        return self._run.inputs.loader is not None
 
     @property
     def is_per_site(self) -> bool:
         """Return whether the user has said that each site has data of its own."""
-        return self._run.has_data_weights or self._run.implies_size
+        return self._run.sites.has_data_weights or self._run.inputs.implies_size
 
     @property
     def has_epoch_ended(self) -> bool:
         """True if the run's next step no longer belongs to the Trainer's current epoch."""
-        return self.is_ordered and self._run.next_epoch() != self.epoch
+        return self.is_ordered and next_epoch(self._run) != self.epoch
 
     @property
     def steps_in_epoch(self) -> int:
@@ -196,7 +203,7 @@ class TrainerData:
 
     def begin_epoch(self) -> None:
         """Set `epoch` to that of the run's next step, and prepare schedulers and RNGs for it."""
-        self.epoch = self._run.next_epoch()
+        self.epoch = next_epoch(self._run)
         queue = None if self.epoch is None else self._run.step_queue()
         if self.epoch is not None and queue is not None:
             self._epoch_end = queue.settings.division.end_of(self.epoch)
@@ -221,7 +228,18 @@ def _reads_one_loader(given: object) -> bool:
     return len(loaders) == 1 and not isinstance(given, Iterator)
 
 
-def is_shared(run: TrainableSiteRun, user: UserLoader) -> bool:
+def _group_ranks(run: SiteRun, loader: UserLoader) -> None:
+    """Let `prepare` give equal batches to the ranks that get equal ones from a loader."""
+    sites = run.sites
+    groups = batch_groups(loader, sites.of_all_ranks)
+    if len(set(groups)) >= sites.data_rank()[1]:
+        return
+    # Ranks that each collate their part of the same examples are left to `rank_parts`.
+    if not collate_differently(loader, sites.rank, sites.of_all_ranks):
+        run.inputs.batch_groups = groups
+
+
+def is_shared(run: SiteRun, user: UserLoader) -> bool:
     """Compare data samples with the other sites, and return True if all have the same dataset.
 
     This waits for the other sites, and warns if the result is False.
@@ -239,7 +257,7 @@ def is_shared(run: TrainableSiteRun, user: UserLoader) -> bool:
         is_same = agreement.sites[0].is_shared
     cause = "the sites' training data differs"
     if is_same is None:  # programs up to 0.4.0 have shards and --rounds
-        is_same = not run.has_given_rounds
+        is_same = not run.sites.has_given_rounds
         cause = "no other site is there to compare data with"
     if not is_same:
         notify_of_site(
@@ -269,7 +287,7 @@ def shuffle_anew(run: Run, loader: Any, step: int) -> None:
     differently, and a resumed worker does not repeat its order. Nothing changes if `state=` saves
     the loader's position.
     """
-    if not is_site(run) or run.saves_position_of(loader):
+    if not is_site(run) or run.given.state.has_position_of(loader):
         return
     shift = step + (run.worker << 20)
     if shift:

@@ -10,6 +10,7 @@ import math
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import cached_property
 from typing import Any, cast
 
 from torch import Tensor
@@ -17,12 +18,12 @@ from torch import Tensor
 from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.options import allowance_s
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.trainable_run import TrainableRun
-from gossamer.cluster.join.trainable_site_run import is_site
+from gossamer.cluster.join.site_run import SiteRun
 from gossamer.cluster.join.trainer_data import TrainerData
+from gossamer.cluster.join.trainer_site import TrainerSite, is_site
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import HeldOutLoss
-from gossamer.migrations.releases import Release
+from gossamer.migrations.releases import Release, is_before
 
 MARK = "gossamer"  # the key of `TrainerRun.mark` in a Trainer's checkpoints
 
@@ -51,7 +52,7 @@ class TrainerRun:
         shard: bool | None = None,
         resume_option: str = "resume",
     ) -> None:
-        self.run = cast(TrainableRun, run)  # as all runs of `gm.join` are
+        self.run = cast(SiteRun | AloneRun, run)  # as all runs of `gm.join` are
         self.data = TrainerData(self.run, shard)
         self.schedule = TrainerSchedule(self)
         self.first_step = 0
@@ -64,6 +65,11 @@ class TrainerRun:
         self.resume_option = resume_option
         self._pause = ExitStack()  # the announced work, until the next step
         self._training = ExitStack()
+
+    @cached_property
+    def _site(self) -> TrainerSite:
+        assert is_site(self.run)
+        return TrainerSite(self.run)
 
     # ----------------------------------------------------------------------------- before the start
 
@@ -79,11 +85,11 @@ class TrainerRun:
     @property
     def given_steps(self) -> int | None:
         """The run's total steps if --rounds has set them; otherwise None."""
-        return self.run.num_steps if is_site(self.run) and self.run.has_given_rounds else None
+        return self.run.num_steps if is_site(self.run) and self.run.sites.has_given_rounds else None
 
     def began_before(self, release: Release) -> bool:
         """Return whether the run keeps the rules from before `release`."""
-        return self.run.began_before(release)
+        return is_before(self.run.sites.began_with(), release)
 
     @property
     def began_before_0_6(self) -> bool:
@@ -128,7 +134,7 @@ class TrainerRun:
     def add_ema(self, average: object) -> None:
         """Register the Trainer's moving average of the weights, as `gm.join(ema=...)` would."""
         if is_site(self.run):
-            self.run.add_ema(average)
+            self.run.given.ema.add_of_trainer(average)
 
     def start(
         self,
@@ -144,7 +150,9 @@ class TrainerRun:
         """
         run = self.run
         given = self.given_steps
-        run.hand_to_trainer(tokenizer, compares=compares)
+        run.inputs.has_trainer = True
+        run.inputs.tokenizer = tokenizer
+        run.inputs.compares_tokenizer = compares
         steps = math.ceil((last_step - self.first_step) / self.data.optimizer_steps)
         if self.first_step or not self.data.epoch_steps:
             epochs = None
@@ -185,7 +193,7 @@ class TrainerRun:
     @property
     def is_leader(self) -> bool:
         """Return whether this process is its site's rank 0."""
-        return self.run.is_leader
+        return self.run.sites.rank == 0
 
     @property
     def rank_share(self) -> float:
@@ -194,8 +202,8 @@ class TrainerRun:
         It is 1 divided by the number of data-parallel ranks.
         """
         if is_site(self.run) and self.has_started:
-            return self.run.ranks_per_batch / self.run.site.size
-        return 1 / self.run.num_data_ranks
+            return self._site.ranks_per_batch / self.run.site.size
+        return 1 / self.run.sites.data_rank()[1]
 
     def count_step(
         self, loss: Tensor | float | None, num_samples: Tensor | int | None = None
@@ -216,7 +224,7 @@ class TrainerRun:
         if not data.uncounted:
             run.step(loss, num_samples=num_samples)
         elif is_site(run):
-            run.note_uncounted_step()
+            self._site.note_uncounted_step()
         self._within = max(self._within, data.uncounted) if run.steps_completed == completed else 0
         return range(min(before + 1, self.step) if self.run.over else before + 1, self.step + 1)
 
@@ -237,7 +245,7 @@ class TrainerRun:
         """
         if not is_site(self.run):
             return nullcontext()
-        return self.run.long_step(work, allowance_s(self._pause_at_most))
+        return self._site.long_step(work, allowance_s(self._pause_at_most))
 
     def expect_sparse_rewards(self) -> None:
         """Tell the check for outlier updates that whole rounds may have no gradient.
@@ -245,7 +253,7 @@ class TrainerRun:
         With sparse rewards the norm of an update may jump although nothing is wrong.
         """
         if is_site(self.run):
-            self.run.expect_sparse_steps(self.data.optimizer_steps)
+            self._site.expect_sparse_steps(self.data.optimizer_steps)
 
     def end_pause(self) -> None:
         """End the pause that `announce` has begun, if there is one."""
@@ -259,7 +267,7 @@ class TrainerRun:
         """
         if not is_site(self.run) or not self.has_started:
             return nullcontext()
-        return self.run.shared_model()
+        return self._site.shared_model()
 
     def report(self, means: Mapping[str, float], count: float) -> None:
         """Report this rank's evaluation result, which the run pools with those of all sites.
@@ -267,7 +275,7 @@ class TrainerRun:
         `means` has the held-out "loss" and any other metrics, as means over `count` examples.
         """
         if is_site(self.run):
-            self.run.report_evaluation(
+            self._site.report_evaluation(
                 {name: (mean * count, count) for name, mean in means.items()}
             )
 
@@ -277,12 +285,12 @@ class TrainerRun:
 
         `Run.held_out` has only the first of each round.
         """
-        return self.run.evaluations if is_site(self.run) else ()
+        return self._site.evaluations if is_site(self.run) else ()
 
     def end_early(self, reason: str) -> bool:
         """End the run for all sites; return False if the Trainer must train until `run.over`."""
         self.run.end_early(reason)
-        return not is_site(self.run) or self.run.can_end_within_round()
+        return not is_site(self.run) or self._site.can_end_within_round()
 
     def share_best(
         self,
@@ -311,13 +319,13 @@ class TrainerRun:
                 run.save_again()
             return True
         assert is_site(run)
-        if not run.reach_end():
+        if not self._site.reach_end():
             return False
-        run.name_best_metric(metric)
-        values = run.weights
+        self._site.name_best_metric(metric)
+        values = self._site.weights
         last = values.copy_on_host()
         score = load()
-        run.offer_weights(math.inf if score is None else score)
+        self._site.offer_weights(math.inf if score is None else score)
         if (best := run.summary.get("best")) is not None:
             save(float(best["score"]))
         if best is None or not keeps:
@@ -339,11 +347,11 @@ class TrainerRun:
                 run.save_again()
             return
         assert is_site(run)
-        has_result = run.reach_end()
+        has_result = self._site.reach_end()
         if call_hooks() and has_result:
-            if not run.has_trained:  # this site has not trained, so undo the hooks' change
-                run.weights.give()
-            run.offer_weights(0.0 if run.has_trained else math.inf)
+            if not self._site.has_trained:  # this site has not trained, so undo the hooks' change
+                self._site.weights.give()
+            self._site.offer_weights(0.0 if self._site.has_trained else math.inf)
 
     def leave(self, error: BaseException | None = None, *, is_interrupted: bool = False) -> None:
         """Undo the adapter's changes to the Trainer, and leave the run.
@@ -358,9 +366,9 @@ class TrainerRun:
             return
         is_early = False
         if error is None and is_site(run) and not run.over:
-            is_early = is_interrupted or run.has_given_rounds
+            is_early = is_interrupted or run.sites.has_given_rounds
             if is_early:
-                run.leave_at_once()
+                run.leave()
         run.finish(error)
         self._training.close()
         if is_early:
@@ -425,8 +433,8 @@ class TrainerSchedule:
 
         Returns None unless the sites divide one dataset.
         """
-        loader = self._part.run.loader
-        schedules = self._part.run.schedules
+        loader = self._part.run.inputs.loader
+        schedules = self._part.run.inputs.schedules
         if loader is None or not self._part.data.epoch_steps or not loader.site_data.is_shared:
             return None
         schedules.batches = loader.batches_alone()
@@ -437,7 +445,7 @@ class TrainerSchedule:
 
         Returns None unless the sites divide one dataset.
         """
-        loader = self._part.run.loader
+        loader = self._part.run.inputs.loader
         if loader is None:
             return None
         batches = self.batches_alone()
@@ -447,11 +455,11 @@ class TrainerSchedule:
 
     def length_alone(self) -> AbstractContextManager[None]:
         """Return a context in which the prepared loader's `len` is that of the undivided loader."""
-        return self._part.run.schedules.length_alone()
+        return self._part.run.inputs.schedules.length_alone()
 
     def count_alone(self, schedulers: object) -> None:
         """Register schedulers that were sized for training without other sites.
 
         The run then advances them by the examples that all sites together have trained on.
         """
-        self._part.run.schedules.count_alone(schedulers)
+        self._part.run.inputs.schedules.count_alone(schedulers)

@@ -1,0 +1,97 @@
+"""The network thread of a site's rank 0, in which its worker runs beside the user's loop."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import torch
+
+from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.errors import without_data
+from gossamer.notices import Channel
+from gossamer.training.devices import own_stream
+
+T = TypeVar("T")
+
+
+class WorkerThread:
+    """Runs a worker's event loop, and passes the calls of other threads to it.
+
+    Attributes:
+        result: the worker's future summary; None before `start`, and on other ranks.
+        process: the worker, which the thread sets once.
+    """
+
+    def __init__(self, notices: Channel) -> None:
+        self.result: Future[dict[str, Any]] | None = None
+        self.process: WorkerProcess | None = None
+        self._thread = ThreadPoolExecutor(1, "gossamer", notices.enter)
+        self._begun = threading.Event()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._main: asyncio.Task[Any] | None = None
+        self._has_own_data = False
+
+    def start(
+        self,
+        take_part: Callable[[], Coroutine[Any, Any, dict[str, Any]]],
+        device: torch.device,
+        *,
+        has_own_data: bool,
+    ) -> Future[dict[str, Any]]:
+        """Run `take_part` in the thread, and return `result`.
+
+        It uses a separate device stream, so that its kernels do not queue behind the user's steps.
+        """
+
+        async def main() -> dict[str, Any]:
+            self._loop = asyncio.get_running_loop()
+            self._main = asyncio.current_task()
+            self._begun.set()
+            return await take_part()
+
+        def run() -> dict[str, Any]:
+            with own_stream(device):
+                return asyncio.run(main())
+
+        self._has_own_data = has_own_data
+        self.result = self._thread.submit(run)
+        return self.result
+
+    def call(self, function: Callable[..., object], *args: Any) -> None:
+        """Schedule a call in the thread."""
+        assert self._loop is not None
+        with suppress(RuntimeError):  # the thread has ended; the next step says so
+            self._loop.call_soon_threadsafe(function, *args)
+
+    def wait_for(self, work: Coroutine[Any, Any, T], timeout_s: float) -> T | None:
+        """Run `work` in the thread, and return its result; None if that does not come in time."""
+        assert self._loop is not None
+        # The thread may have ended, which the next step reports.
+        with suppress(RuntimeError, CancelledError, TimeoutError):
+            return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout_s)
+        return None
+
+    def stop(self, error: BaseException | None) -> None:
+        """Cancel the worker, which tells the coordinator of `error`; called in the thread."""
+        if self.process is not None:
+            self.process.stop()
+        if self._main is not None:
+            describe = without_data if self._has_own_data else repr
+            self._main.cancel(describe(error) if isinstance(error, Exception) else None)
+
+    def ask_to_stop(self, error: BaseException | None) -> bool:
+        """Schedule `stop` if the worker still runs, and return whether it does."""
+        if self.result is None or self.result.done():
+            return False
+        self._begun.wait()
+        self.call(self.stop, error)
+        return True
+
+    def join(self) -> None:
+        """Wait until the thread has ended."""
+        self._thread.shutdown(wait=True)
