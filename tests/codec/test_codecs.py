@@ -12,6 +12,9 @@ from hypothesis import strategies as st
 
 from gossamer.codec import CODECS, Codec, codec_of
 from gossamer.errors import ConfigError, EncodingError
+from harnesses.closed_forms import (
+    error_bound,
+)
 from harnesses.tiers import by_tier
 
 NAMES = ["fp32", "bf16", "fp16", "int8", "int4", "int2", "int1", "e3m0", "topk:0.1", "topk:1",
@@ -46,7 +49,7 @@ def test_the_stated_error_bound_and_size_hold(values: torch.Tensor) -> None:
         decoded = roundtrip(codec, values)
         assert bool(torch.isfinite(decoded).all()), codec
         error = (decoded.double() - values.double()).abs()
-        assert bool((error <= codec.error_bound(values).double()).all()), codec
+        assert bool((error <= error_bound(codec, values).double()).all()), codec
         assert torch.equal(values, before)
         # Decoding gives the same to everybody: another encoding of it, or another copy, as well.
         assert torch.equal(codec.encode(values), payload)
@@ -58,7 +61,7 @@ def test_the_bound_holds_at_the_ends_of_the_range(scale: float, seed: int) -> No
     values = (torch.rand(50, generator=torch.Generator().manual_seed(seed)) * 2 - 1) * scale
     for codec in map(codec_of, ["int8", "int4", "int2", "int1", "e3m0", "ternary", "topk:0.2"]):
         error = (roundtrip(codec, values).double() - values.double()).abs()
-        assert bool((error <= codec.error_bound(values).double()).all()), codec
+        assert bool((error <= error_bound(codec, values).double()).all()), codec
 
 
 @pytest.mark.parametrize(
@@ -93,7 +96,6 @@ def test_an_empty_vector_is_an_empty_payload(name: str) -> None:
     codec = codec_of(name)
     assert codec.encode(torch.empty(0)).numel() == codec.num_bytes(0) == 0
     codec.decode(torch.empty(0, dtype=torch.uint8), torch.empty(0))
-    assert codec.error_bound(torch.empty(0)).numel() == 0
 
 
 def test_fp32_is_exact_and_the_halves_are_torchs() -> None:
@@ -238,4 +240,4 @@ def test_fp64_vectors_are_decoded_in_fp64() -> None:
         values, codec = gaussian(30).double() / 3, codec_of(name)
         decoded = roundtrip(codec, values)
         assert decoded.dtype is torch.float64
-        assert bool(((decoded - values).abs() <= codec.error_bound(values)).all())
+        assert bool(((decoded - values).abs() <= error_bound(codec, values)).all())

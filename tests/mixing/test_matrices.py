@@ -12,8 +12,10 @@ from gossamer.mixing.matchings import Matching, random_matching
 from gossamer.mixing.matrices import (
     Matrix,
     contraction,
-    expected_contraction_of_random_pairs,
     global_matrix,
+)
+from harnesses.closed_forms import (
+    expected_contraction_of_random_pairs,
     matching_matrix,
 )
 
@@ -51,27 +53,6 @@ def test_matrix_does_what_workers_do(num_workers: int, seed: int, data: st.DataO
             mid = (x[members.index(a)] + x[members.index(b)]) / 2
             expected[a] = expected[b] = mid
     np.testing.assert_allclose(w @ x, [expected[m] for m in members], atol=1e-15)
-
-
-def test_rows_follow_the_order_of_members() -> None:
-    w = matching_matrix(((1, 3),), [3, 1, 2])
-    assert w.tolist() == [[0.5, 0.5, 0.0], [0.5, 0.5, 0.0], [0.0, 0.0, 1.0]]
-
-
-@pytest.mark.parametrize(
-    ("matching", "members", "failed", "message"),
-    [
-        (((0, 1), (1, 2)), [0, 1, 2], (), "not a matching"),
-        (((0, 5),), [0, 1], (), "not a matching"),
-        (((0, 0),), [0, 1], (), "not a matching"),
-        (((0, 1),), [0, 1, 2], [(1, 2)], "failed pair"),
-    ],
-)
-def test_what_is_no_matching_is_refused(
-    matching: Matching, members: list[int], failed: list[tuple[int, int]], message: str
-) -> None:
-    with pytest.raises(ConfigError, match=message):
-        matching_matrix(matching, members, failed)
 
 
 def test_contraction_of_known_matrices() -> None:
@@ -130,5 +111,3 @@ def test_independent_matchings_multiply() -> None:
 def test_nonsense_is_refused() -> None:
     with pytest.raises(ConfigError, match="no matrix"):
         contraction([])
-    with pytest.raises(ConfigError, match="at least one worker"):
-        expected_contraction_of_random_pairs(0)

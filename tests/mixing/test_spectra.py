@@ -11,7 +11,7 @@ import pytest
 from gossamer.errors import ConfigError
 from gossamer.mixing.graphs import Weights
 from gossamer.mixing.matchings import Matching
-from gossamer.mixing.matrices import contraction, expected_contraction_of_random_pairs
+from gossamer.mixing.matrices import contraction
 from gossamer.mixing.spectra import (
     closed_contraction,
     closed_eigenvalues,
@@ -27,6 +27,9 @@ from gossamer.mixing.topologies import (
     Topology,
     mixing_graph,
     parse_topology,
+)
+from harnesses.closed_forms import (
+    expected_contraction_of_random_pairs,
 )
 
 CLOSED = ["complete", "ring", "torus", "hypercube", "exponential", "star", "random_ring"]

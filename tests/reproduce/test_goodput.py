@@ -24,6 +24,9 @@ from gossamer.sim.faults.chaos import Chaos, Stops, elastic
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
+from harnesses.closed_forms import (
+    expected_goodput,
+)
 from harnesses.decoupled_runs import while_training
 
 
@@ -31,7 +34,7 @@ def test_the_closed_form_with_the_fitted_times_is_near_every_cell() -> None:
     """The fit, before any run: no elastic or Decoupled cell is more than 3.5 points off."""
     for learners in (1, 2, 4, 8, 16):
         for chips in CHIPS:
-            share = Chaos(chips=chips).expected_goodput(learners)
+            share = expected_goodput(Chaos(chips=chips), learners)
             assert 100 * share == pytest.approx(PUBLISHED_GOODPUT[learners][chips], abs=3.5)
             # Learners stop independently of each other, so all of them at once by chance.
             uptime = 100 * (1 - (1 - share) ** learners)

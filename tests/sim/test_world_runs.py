@@ -13,7 +13,6 @@ import torch
 from gossamer.measure.settings import Measure
 from gossamer.methods import DataParallel, DiLoCo, FactoredGossip, LocalSGD
 from gossamer.mixing.matchings import random_matching
-from gossamer.mixing.matrices import matching_matrix
 from gossamer.reproduce.factored_gossip import PAPER, utilisation
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
@@ -21,6 +20,7 @@ from gossamer.sim.simulate import simulate
 from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.settings import Training
+from harnesses.closed_forms import matching_matrix
 from harnesses.tiers import scheduled
 
 pytestmark = pytest.mark.extended

@@ -17,7 +17,7 @@ LARGEST = 2.0**126
 """The largest magnitude that codecs with a scale take: their sums and products stay finite."""
 
 SMALLEST = 2.0**-126
-"""Below this, numbers lose digits; what a codec may lose there is added to its error bound."""
+"""Below this, numbers lose digits."""
 
 
 class Codec(Protocol):
@@ -48,9 +48,6 @@ class Codec(Protocol):
 
         It is not finite if one of them may not be. Raises as `decode` does.
         """
-
-    def error_bound(self, values: Tensor) -> Tensor:
-        """Return the largest possible error of each of `values` [n] after decoding."""
 
 
 def check_flat(values: Tensor, codec: Codec) -> None:

@@ -22,7 +22,6 @@ from torch import Tensor
 
 from gossamer.codec.base import (
     LARGEST,
-    SMALLEST,
     check_encodable,
     check_flat,
     check_payload,
@@ -34,7 +33,6 @@ from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import returned_memory
 from gossamer.utils.tensors import as_one_call
 
-_SLACK = 1 + 2.0**-18  # of error bounds: what rounding in fp32 adds
 # Values: enough to hide the cost of a call, and less than 1 MiB, for the L2 cache and for malloc.
 _PIECE = 7 << 15
 _DEVICE_PIECE = 1 << 24  # hides the kernel launches and one wait, and bounds the scratch memory
@@ -337,16 +335,6 @@ class BlockCodec:
     def _levels_of(self, packed: Tensor, scratch: Scratch) -> Tensor:
         """Return the level of each code in these bytes; flat, of any type that holds them."""
 
-    def error_bound(self, values: Tensor) -> Tensor:
-        """See `Codec`."""
-        rows = self._rows(values)
-        bound = self._bound(rows, rows.abs().amax(dim=1, keepdim=True))
-        return bound.reshape(-1)[: values.numel()].mul(_SLACK).add(SMALLEST).to(values.dtype)
-
-    @abstractmethod
-    def _bound(self, rows: Tensor, largest: Tensor) -> Tensor:
-        """The error bound by value, shape of `rows`, in exact arithmetic."""
-
     def _rows(self, values: Tensor) -> Tensor:
         """Return `values` as fp32 [blocks, block], the last row filled up with zeros."""
         missing = -values.numel() % self.block
@@ -488,10 +476,6 @@ class IntegerCodec(BinaryCodec):
             return (2 * codes - self._top).float()
         return torch.where(codes <= self._top, codes, codes - (1 << self.bits)).float()
 
-    def _bound(self, rows: Tensor, largest: Tensor) -> Tensor:
-        step = 0.5 if self._has_zero else 1.0
-        return (self.scales_of(largest) * step).expand_as(rows)
-
 
 class E3M0Codec(BinaryCodec):
     """The 4-bit float E3M0: a sign and 7 powers of two, 2^-6 .. 1 of the block's largest magnitude.
@@ -522,9 +506,6 @@ class E3M0Codec(BinaryCodec):
             [torch.zeros(1, device="cpu"), torch.exp2(torch.arange(-6.0, 1.0, device="cpu"))]
         )
         return torch.cat([positive, -positive]).float()  # whatever the default type is
-
-    def _bound(self, rows: Tensor, largest: Tensor) -> Tensor:
-        return torch.maximum(rows.abs() / 3, largest * 2.0**-7)
 
 
 def _packed(codes: Tensor, bits: int) -> Tensor:

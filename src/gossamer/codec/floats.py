@@ -9,9 +9,6 @@ from torch import Tensor
 
 from gossamer.codec.base import as_bytes, check_encodable, check_payload, from_bytes, largest_of
 
-_UNIT_ROUNDOFF = {torch.float32: 2.0**-24, torch.bfloat16: 2.0**-8, torch.float16: 2.0**-11}
-_TINY = {torch.float32: 2.0**-150, torch.bfloat16: 2.0**-134, torch.float16: 2.0**-25}
-
 
 @dataclass(frozen=True)
 class FloatCodec:
@@ -49,9 +46,3 @@ class FloatCodec:
     def _numbers(self, payload: Tensor) -> Tensor:
         is_aligned = payload.stride() == (1,) and not payload.storage_offset()  # needs no copy
         return payload.view(self.dtype) if is_aligned else from_bytes(payload, self.dtype)
-
-    def error_bound(self, values: Tensor) -> Tensor:
-        """Return the rounding error: 2^-24, 2^-8 or 2^-11 of the value; 0 for fp32 of fp32."""
-        if values.dtype is self.dtype:
-            return torch.zeros_like(values)
-        return (values.abs() * _UNIT_ROUNDOFF[self.dtype]).clamp_min(_TINY[self.dtype])

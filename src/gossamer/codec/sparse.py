@@ -106,18 +106,6 @@ class TopKCodec:
             raise EncodingError(f"{self.name}: indices in the payload are not ascending")
         return indices
 
-    def error_bound(self, values: Tensor) -> Tensor:
-        """Return the error: 0 for a value that is kept (in fp32), else the value itself."""
-        if values.numel() == 0:
-            return torch.zeros_like(values)
-        magnitudes = values.abs()
-        is_kept = torch.zeros_like(values, dtype=torch.bool)
-        is_kept[self._indices(values.detach())] = True
-        rounded = torch.zeros_like(values)
-        if values.dtype is torch.float64:
-            rounded = (magnitudes * 2.0**-24).clamp_min(2.0**-150)
-        return torch.where(is_kept, rounded, magnitudes)
-
 
 def _is_for_numpy(values: Tensor) -> bool:
     """Return whether NumPy can read them: it compares and selects several times as fast."""

@@ -92,10 +92,6 @@ class TernaryCodec(BlockCodec):
                 digits = levels[start * DIGITS : stop * DIGITS].reshape(-1, DIGITS, width)
                 yield digits.transpose(0, 1), packed[start:stop].reshape(-1, width)
 
-    def _bound(self, rows: Tensor, largest: Tensor) -> Tensor:
-        # A sent magnitude and its scale both lie between a fifth of the largest and the largest.
-        return (0.81 * largest + _FIRST_SENT_BIN * SMALLEST).expand_as(rows)
-
 
 class UnshortenedTernary(TernaryCodec):
     """The same levels and layout, with a scale at which a block goes as far in its own direction.

@@ -10,6 +10,9 @@ from gossamer.sim.compute import ComputeModel, Timing
 from gossamer.sim.faults.chaos import Chaos, Stops, elastic, restart
 from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.sim.faults.settings import Faults, Hang
+from harnesses.closed_forms import (
+    expected_goodput,
+)
 
 S = 1_000_000_000
 
@@ -24,11 +27,11 @@ def test_the_process_has_the_goodput_of_its_closed_form(kind: object, chips: flo
     stops = Stops(chaos, 1, seed=3, worker=0).overlapping(0, until_ns)
     stopped_ns = sum(min(end, until_ns) - max(start, 0) for start, end, _ in stops)
     measured = 1 - stopped_ns / until_ns
-    assert measured == pytest.approx(chaos.expected_goodput(1), abs=0.008)
+    assert measured == pytest.approx(expected_goodput(chaos, 1), abs=0.008)
 
 
 def test_an_m_th_of_the_chips_fails_as_often_as_a_small_job() -> None:
-    assert elastic(1.2e6).expected_goodput(8) == pytest.approx(elastic(150e3).expected_goodput(1))
+    assert expected_goodput(elastic(1.2e6), 8) == pytest.approx(expected_goodput(elastic(150e3), 1))
 
 
 def test_rates_are_the_published_ones() -> None:

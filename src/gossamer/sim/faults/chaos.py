@@ -91,11 +91,6 @@ class Chaos(Settings):
         """Failures of one worker's chips per second."""
         return self.chips / num_workers / self.chip_lifetime
 
-    def expected_goodput(self, num_workers: int) -> float:
-        """Return the long-run goodput, in closed form."""
-        rate = self.rate(num_workers)
-        return 1 / (1 + (self.shrink + self.grow) * rate / (1 + self.notice * rate))
-
 
 def elastic(chips: float) -> Chaos:
     """Return the failure model of a worker that continues without its failed chips."""
