@@ -59,7 +59,7 @@ from gossamer.commands.help import (
 )
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.experiments.pool import share_cores
-from gossamer.notices import Channel
+from gossamer.notices import Channel, is_left_to_launcher, log_notice
 from gossamer.utils.debug_log import start_debug_log
 from gossamer.utils.shell import gossamer_command, print_note
 from gossamer.utils.urls import scrubbed
@@ -194,6 +194,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except ConfigError as error:
         return _fail("error", error, USER_MISTAKE)
     except Interrupted as error:
+        if is_left_to_launcher("interrupted"):  # which says it once, for the whole run
+            log_notice("interrupted", f"interrupted: {error}", "info")
+            return INTERRUPTED
         return _fail("interrupted", error, INTERRUPTED)
     except (KeyboardInterrupt, typer.Abort):
         return INTERRUPTED  # what there is to say was said where it happened

@@ -23,7 +23,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from gossamer.printing import bars_cleared, printable
+from gossamer.printing import bars_cleared, folded, printable
 
 Severity = Literal["info", "warning", "error"]
 Level = Literal["detail", Severity]  # outside its process, a detail has the severity "info"
@@ -206,7 +206,8 @@ class StderrHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         # No stderr, the end of `| tee log`, or a signal during a write must not end a run.
         with suppress(AttributeError, OSError, RuntimeError, ValueError):
-            sys.stderr.write(f"{getattr(record, 'notice_label', '')}{record.getMessage()}\n")
+            line = f"{getattr(record, 'notice_label', '')}{record.getMessage()}"
+            sys.stderr.write(folded(line, sys.stderr) + "\n")
 
 
 _STDERR = StderrHandler()
@@ -215,6 +216,11 @@ _STDERR = StderrHandler()
 def hides_details() -> bool:
     """Return whether this process's details go to a file, and not to its console."""
     return bool(os.environ.get(DETAILS_VARIABLE))
+
+
+def is_left_to_launcher(code: str) -> bool:
+    """Return whether this process's launcher has made a detail of the notices with a code."""
+    return code in os.environ.get(DETAIL_CODES_VARIABLE, "").split()
 
 
 @contextmanager
@@ -246,7 +252,7 @@ def log_notice(code: str, text: str, severity: Level = "warning") -> None:
     if severity == "detail":
         show_detail(text, functools.partial(log_notice, code, severity="info"))
         return
-    if severity == "info" and code in os.environ.get(DETAIL_CODES_VARIABLE, "").split():
+    if severity != "error" and is_left_to_launcher(code):
         show_detail(text, lambda _: None)
         return
     level = _LEVELS.get(severity, logging.INFO)

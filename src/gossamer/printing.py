@@ -3,20 +3,44 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
+import textwrap
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from typing import TextIO
 
 # Control characters, separators of lines, overrides of the direction of writing, and what no
 # encoding or no XML can hold.
 _UNPRINTABLE = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff\ufffe\uffff]"
 )
+_COMMAND = re.compile(r"`[^`]+`|(?<=: )\S*gossamer .*")  # which a user may copy
+_NARROWEST = 40
 
 
 def printable(text: str, keep: str = "") -> str:
     """Return a text with escapes such as \\x1b for its control characters, but those in `keep`."""
     return _UNPRINTABLE.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], text)
+
+
+def folded(text: str, stream: TextIO, prefix: str = "") -> str:
+    """Return a text whose lines follow `prefix`, and on a terminal are broken between words."""
+    lines = text.split("\n")
+    if stream.isatty():
+        width = max(_NARROWEST, shutil.get_terminal_size().columns - len(prefix))
+        lines = [part for line in lines for part in _broken(line, width)]
+    return "\n".join(prefix + line for line in lines)
+
+
+def _broken(line: str, width: int) -> list[str]:
+    if len(line) <= width or not line.isprintable():  # as with a program's bars and colours
+        return [line]
+    glued = _COMMAND.sub(lambda command: command[0].replace(" ", "\0"), line)
+    parts = textwrap.wrap(
+        glued, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False
+    )
+    return [part.replace("\0", " ") for part in parts]
 
 
 def with_machine(process: str, machine: str | None) -> str:

@@ -65,7 +65,7 @@ def test_the_status_of_a_run_is_a_table_for_people_and_json_for_machines(
     assert cli.run(["status", str(run.folder)]) == 0  # where the store is
     told = capsys.readouterr().out
     assert f"run {answer['run_id'][:8]} (degraded): round" in told
-    assert told.splitlines()[1].startswith(f"worker 2 ({name}) is lost, since ")
+    assert told.splitlines()[1].startswith(f"worker 2 ({name}) is lost, ")
     assert f"{name} worker 2 lost" in " ".join(told.split())
     assert f"worker 2 ({name}) is lost in round" in told and "its process at" in told
     assert cli.run(["drain", run.address, name]) == 2

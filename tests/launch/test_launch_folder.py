@@ -221,7 +221,7 @@ def test_a_coordinator_prints_what_a_worker_is_started_with(
     async def serve(settings: Any, *, on_start: Callable[[str], None], **options: Any) -> Any:
         assert settings.listen == "127.0.0.1:7700"  # not a free port: it is found after a restart
         on_start(listens)
-        options["listener"]("waiting", {"message": "for worker 0"})
+        options["listener"]("waiting", {"message": "waiting for worker 0"})
         return Status.model_construct(phase="ended", num_rounds=3, failure=None)
 
     monkeypatch.setattr("gossamer.cluster.coordinator.server.serve", serve)
@@ -231,4 +231,4 @@ def test_a_coordinator_prints_what_a_worker_is_started_with(
     command = f"gossamer worker r.toml --join {joined} {' '.join(settings)}{more}\n"
     told = capsys.readouterr().err
     assert f"a worker joins with: {command}" in told
-    assert re.search(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d the run waits: for worker 0$", told, re.M)
+    assert re.search(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d waiting for worker 0$", told, re.M)

@@ -428,6 +428,11 @@ def test_a_run_finishes_without_its_first_host(tmp_path: Path) -> None:
         assert lost_hosts.examples_in(hosts.work / "run/model") == lost_hosts.EXAMPLES
         assert f"key may still be on {lost_hosts.address_of(hosts, 'gpu1')};" in output
         assert "the run begins again" not in output
+        for misleading in ("without a question", "is retired", "holds run", "is gone"):
+            assert misleading not in output
+        verdict = json.loads((hosts.work / "run/summary.json").read_text())["verdict"]
+        assert verdict["alone_s"] >= 0.15 * lost_hosts.EXAMPLES  # what its steps sleep
+        assert verdict["is_whole"] and verdict["time_s"] > 2 * SHORT_DEADLINE_S
         assert lost_hosts.loss_of(hosts.work / "run/model") < 2
         assert [bool(lost_hosts.keys_on(hosts, name)) for name in NAMES] == [True, False, False]
         hosts.boot("gpu1")

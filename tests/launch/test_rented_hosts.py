@@ -148,7 +148,7 @@ def test_the_runs_key_is_gone_after_ctrl_c_and_after_the_clean_up_of_a_crash(
     launcher.wait_for("Ctrl-C stops it")
     assert has_key(hosts)
     os.killpg(launcher.process.pid, signal.SIGINT)
-    launcher.output(130)
+    assert launcher.output(130).count("interrupted") == 1
     assert not has_key(hosts)
     hosts.wait_until_idle()
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pytest
 
-from gossamer.measure.costs import RunCosts, Setup, SiteCosts, Span, Tally, Workload
+from gossamer.measure.costs import Bill, RunCosts, Setup, SiteCosts, Span, Tally, Workload
 from gossamer.measure.pauses import LoopPauses
 from gossamer.measure.verdict import verdict_of
 
@@ -89,7 +89,8 @@ def test_uneven_steps_are_no_pauses() -> None:
 def test_a_moved_run_has_the_launchers_time_and_all_its_examples() -> None:
     run = Program().together()  # 24 s, and as much again before a move of 32 s
     work = run.workload.model_copy(update={"planned": 2 * EXAMPLES})
-    verdict = verdict_of(run._replace(workload=work, is_whole=False, with_moves=Span(80, 160, 2)))
+    bill = Bill(Span(90, 180, 2), with_moves=Span(80, 160, 2))
+    verdict = verdict_of(run._replace(workload=work, is_whole=False, bill=bill))
     assert (verdict.time_s, verdict.is_whole, verdict.cause) == (80, True, "lost_host")
     assert (verdict.alone_s, verdict.goodput) == pytest.approx((2 * Program().alone_s(), 48 / 80))
     assert f"({32 / 80:.0%} of" in verdict.cost and "sent since the move" in verdict.lines()[0]

@@ -58,7 +58,7 @@ def test_a_sleeping_site_is_silent_and_then_lost_until_it_is_drained() -> None:
     assert run.after(4) == []
     assert run.after(4) == [("worker 1 (gpu-1) is silent", 8)]
     assert run.row()[2:5] == ["silent", "8 x H100", "-"]
-    assert run.after(192) == [("worker 1 (gpu-1) is lost", 200)]
+    assert run.after(192) == [("worker 1 (gpu-1) is lost, and the others train on", 200)]
     drain(run.members, _index_of("gpu-1", status_of(run.members, run.now)))
     assert run.after(1) == [] and run.row()[2] == "retired"
 
@@ -83,7 +83,7 @@ def test_a_name_stays_text(capsys: pytest.CaptureFixture[str]) -> None:
 def test_a_hang_keeps_its_time_through_the_eviction() -> None:
     run = Watched()
     assert run.after(11, advance=0) == [("worker 1 (gpu-1) makes no progress", 11)]
-    assert run.after(189, advance=0) == [("worker 1 (gpu-1) is lost", 200)]
+    assert run.after(189, advance=0) == [("worker 1 (gpu-1) is lost, and the others train on", 200)]
 
 
 def test_long_steps_waits_and_declared_work_are_no_hang() -> None:

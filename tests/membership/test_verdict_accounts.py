@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import pytest
+
 from gossamer.measure.costs import RunCosts, Tally, Workload
 from gossamer.measure.verdict import Verdict, verdict_of
 from gossamer.membership.goodput import Accounts
@@ -125,6 +127,24 @@ def finished_after(*times_s: float) -> RunCosts:
         accounts.note(site, effort, time_s, is_founder=True)
         accounts.end(site, "finished")
     return accounts.costs("site {}".format, is_finished=True)
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_a_wait_for_the_first_weights_counts_whoever_reports_first(order: tuple[int, int]) -> None:
+    accounts = Accounts(range(0))
+    workload = Workload(unit="batches", planned=2 * STEPS, share_done=1)
+    for steps in (1, STEPS):
+        for site in order:  # site 1 fetches for 300 s from site 0, and then both train
+            sums = dict.fromkeys(("examples", "examples_s", "alive_s", "stepping_s"), steps)
+            tally = Tally(weights_wait_s=300 * site, first_weights_s=300 * site, **sums)
+            effort = Effort(
+                process="a", time_s=steps, useful_s=steps, settled_s=steps, rounds=steps,
+                round_s=1, tally=tally, workload=workload, step=steps,
+            )  # fmt: skip
+            accounts.note(site, effort, 5000 + steps, is_founder=True)
+    verdict = verdict_of(accounts.costs(str, is_finished=True))
+    assert (verdict.time_s, verdict.alone_s, verdict.goodput) == (400, 200, 0.25)
+    assert verdict.cause == "weight_transfers" and "(75% of" in verdict.cost
 
 
 def test_the_slowest_of_several_slow_sites_is_named() -> None:

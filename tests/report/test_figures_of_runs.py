@@ -130,9 +130,9 @@ def test_the_time_left_follows_from_the_pace_of_the_rounds() -> None:
         return replace(run("a", FALLING[:done], 60, {"train.rounds": 40}, **row), state="running")
 
     pace = RoundTimer()
-    seen = [(3, 0.0), (4, 1.0), (4, 3.0), (6, 11.0), (6, 13.0)]  # a round in 5 s, not virtual 60 s
+    seen = [(3, 0.0), (4, 1.0), (5, 6.0), (6, 11.0), (7, 16.0), (7, 18.0)]  # not virtual 60 s
     found = [pace.progress(running(done), now_s) for done, now_s in seen]
-    assert found == [(3, 40, None), (4, 40, None), (4, 40, None), (6, 40, 170), (6, 40, 168)]
+    assert [each.left_s for each in found] == [None] * 4 + [33 * 5, 33 * 5 - 2]
     assert pace.progress(run("a"), 14.0) is None
     assert RoundTimer().progress(running(10, world="cluster"), 0.0) == (10, 40, 30 * 60)
 

@@ -110,7 +110,7 @@ def offline_laptop(hosts: SshHosts) -> None:
     (hosts.root / "slow").touch()
     for index in range(3):
         hosts.hide_from_laptop(index)
-    launcher.wait_for("The launcher keeps trying", times=4)
+    launcher.wait_for("The launcher keeps trying", times=3)
     for indices in ((1, 2), (0,)):
         time.sleep(80)
         for index in indices:

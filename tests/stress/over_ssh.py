@@ -144,7 +144,7 @@ def two_experiments(hosts: SshHosts) -> None:
     """After an edit the same command trains a second model, and sends no weights again."""
     words = [*LAUNCH, *trainer(hosts, 1200)]
     print(output := hosts.gossamer(*words).output())
-    assert sum(not re.search(r" [|·] |waits", line) for line in output.splitlines()) <= 14
+    assert sum(not re.search(r" [|·] |wait", line) for line in output.splitlines()) <= 17
     (hosts.work / "train.py").write_text(TRAIN.replace('"good", "bad"', '"bad", "good"'))
     counter = ("cat", "/sys/class/net/br0/statistics/tx_bytes")
     before = int(hosts.run(*counter).output())
@@ -211,7 +211,7 @@ def lost_connections(hosts: SshHosts) -> None:
     trains_on(hosts, "gpu2", launcher := hosts.gossamer(*words))
     for index in (1, 2):
         hosts.hide_from_laptop(index)
-    launcher.wait_for("The launcher keeps trying", times=4)
+    launcher.wait_for("The launcher keeps trying", times=3)
     (hosts.root / "gpu2/broken").touch()
     wait_until(lambda: list(hosts.root.glob("gpu2/gossamer-runs/*/*/*/exit")), timeout_s=PATIENCE_S)
     trains_on(hosts, "gpu1", launcher)
@@ -219,7 +219,7 @@ def lost_connections(hosts: SshHosts) -> None:
     launcher.wait_for("gpu2 | error: ")
     trains_on(hosts, "gpu1", launcher)
     hosts.show_to_laptop(2)
-    launcher.wait_for("connected again", times=4)
+    launcher.wait_for("connected again", times=3)
     launcher.wait_for("warning: gpu2: worker")
     trains_on(hosts, "gpu1", launcher)
 
@@ -422,7 +422,7 @@ def growth(hosts: SshHosts) -> None:
 
 
 def merges_per_second(hosts: SshHosts, *options: str) -> float:
-    words = ["launch", "--hosts=gpu2,gpu3", "--rounds=9999", *ACTIVATE, *options]
+    words = ["launch", "--hosts=gpu2,gpu3", "--rounds=9999", "--verbose", *ACTIVATE, *options]
     launcher = hosts.gossamer(*words, "--", "python", "train.py")
     launcher.wait_for("· merge ", times=4)
     lines = re.findall(r"^(\S+ \S+) round .* merge (\d+) done", launcher.log.read_text(), re.M)

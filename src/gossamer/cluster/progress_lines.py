@@ -7,17 +7,19 @@ import math
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from typing import Any, NamedTuple
 
 from gossamer.measure.pooled import missing_note
 from gossamer.membership.protocol import Status, Trouble
 from gossamer.metrics import mean
 from gossamer.migrations.modules import former_names
 from gossamer.notices import hides_details
-from gossamer.printing import bars_cleared
+from gossamer.printing import bars_cleared, folded
+from gossamer.utils.pace import seconds_left
 from gossamer.utils.units import format_duration
 
 LINE_EVERY_S = 5.0
@@ -26,6 +28,38 @@ TROUBLES_SHOWN = 3
 BRIEF_S = 2.0  # younger troubles may be part of an orderly change
 LOOK_EVERY_S = 0.5
 LOOKS_TIMED = 2000  # the newest that saw progress: the pace changes when workers come and go
+LINE_WIDTH = 91  # and a time before it
+
+
+class TransfersLeft(NamedTuple):
+    """The seconds left of the transfers of weights that a run needs before it can end."""
+
+    before_steps_s: float = 0.0
+    beside_steps_s: float = 0.0
+
+    @classmethod
+    def of(cls, rows: Iterable[Mapping[str, Any]]) -> TransfersLeft:
+        """Return those in the rows of a status. A run does not wait for a site that joins."""
+        before_s = 0.0
+        beside_s = 0.0
+        for row in rows:
+            transfer = row.get("transfer")
+            if not transfer or not transfer["left_s"] or row["phase"] != "running":
+                continue
+            if transfer["blocks"] and row["role"] == "worker":
+                before_s = max(before_s, transfer["left_s"])
+            else:
+                beside_s = max(beside_s, transfer["left_s"])
+        return cls(before_s, beside_s)
+
+    def added_to(self, steps_s: float | None) -> float | None:
+        """Return the time left of a run whose steps still take so long, if that is known."""
+        if steps_s is None:
+            return None
+        return max(self.before_steps_s + steps_s, self.beside_steps_s)
+
+
+_NO_TRANSFERS = TransfersLeft()
 
 
 @dataclass(frozen=True)
@@ -43,25 +77,33 @@ class ProgressPoint:
     held_out_note: str = ""  # says if that loss is not of all sites' data
     held_out_round: int = 0
     best_score: str = ""  # see `Status`
+    transfers: TransfersLeft = _NO_TRANSFERS
 
     def line(self, left_s: float | None = None) -> str:
-        """Return the figures that are known as one line."""
+        """Return the figures that are known as one line; the least important give way to fit."""
         done = self.rounds_completed
         is_outdated = self.share >= 1 and self.held_out_round < done  # not the final model's
         when = f" after round {self.held_out_round}" if is_outdated else ""
+        step = f"step {self.step}"
+        merges = f"merge {self.merges} done" if self.merges else ""
+        goodput = "" if self.goodput is None else f"goodput {self.goodput:.0%}"
         parts = [
             f"round {done} done (of {self.num_rounds})" if done else "first round",
-            f"step {self.step}",
-            f"merge {self.merges} done" if self.merges else "",
+            step,
+            "" if hides_details() else merges,
             "" if self.loss is None else f"loss {self.loss:.4g}",
             ""
             if self.held_out is None or self.best_score
             else f"held-out loss {self.held_out:.4g}{when}{self.held_out_note}",
             self.best_score and f"best checkpoint's {self.best_score}",
-            "" if self.goodput is None else f"goodput {self.goodput:.0%}",
+            goodput,
             f"about {format_duration(left_s)} left" if left_s else "",
         ]
-        return " · ".join(filter(None, parts))
+        parts = [part for part in parts if part]
+        for spare in (goodput, step):
+            if len(" · ".join(parts)) > LINE_WIDTH and spare in parts:
+                parts.remove(spare)
+        return " · ".join(parts)
 
 
 def position_of(status: Status) -> ProgressPoint | None:
@@ -72,6 +114,7 @@ def position_of(status: Status) -> ProgressPoint | None:
         return None
     losses = [row.loss for row in workers if row.loss is not None]
     merges = [row.ages.get("exchange") for row in present if row.role == "syncer"]
+    transferring = [row.model_dump() for row in present if row.transfer]
     return ProgressPoint(
         rounds_completed=min(row.rounds_completed for row in workers),
         num_rounds=status.num_rounds,
@@ -84,6 +127,7 @@ def position_of(status: Status) -> ProgressPoint | None:
         held_out_round=status.held_out.round if status.held_out else 0,
         best_score=status.best_score,
         merges=min((age.count for age in merges if age is not None), default=0),
+        transfers=TransfersLeft.of(transferring),
     )
 
 
@@ -109,12 +153,10 @@ class ProgressLines:
         *,
         is_last: bool = False,
     ) -> str:
-        """Return the line to show, or "". A run that stands still gets one only in trouble."""
+        """Return the lines to show, or "". A run that stands still gets them only in trouble."""
         line = self._figures_due(position, now_s, is_last=is_last)
-        # While nobody trains, events have said why; these lines only remind of it.
-        least_s = WITHIN_ROUND_EVERY_S if position is None else BRIEF_S
-        troubles = [each for each in troubles if each.age_s >= least_s and not is_last]
-        texts = [each.text for each in troubles]
+        troubles = [each for each in troubles if _is_due(each, position) and not is_last]
+        texts = [each.kind if each.kind == "waiting" else each.text for each in troubles]
         pause_s = WITHIN_ROUND_EVERY_S if texts == self._told else LINE_EVERY_S
         if not line and not ((texts or self._told) and now_s - self._shown_s >= pause_s):
             return ""
@@ -124,7 +166,7 @@ class ProgressLines:
             *(trouble_line(each.text, each.age_s) for each in troubles[:TROUBLES_SHOWN]),
             "`gossamer status` lists more" if len(troubles) > TROUBLES_SHOWN else "",
         ]
-        return " · ".join(filter(None, parts))
+        return "\n".join(filter(None, parts))
 
     def _figures_due(self, position: ProgressPoint | None, now_s: float, *, is_last: bool) -> str:
         seen = self._seen
@@ -135,8 +177,9 @@ class ProgressLines:
         self._rounds = position.rounds_completed
         if not seen or position.share > seen[-1][0]:
             seen.append((position.share, now_s))
-        (first, first_s), (newest, newest_s) = seen[0], seen[-1]
-        left_s = (1 - newest) * (newest_s - first_s) / (newest - first) if newest > first else None
+        _, first_s = seen[0]
+        newest, _ = seen[-1]
+        left_s = position.transfers.added_to(seconds_left(seen, 1 - newest))
         is_timed = left_s or (left_s is None and now_s - first_s >= LINE_EVERY_S)
         if not is_last and not (is_timed and now_s - self._shown_s >= self._pause_s(position)):
             return ""
@@ -150,6 +193,12 @@ class ProgressLines:
         return math.inf if position.step == self._shown.step else WITHIN_ROUND_EVERY_S
 
 
+def _is_due(trouble: Trouble, position: ProgressPoint | None) -> bool:
+    """Return whether to show a trouble. An event tells of a wait, so its line only reminds."""
+    is_reminder = position is None or trouble.kind == "waiting"
+    return trouble.age_s >= (WITHIN_ROUND_EVERY_S if is_reminder else BRIEF_S)
+
+
 @contextmanager
 def showing_progress(
     position: Callable[[], ProgressPoint | None],
@@ -160,9 +209,10 @@ def showing_progress(
     lines = ProgressLines()
 
     def look(*, is_last: bool = False) -> None:
-        if show is not None and (
-            line := lines.due(position(), time.monotonic(), troubles(), is_last=is_last)
-        ):
+        if show is None:
+            return
+        due = lines.due(position(), time.monotonic(), troubles(), is_last=is_last)
+        for line in due.splitlines():
             show(line)
 
     async def follow() -> None:
@@ -179,9 +229,10 @@ def showing_progress(
 
 
 def print_progress(line: str) -> None:
-    """Write a line to stderr, after the time."""
+    """Write a line to stderr, after the time; a log also gets the date."""
     with bars_cleared(), suppress(BrokenPipeError):  # the end of `| tee log` must not end a run
-        sys.stderr.write(f"{datetime.now():%Y-%m-%d %H:%M:%S} {line}\n")
+        layout = "%H:%M:%S" if sys.stderr.isatty() else "%Y-%m-%d %H:%M:%S"
+        sys.stderr.write(folded(f"{datetime.now():{layout}} {line}", sys.stderr) + "\n")
 
 
 def trouble_line(text: str, age_s: float) -> str:

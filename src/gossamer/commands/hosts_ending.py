@@ -13,7 +13,7 @@ from gossamer.commands.options import print_json
 from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.launch.site_file import STORE_FILE
-from gossamer.launch.ssh import fencing, results, startup
+from gossamer.launch.ssh import bill, fencing, results, startup
 from gossamer.launch.ssh.access import answering_hosts
 from gossamer.launch.ssh.host import holdings, processes
 from gossamer.launch.ssh.host.folders import LOG
@@ -50,6 +50,8 @@ def follow(
 
     def begin() -> None:
         (folder / SUMMARY).unlink(missing_ok=True)
+        if unstarted:
+            bill.enter(folder, "running", len(nodes) - 1)
         startup.start(unstarted)
         if unlock:
             unlock()
@@ -176,6 +178,7 @@ def _wind_up(folder: Path, nodes: list[Node], *, was_stopped: bool) -> None:
     """Record a run's end, remove its key from all hosts that answer, and fetch the logs."""
     if was_stopped and nodes:
         HostsRecord.update(folder, {"was_stopped": True})
+    bill.end(folder, nodes)
     fencing.clear_hosts(folder, nodes)
     known = [node for node in nodes if node.about]
     for failure in failures_of(partial(results.fetch_records, folder), known):
@@ -206,7 +209,7 @@ def _give_verdict(folder: Path, *, is_finished: bool) -> None:
     from gossamer.membership.persistence import stored_status
 
     state = peek_state(folder / STORE_FILE)
-    status = None if state is None else stored_status(state)
+    status = None if state is None else stored_status(state, bill.read(folder))
     if is_finished and (status is None or status.phase != "ended"):
         print_note(f"no verdict and no {SUMMARY}: only the first host has the run's last figures")
     elif status is not None:

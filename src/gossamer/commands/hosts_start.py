@@ -1,11 +1,12 @@
 """One start of a run over SSH: what a launch, a resume or a move does until the nodes can run."""
 
 import re
+import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh import growth, results, startup, supplies
+from gossamer.launch.ssh import bill, growth, results, startup, supplies
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.host import storage
 from gossamer.launch.ssh.host.processes import State
@@ -48,11 +49,14 @@ class Start:
 
     def begin(self, record: HostsRecord) -> Ready:
         """Supply the hosts of a new run."""
+        began_s = time.time()
         source = supplies.current_of(record)
         self._nodes = nodes_of(record)
         startup.check_hosts(self._nodes)
         address = startup.find_address(self._nodes)
-        return self._supply(self._new_folder(record), address, source, former=[])
+        folder = self._new_folder(record)
+        bill.begin(folder, len(record.hosts), began_s)
+        return self._supply(folder, address, source, former=[])
 
     def resume(self, folder: Path, census: Census) -> Ready:
         """Show a run, change its sites, or start it again, as its state demands."""
@@ -97,6 +101,9 @@ class Start:
         if not has_named_hosts:
             _keep_usable_hosts(folder, census, record)
         source = _donor(folder, census, record) or supplies.current_of(record)
+        is_off_lost_host = state == "killed" and _is_move(census, record)
+        bill.end(folder, census.connected)
+        bill.enter(folder, "moving" if is_off_lost_host else "setup", len(record.hosts))
         self._nodes = nodes_of(record)
         startup.check_hosts(self._nodes)
         startup.take_over(folder, self._nodes, census, has_crashed=state == "killed")

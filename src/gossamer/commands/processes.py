@@ -36,9 +36,9 @@ from gossamer.commands.options import (
 )
 from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
 from gossamer.launch.program_recipe import of_user_loops, program_settings
-from gossamer.notices import NoticeRecord, notify, show_detail
+from gossamer.notices import NoticeRecord, hides_details, notify, show_detail
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
-from gossamer.report.event_lines import event_line, is_routine
+from gossamer.report.event_lines import event_line, is_routine, job_line
 from gossamer.utils.debug_log import PrintableFormatter
 from gossamer.utils.files import refuse_url
 from gossamer.utils.run_files import SUMMARY
@@ -299,7 +299,8 @@ def _serving(
 
     credentials = credentials_of(certs or recipe.cluster.certificates, "coordinator")
     name = partial(describe_peer, num_workers=settings.workers, num_syncers=settings.syncers)
-    listener, models = partial(_print_coordinator_event, name), None
+    syncers = range(settings.workers, settings.workers + settings.syncers)
+    listener, models = partial(_print_coordinator_event, name, syncers), None
     if credentials is not None and is_supervised():
         run, tables = settings.store.parent, recipe_tables(recipe) if has_task else None
         models = ModelCollector(run, tables, collects=recipe.cluster.deliver_model)
@@ -381,10 +382,13 @@ def _coordinated(
     return loaded, job_of(loaded).configuration
 
 
-def _print_coordinator_event(name: Callable[[int], str], kind: str, fields: dict[str, Any]) -> None:
+def _print_coordinator_event(
+    name: Callable[[int], str], syncers: range, kind: str, fields: dict[str, Any]
+) -> None:
     """Print an event of a coordinator."""
     if fields.get("start") != "wait":  # which says only that nothing is decided yet
-        print_event(kind, fields, name=name)
+        news = job_line(kind, fields, name, is_of_syncer=fields.get("worker") in syncers)
+        print_event(kind, fields, name=name, news=news)
 
 
 def _worker_command(
@@ -679,14 +683,24 @@ def emit_to_launcher(kind: str, fields: dict[str, Any]) -> None:
         os.write(1, line.encode())
 
 
-def print_event(kind: str, fields: dict[str, Any], *, name: Callable[[int], str]) -> None:
-    """Write an event as one line to stderr, with the time; `name` as in `event_line`."""
+def print_event(
+    kind: str, fields: dict[str, Any], *, name: Callable[[int], str], news: str | None = None
+) -> None:
+    """Write an event as one line to stderr, with the time; `name` as in `event_line`.
+
+    Under a launcher all processes share one console, which gets only notes and the `news`.
+    """
     from gossamer.cluster.progress_lines import print_progress
 
     if kind == "warning" or kind in PERIODIC:  # a warning was logged as a notice
         return
     line = printable(event_line(kind, fields, name=name), keep="\n\t")
-    if is_routine(kind, fields):
+    if is_launched() and hides_details() and kind != "note":
+        if news != line:  # the log also has the console's lines
+            show_detail(line, print_progress)
+        if news:
+            print_progress(printable(news, keep="\n\t"))
+    elif is_routine(kind, fields):
         show_detail(line, print_progress)
     else:
         print_progress(line)

@@ -35,7 +35,7 @@ from gossamer.launch.rank_launchers import failed_rank
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.slurm import until_first_failure
 from gossamer.launch.tracebacks import TracebackFilter, lasting_exception
-from gossamer.notices import notify
+from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
 from gossamer.utils.debug_log import is_debug_line
 
 PAUSES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 30.0)  # before the first, second, ... restart
@@ -344,6 +344,8 @@ class Child:
                 cleanup.callback(Path(name).unlink, missing_ok=True)
                 cleanup.callback(Path(f"{name}.round").unlink, missing_ok=True)
                 variables[LAUNCHED_VARIABLE] = name
+            if hides_details():
+                variables[DETAIL_CODES_VARIABLE] = "interrupted"
         outcome_file = Path(name) if name else None
         if outcome_file:
             clear_outcome(outcome_file)

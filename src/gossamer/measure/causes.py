@@ -37,13 +37,15 @@ def main_cause(run: RunCosts) -> Cause | None:
     """Return what has cost most; None for a healthy run."""
     total_s = run.span.machine_s
     slow_site, awaited_s = _slow_site(run)
+    stalled_s = _stalled_by_weights_s(run, awaited_s)
     causes = [
         _undivided_batch(run),
         _repeated_work(run),
         slow_site,
         _absence(run),
         _lost_host(run),
-        _waiting(run, awaited_s),
+        _weight_transfers(run, stalled_s),
+        _waiting(run, awaited_s + stalled_s),
     ]
     largest = max(causes, key=lambda cause: cause.seconds)
     if largest.seconds <= _NOTABLE * total_s:
@@ -76,7 +78,7 @@ def _lost_host(run: RunCosts) -> Cause:
     trained_s = sum(site.useful_s + site.tally.own_work_s for site in run.sites)
     untimed_s = trained_s / run.timed_share - trained_s
     seconds = run.span.machine_s - counted_s - untimed_s
-    return Cause("lost_host", seconds, "the wait for a lost host, and the restart without it")
+    return Cause("lost_host", seconds, "a lost host, with the wait for it and the programs' starts")
 
 
 def _present_s(site: SiteCosts) -> float:
@@ -106,12 +108,32 @@ def _slow_site(run: RunCosts) -> tuple[Cause, float]:
     return cause, awaited_s
 
 
+def _stalled_by_weights_s(run: RunCosts, awaited_s: float) -> float:
+    """Return the idle time after the sites' first steps that transfers of weights explain."""
+    own_s = sum(site.tally.weights_wait_s - site.tally.first_weights_s for site in run.sites)
+    of_syncer_s = max((syncer.weights_wait_s for syncer in run.syncers), default=0.0)
+    idle_s = sum(map(_idle_s, run.sites)) - awaited_s
+    return min(idle_s, own_s + len(run.sites) * of_syncer_s)
+
+
+def _starting_s(run: RunCosts, site: SiteCosts) -> float:
+    """Return the part of a site's time away in which it has fetched weights, or given them."""
+    return min(site.away_s, max(each.tally.first_weights_s for each in run.sites))
+
+
+def _weight_transfers(run: RunCosts, stalled_s: float) -> Cause:
+    starting_s = sum(_starting_s(run, site) for site in run.sites)
+    return Cause(
+        "weight_transfers", starting_s + stalled_s, "waits for whole copies of the weights"
+    )
+
+
 def _absence(run: RunCosts) -> Cause:
     undone_s = sum(
         max(0.0, site.tally.stepping_s - site.tally.discarded_s - site.useful_s)
         for site in run.sites
     )
-    away_s = sum(site.away_s for site in run.sites)
+    away_s = sum(site.away_s - _starting_s(run, site) for site in run.sites)
     longest = max(run.sites, key=lambda site: site.away_s)
     text = f"the absence of {longest.name}"
     if undone_s > away_s:
@@ -129,9 +151,9 @@ def _transfer_s(run: RunCosts) -> float:
     return max(tally.transfer_s for tally in _tallies(run))
 
 
-def _waiting(run: RunCosts, awaited_s: float) -> Cause:
+def _waiting(run: RunCosts, explained_s: float) -> Cause:
     """Return the time without useful steps, which is the links' if they explain half of it."""
-    idle_s = sum(map(_idle_s, run.sites)) - awaited_s
+    idle_s = sum(map(_idle_s, run.sites)) - explained_s
     discarded_s = sum(tally.discarded_s for tally in _tallies(run))
     seconds = idle_s + discarded_s
     if _transfer_s(run) >= seconds / len(run.sites) / 2 or _thin_merges(run):

@@ -72,6 +72,8 @@ class Tally(BaseModel):
         own_work_s: in the program's other work, such as evaluation, which it would do alone too.
         pauses_s: of `stepping_s`, in such work that the program has not declared; see `pauses`.
         transfer_s: for which its link has carried payloads.
+        weights_wait_s: in which it has waited for transfers of weights; see `comm.transfers`.
+        first_weights_s: the part of that before `alive_s`.
         sized_merges: the merges whose size has followed the links.
         shortfall_sum: the sum of their `metrics.LINK_SHORTFALL`.
         merges, merged_rounds: the merges of its fragments, and the training in them.
@@ -88,6 +90,8 @@ class Tally(BaseModel):
     pauses_s: _Amount = 0
     bytes_sent: _Amount = 0
     transfer_s: _Amount = 0
+    weights_wait_s: _Amount = 0
+    first_weights_s: _Amount = 0
     sized_merges: _Amount = 0
     shortfall_sum: _Amount = 0
     merges: _Amount = 0
@@ -142,6 +146,18 @@ class Span(NamedTuple):
     sites: int
 
 
+class Bill(NamedTuple):
+    """A run's times by its launcher's clock.
+
+    Args:
+        total: with the setup of the hosts, and the start of the programs.
+        with_moves: without the setup; None unless the run has moved off a lost host.
+    """
+
+    total: Span
+    with_moves: Span | None = None
+
+
 class RunCosts(NamedTuple):
     """All that a verdict is made from.
 
@@ -149,8 +165,6 @@ class RunCosts(NamedTuple):
         time_s: from the first round on, without the time from a stop to its resume.
         is_whole: False if times and bytes are known only since a resume.
         replanned: corrects `Workload.planned` for earlier steps with other sites or batches.
-        total: by a launcher's clock, with the setup and the start of the hosts.
-        with_moves: by that clock without the setup, if the run has moved off a lost host.
     """
 
     workload: Workload
@@ -162,8 +176,12 @@ class RunCosts(NamedTuple):
     is_whole: bool = True
     replanned: float = 0.0
     is_simulated: bool = False
-    total: Span | None = None
-    with_moves: Span | None = None
+    bill: Bill | None = None
+
+    @property
+    def with_moves(self) -> Span | None:
+        """See `Bill`."""
+        return self.bill.with_moves if self.bill else None
 
     @property
     def top_speed(self) -> float:

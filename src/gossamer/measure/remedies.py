@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 from gossamer.measure.costs import Setup
-from gossamer.utils.cores import THREADS_MAX
 
 Kind = Literal[
     "undivided_batch",
@@ -29,6 +28,7 @@ class Facts(NamedTuple):
         can_divide: see `Workload`.
         awaited_speed: of a slow site that the others wait for, as a share of theirs.
         shortfall: the factor by which the links are too slow for dense merges.
+        cores: the most that a syncer can use.
         fitting: a sentence with the settings that `runtime.remedies` has computed for the links.
     """
 
@@ -36,6 +36,7 @@ class Facts(NamedTuple):
     can_divide: bool = False
     awaited_speed: float | None = None
     shortfall: float | None = None
+    cores: int = 1
     fitting: str = ""
 
 
@@ -82,7 +83,7 @@ _REMEDIES: dict[Kind, tuple[_Remedy, ...]] = {
     ),
     "weight_transfers": (_Remedy("use faster links"), _FEWER_PARAMETERS),
     "busy_syncer": (
-        _Remedy(f"give it up to {THREADS_MAX} free cores"),
+        _Remedy("give it up to {cores} free cores"),
         _Remedy("divide the model among more syncers (a new run with --spread-syncers)"),
     ),
     "busy_worker": (

@@ -17,7 +17,7 @@ from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import note_of
 
 LONG_ROUND_S = 5.0
-DRAINED_AWAY = "it was drained while it was away"
+DRAINED_AWAY = "it is away, and the run was told to go on without it"
 
 
 def drain(membership: Membership, worker: int | None, now_s: float = 0.0) -> int:

@@ -3,9 +3,10 @@
     goodput = (training time - time whose work was discarded or lost) / the sites' time
 
 A site's time runs from the run's first round to its end, even while the site is dead, rejoins, or
-has finished early. A site that joins later counts from then on, and a retired one does not count
-while it is away. Methods record what they discard. A crash or an eviction loses the training since
-the last boundary, and a run that goes back to a checkpoint loses the rounds since.
+has finished early. It includes a wait for the first weights. A site that joins later counts from
+then on, and a retired one does not count while it is away. Methods record what they discard. A
+crash or an eviction loses the training since the last boundary, and a run that goes back to a
+checkpoint loses the rounds since.
 """
 
 from __future__ import annotations
@@ -95,6 +96,7 @@ class Accounts:
         self._accounts: dict[int, _Account] = {}
         self._without_past: set[int] = set()  # peers of which only one process is known
         self._time_s = 0.0
+        self._loaded_s = 0.0  # the run's time when these accounts took over
         self._heard_at_s: float | None = None  # the coordinator's time at `_time_s`
 
     def note(self, peer_id: int, effort: Effort, now_s: float, *, is_founder: bool) -> None:
@@ -102,15 +104,18 @@ class Accounts:
         account = self._accounts.get(peer_id)
         if account is None or account.effort.process != effort.process:
             passed_s = effort.time_s if self._heard_at_s is None else now_s - self._heard_at_s
-            began_s = max(0.0, self._time_s + passed_s - effort.time_s)
-            fresh = _Account(effort, began_s, 0.0 if is_founder else began_s)
+            began_s = max(0.0, self._time_s + (passed_s - effort.time_s))
+            waited_s = effort.tally.first_weights_s
+            if is_founder and peer_id not in self._syncers:
+                began_s += self._make_room(waited_s, began_s)
+            fresh = _Account(effort, began_s, 0.0 if is_founder else max(0.0, began_s - waited_s))
             fresh.first_round = 0 if is_founder else effort.rounds
             if account is None:
                 self._without_past.add(peer_id)
             else:
                 self._without_past.discard(peer_id)
                 fresh.first_round = account.first_round
-                away_s = began_s - account.heard_s if account.state == "drained" else 0.0
+                away_s = began_s - waited_s - account.heard_s if account.state == "drained" else 0.0
                 fresh.since_s = account.since_s + away_s
                 fresh.earlier_s = account.useful_s
             fresh.continue_tally(account, is_founder=is_founder)
@@ -119,6 +124,15 @@ class Accounts:
         account.state = "running"
         if peer_id not in self._syncers and account.heard_s >= self._time_s:
             self._time_s, self._heard_at_s = account.heard_s, now_s
+
+    def _make_room(self, waited_s: float, until_s: float) -> float:
+        """Add the part of a wait in which the run's clock still stood; return that part."""
+        missed_s = max(0.0, waited_s - max(0.0, until_s - self._loaded_s))
+        self._time_s += missed_s
+        for account in self._accounts.values():
+            if account.heard_s > self._loaded_s and account.state == "running":
+                account.began_s += missed_s
+        return missed_s
 
     def restore(self, peer_id: int, earlier: SiteTime) -> None:
         """Add a site's own record of its earlier processes, if these accounts lack them."""
@@ -248,3 +262,4 @@ class Accounts:
                 self.retire(peer_id)
             if peer_id not in self._syncers:
                 self._time_s = max(self._time_s, account.heard_s)
+        self._loaded_s = self._time_s

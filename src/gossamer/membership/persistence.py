@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from gossamer.measure.costs import Bill
 from gossamer.membership.lineage import last_generation
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import (
@@ -20,7 +21,7 @@ from gossamer.membership.records import MemberRecord, Suspicion, new_records
 from gossamer.membership.resuming import SavedRounds
 from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
-from gossamer.membership.views import status_of
+from gossamer.membership.views import status_of, verdict_on
 
 _ASKS_AGAIN = "the coordinator has lost its file, and asks for its checkpoints again"
 
@@ -113,12 +114,17 @@ def load(
     return membership
 
 
-def stored_status(state: dict[str, Any]) -> Status:
-    """Return the status of the run in a coordinator's stored state."""
+def stored_status(state: dict[str, Any], bill: Bill | None = None) -> Status:
+    """Return the status of the run in a coordinator's stored state, with a launcher's bill."""
     identity = state["identity"]
     rounds = identity["rounds"] or 0  # its programs may not have declared their length
     plan = RunSpec(identity["workers"], rounds, SharedSettings(), identity["syncers"])
-    return status_of(load(plan, state["membership"], now_s=0.0), 0.0)
+    membership = load(plan, state["membership"], now_s=0.0)
+    status = status_of(membership, 0.0)
+    verdict = verdict_on(membership, bill)
+    if verdict is None:
+        return status
+    return status.model_copy(update={"verdict": verdict, "goodput": verdict.goodput})
 
 
 def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) -> None:

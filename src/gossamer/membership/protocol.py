@@ -1044,6 +1044,7 @@ class Status(Message):
     keepalive_s: Seconds
     workers: tuple[WorkerStatus, ...]
     troubles: tuple[Trouble, ...] = ()
+    is_too_late_to_join: bool = False  # a new site would get no round
     spares: Counter = 0  # machines that wait for a free place
     events: tuple[Event, ...] = ()  # the newest few, oldest first
     incidents: tuple[Event, ...] = ()  # the same, of the whole history

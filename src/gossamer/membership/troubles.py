@@ -51,7 +51,7 @@ class TroubleWatch:
                 text = f"{record.label(membership.plan)} {finding.text}"
                 found[record.worker] = finding._replace(text=text)
         if note:
-            found[None] = _Finding("waiting", f"the run waits: {note}", now_s)
+            found[None] = _Finding("waiting", note, now_s)
         self._found = {
             key: new._replace(since_s=self._found.get(key, new).since_s)
             for key, new in found.items()
@@ -70,6 +70,8 @@ def _finding(record: MemberRecord, membership: Membership, now_s: float) -> _Fin
     """Return what is wrong with a process, in words that follow its name."""
     if not record.alive:
         text = "has left" if record.cause in LEFT_IN_ORDER else "is lost"
+        if record.role == "worker" and _has_training_sites(membership):
+            text += ", and the others train on"
         is_missed = _is_missed(record, membership)
         return _Finding("lost", text, record.last_report_s) if is_missed else None
     if _is_silent(record, now_s):
@@ -86,6 +88,11 @@ def _finding(record: MemberRecord, membership: Membership, now_s: float) -> _Fin
     since_s = max(record.last_progress_s, record.busy_until_s)
     text = "is in its first step" if record.starting else "makes no progress"
     return _Finding("stalled", text, since_s) if now_s - since_s > allowed_s else None
+
+
+def _has_training_sites(membership: Membership) -> bool:
+    workers = [record for record in membership.seats if record.role == "worker"]
+    return membership.phase == "running" and any(record.phase == "running" for record in workers)
 
 
 def _is_silent(record: MemberRecord, now_s: float) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from gossamer.measure.costs import Bill
 from gossamer.measure.verdict import Verdict, verdict_of
 from gossamer.membership.checkpoint_plan import newest_kept
 from gossamer.membership.eviction import cut_from, link_advice
@@ -91,9 +92,8 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
     queue = [s.worker for s in waiting]
     if membership.phase != "running" or not queue:
         return ""
-    first = membership.log.next_change + membership.unheard_rounds  # of one that joins now
-    if first >= plan.num_rounds:
-        return f"{_names(queue, plan)} came too late for the last rounds, and wait for the end"
+    if _is_too_late_to_join(membership):
+        return f"{_names(queue, plan)} came too late for the last rounds; the others finish the run"
     for record in waiting:
         peers = cut_from(records, record)
         if peers:
@@ -104,6 +104,11 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
     verb = "waits" if len(queue) == 1 else "wait"
     most = plan.founding.joiners_per_donor
     return f"{_names(queue, plan)} {verb} for a donor (at most {most} joiners each)"
+
+
+def _is_too_late_to_join(membership: Membership) -> bool:
+    first_round = membership.log.next_change + membership.unheard_rounds
+    return membership.phase == "running" and first_round >= membership.plan.num_rounds
 
 
 def _why_gathering(membership: Membership) -> str:
@@ -259,21 +264,23 @@ def status_of(
         ),
         events=tuple(events),
         troubles=tuple(troubles),
+        is_too_late_to_join=_is_too_late_to_join(membership),
         failure=membership.failure,
         pairs=shown,
         pairs_left_out=unreported + len(pairs) - len(shown),
         goodput=membership.accounts.total().goodput,
-        verdict=_verdict(membership),
+        verdict=verdict_on(membership),
     )
 
 
-def _verdict(membership: Membership) -> Verdict | None:
+def verdict_on(membership: Membership, bill: Bill | None = None) -> Verdict | None:
+    """Return the verdict on a run so far, with its launcher's bill if it has one."""
     machines = {record.worker: record.machine for record in membership.seats}
     costs = membership.accounts.costs(
         lambda worker: with_machine(f"worker {worker}", machines.get(worker)),
         is_finished=membership.phase == "ended",
     )
-    return None if costs is None else verdict_of(costs)
+    return None if costs is None else verdict_of(costs._replace(bill=bill))
 
 
 def ages_of(record: MemberRecord, now_s: float) -> dict[str, Age]:

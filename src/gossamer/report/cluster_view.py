@@ -11,6 +11,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from gossamer.cluster.progress_lines import TransfersLeft
 from gossamer.metrics import GOODPUT_MEANING
 from gossamer.report.share_table import pooled_line
 from gossamer.report.site_table import trouble_lines
@@ -85,6 +86,7 @@ class ClusterView:
             self._ends = [*self._ends[-ROUNDS_TIMED:], (done, time_s)]
         since_s = time_s - self._ends[-1][1] if self._ends else 0.0
         left_s = time_left_s(self._ends, total - done, since_s)
+        left_s = TransfersLeft.of(workers.values()).added_to(left_s)
         left = "" if left_s is None else f", about {format_duration(left_s)} left"
         steps = [w["step"] for w in workers.values() if _trains(w) and w["step"]]
         step = f", step {min(steps)}" if steps else ""

@@ -31,6 +31,24 @@ def is_routine(kind: str, fields: Mapping[str, Any]) -> bool:
     return kind == "entry" and fields["start"] == "seed"
 
 
+def job_line(
+    kind: str, fields: Mapping[str, Any], name: Callable[[int], str], *, is_of_syncer: bool
+) -> str | None:
+    """Return what a coordinator's event means for a launcher's user; None: only the log gets it."""
+    match kind, fields:
+        case "entry", {"start": start} if is_of_syncer or start in ("seed", "donor"):
+            return None  # "joined" follows for a site that copies a state
+        case "joined", {"worker": worker, "round": index}:
+            return f"{name(worker)} has the run's weights, and trains from round {index + 1} on"
+        case "lost", {"worker": worker, "cause": "drained"} if not is_of_syncer:
+            return f"{name(worker)} has stopped training, as requested"
+        case "lost", {"cause": cause} if cause in IN_ORDER:
+            return None
+        case ("restored", _) | ("retired", {"is_drained": True}):
+            return None  # steps of a move, which the launcher explains
+    return event_line(kind, fields, name=name)
+
+
 def event_line(
     kind: str, fields: Mapping[str, Any], *, name: Callable[[int], str] = "worker {}".format
 ) -> str:
@@ -99,8 +117,8 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
             return f"stopped: {format_bytes(num_bytes)} sent"
         case "back", {"merge": number}:
             return f"this syncer resumes from its checkpoint of merge {number}"
-        case "waiting" | "spoilt", {"message": message}:
-            return f"the run {'waits' if kind == 'waiting' else 'is spoilt'}: {message}"
+        case "waiting", {"message": message}:  # often only one site waits, and not the run
+            return str(message)
     return _run_sentence(kind, fields, who)
 
 
@@ -112,6 +130,8 @@ def _run_sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
         case "rollback", {"from_round": reached, "to_round": index, **rest}:
             skips = ", and asks its workers to skip the data since" if rest.get("skip_data") else ""
             return f"the run goes back from round {reached} to round {index}{skips}"
+        case "spoilt", {"message": message}:
+            return f"the run is spoilt: {message}"
         case "retired", {"reason": reason}:
             return f"{who} is retired: {reason}"
         case "ended_early", {"round": index, "reason": reason}:

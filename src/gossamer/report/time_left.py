@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from gossamer.utils.pace import seconds_left
 from gossamer.utils.units import format_duration
 
 if TYPE_CHECKING:
@@ -64,8 +65,7 @@ def time_left_s(
         ends: rounds with the times at which they ended, oldest first.
         since_s: the time since the last of them.
     """
-    ends = ends[-ROUNDS_TIMED:]
-    if len(ends) < 2 or ends[-1][0] <= ends[0][0] or ends[-1][1] <= ends[0][1]:
-        return None
-    round_s = (ends[-1][1] - ends[0][1]) / (ends[-1][0] - ends[0][0])
-    return max(0.0, rounds_left * round_s - min(since_s, round_s))
+    left_s = seconds_left(ends[-ROUNDS_TIMED:], max(0, rounds_left))
+    if not left_s:
+        return left_s
+    return left_s - min(since_s, left_s / rounds_left)

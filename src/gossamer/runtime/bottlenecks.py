@@ -18,6 +18,7 @@ from gossamer.membership.protocol import ArithmeticTime, ModelSize, RoundSums
 from gossamer.methods.base import Method
 from gossamer.printing import with_machine
 from gossamer.runtime import remedies
+from gossamer.utils.cores import THREADS_MAX
 from gossamer.utils.units import format_duration, format_megabits
 
 PERIODS = 3
@@ -114,7 +115,7 @@ class BottleneckWatch:
         return lines
 
     def _facts(self, size: ModelSize, fitting: str = "") -> Facts:
-        return Facts(remedies.setup_of(self._method, size), fitting=fitting)
+        return Facts(remedies.setup_of(self._method, size), cores=THREADS_MAX, fitting=fitting)
 
     def _end_period(self, sums: Mapping[int, RoundSums]) -> dict[int, _Round]:
         """Return each worker's mean round since the last period; nothing if it is too early."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypeVar
 
 from gossamer.comm.tags import Tag
-from gossamer.comm.transfers import Transfers
+from gossamer.comm.transfers import WEIGHTS_WAIT_S, Transfers
 from gossamer.measure.pauses import LoopPauses
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.membership.goodput import DISCARDED
@@ -135,6 +135,7 @@ class Progress(Activity):
         self.sums = RoundSums(rounds=0)
         self.aside_s = 0.0  # of the training time, in which a user's loop took no steps
         self.pauses = LoopPauses()  # in the rest of that time
+        self.first_weights_s = 0.0  # see `Tally`
         self._aside_before_s = 0.0  # at the last boundary
         self.arithmetic_s = 0.0  # on the wall clock, so with the waits for a core
         self._discarded_before_s = self.discarded_s()  # in a resumed simulation
@@ -198,6 +199,10 @@ class Progress(Activity):
     def discarded_s(self) -> float:
         """Return the training time whose work the method has discarded."""
         return self.records.get(DISCARDED, (0.0, 0.0))[1]
+
+    def weights_wait_s(self) -> float:
+        """Return the time for which it has waited for transfers of weights."""
+        return self.records.get(WEIGHTS_WAIT_S, (0.0, 0.0))[1]
 
     def mean_of(self, name: str) -> float | None:
         """Return the mean of a metric's records; None without any."""

@@ -53,6 +53,8 @@ def tally_of(
         pauses_s=progress.pauses.total_s(),
         bytes_sent=bytes_sent,
         transfer_s=transfer_s,
+        weights_wait_s=progress.weights_wait_s(),
+        first_weights_s=progress.first_weights_s,
         sized_merges=sized_merges,
         shortfall_sum=shortfall_sum,
         merges=merges,

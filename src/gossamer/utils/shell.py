@@ -13,6 +13,7 @@ from importlib.metadata import PackageNotFoundError, requires
 from pathlib import Path
 
 from gossamer.errors import ConfigError
+from gossamer.printing import folded
 from gossamer.printing import printable as printable  # noqa: PLC0414
 
 
@@ -79,4 +80,4 @@ def _packages(extra: str) -> list[str]:
 
 def print_note(message: str) -> None:
     """Print a line for people that is not a command's result, on stderr."""
-    sys.stderr.write(printable(message, keep="\n\t") + "\n")
+    sys.stderr.write(folded(printable(message, keep="\n\t"), sys.stderr) + "\n")

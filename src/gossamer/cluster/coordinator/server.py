@@ -76,7 +76,7 @@ from gossamer.cluster.net.channels import caller_of, common_name_of, connections
 from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.keepalive import Keepalive
 from gossamer.cluster.net.revocations import REVOKED, newer_editions
-from gossamer.cluster.outcome import RESTARTS
+from gossamer.cluster.outcome import RESTARTS, is_launched
 from gossamer.cluster.progress_lines import TROUBLES_SHOWN, position_of, showing_progress
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
@@ -159,7 +159,7 @@ REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two start
 CERTIFICATES_EVERY_S = 1.0  # between two checks of revocations and expiry dates
 _SAVING_S = 25.0  # of the 30 s that schedulers allow after SIGTERM
 _MALFORMED = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
-_NO_LENGTH = "the workers' programs have not yet started and reported how long they train"
+_NO_LENGTH = "waiting for the programs to start and say how long they train"
 _log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
@@ -1013,7 +1013,8 @@ class Coordinator:
             self._take_over(self._without_store(run_id), known=0)
             self._emit("restored", dict(Restored(run_id=run_id, worker=worker)))
             text = f"resuming run {run_id}, as this process has checkpoints of it"
-            warnings.append(f"{text}; for a new run name another folder")
+            if not is_launched():  # a launcher names the folders itself
+                warnings.append(f"{text}; for a new run name another folder")
         check_growth(self.settings.method, self.membership, request)
         self._sizes.check(request, self.membership)
         is_fixed = are_shares_in_use(self.membership)

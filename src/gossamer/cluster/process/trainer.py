@@ -247,6 +247,7 @@ class ProcessProgress(Progress):
         """Start the elapsed-time clock, once; time without a training state is not counted."""
         if self.began_s is None:
             self.began_s = time.monotonic()
+            self.first_weights_s = self.weights_wait_s()
 
     def elapsed_s(self) -> float:
         return 0.0 if self.began_s is None else time.monotonic() - self.began_s

@@ -21,6 +21,7 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.cluster.net.addresses import reachable, split_address, with_port_of
+from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.transport.arrivals import Destination, Progress
 from gossamer.cluster.transport.blocks import ROOM_BYTES, DataPort, Grant, Manifest, new_token
 from gossamer.cluster.transport.ends import LOOPBACK, DataEnds, memory_of
@@ -192,11 +193,13 @@ class DataPath:
             self._warn_once(self._fallback_warning(route, str(why)))
 
     def _fallback_warning(self, route: Route, why: str) -> str:
+        remedy = "open a second port there and name it with --data-port (data_port of gm.join)"
+        if is_launched():
+            remedy = "let the hosts reach each other on all TCP ports"
         return (
             f"{self._label} cannot reach the data port of {route.label} ({why}). "
             f"Large payloads go through the port that it listens at instead, which takes more CPU "
-            f"time; on links above about 500 Mbit/s, open a second port there and name it with "
-            f"--data-port (data_port of gm.join)"
+            f"time; on links above about 500 Mbit/s, {remedy}"
         )
 
     def _warn_once(self, message: str) -> None:

@@ -45,7 +45,8 @@ def change_hosts(folder: Path, census: Census, hosts: list[Host]) -> list[Node]:
         else:
             dropped.append(site)
     _drop(census, dropped)
-    new = add(folder, census.nodes, list(unplaced.elements()))
+    wanted = [host for host in unplaced.elements() if _comes_in_time(census.nodes[0], host)]
+    new = add(folder, census.nodes, wanted)
     record.away = {}
     return new
 
@@ -61,7 +62,10 @@ def take_back(folder: Path, census: Census) -> list[Node]:
         return []
     new = []
     for index, host in returned.items():
-        notify("host_back", f"{host.name}: answers again, and joins as a site", severity="info")
+        notify("host_back", f"{host.name}: answers again", severity="info")
+        if not _comes_in_time(census.nodes[0], host):
+            del record.away[index]
+            continue
         try:
             new += add(folder, census.nodes, [host])
         except (ConfigError, RunFailed) as error:
@@ -69,6 +73,20 @@ def take_back(folder: Path, census: Census) -> list[Node]:
             del record.away[index]
             notify("host_failed", f"{error}. It stays out until `--resume --hosts` names it")
     return new
+
+
+def _comes_in_time(first: Node, host: Host) -> bool:
+    """Return whether a host can still join the run, and tell the user before its setup."""
+    status = active_status(first) or {}
+    if status.get("is_too_late_to_join"):
+        text = f"{host.name}: is not set up, as the run is in its last rounds and ends without it"
+        notify("host_too_late", text)
+        return False
+    if status.get("num_rounds"):
+        position = f"round {max(1, status['round'] + 1)} of {status['num_rounds']}"
+        text = f"{host.name}: joins after its setup if rounds are left; the run is in {position}"
+        notify("host_joins", text, severity="info")
+    return True
 
 
 def keep_plan(folder: Path, record: HostsRecord, kept: HostsRecord) -> None:

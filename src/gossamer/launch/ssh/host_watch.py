@@ -118,7 +118,7 @@ class HostWatch:
             self._missed_since_s[node] = now_s
             notify(
                 "host_missed",
-                f"{node.label}: the other hosts do not reach it either; unless it returns within "
+                f"{node.host}: the other hosts do not reach it either; unless it returns within "
                 f"{patience_s:.0f} s, the run goes on without it",
             )
         return now_s >= self._missed_since_s[node] + patience_s

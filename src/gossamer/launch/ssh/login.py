@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import subprocess
 import threading
@@ -42,8 +43,10 @@ _FAILURES = {  # by exit code
     python_search.NO_PYTHON: (
         f"no Python from 3.11 on is found; install one there, or {ACTIVATE_ADVICE}"
     ),
-    _SSH_FAILED: "no SSH connection{said}; `ssh {host}` must log in without a question",
+    _SSH_FAILED: "no SSH connection{said}; the host may be down",
 }
+_REFUSED = "no SSH connection{said}; `ssh {host}` must log in without a question"
+_PREAMBLE = re.compile(r"^ssh: connect to host ")
 
 
 class ConnectionLost(RunFailed):
@@ -136,16 +139,19 @@ class Login:
             self._process.stdin.flush()
 
     def _failure(self, code: int, output: list[str]) -> RunFailed:
-        last_words = output[-1] if output else ""
+        last_words = _PREAMBLE.sub("", output[-1]) if output else ""
         said = f" ({last_words})" if last_words else ""
         text = _FAILURES.get(code, "the connection has ended{said}")
+        is_refused = code == _SSH_FAILED and is_refusal(" ".join(output))
+        if is_refused:
+            text = _REFUSED
         if "Could not resolve hostname" in last_words:
             text = "no SSH connection{said}; --hosts takes known hosts, or an existing hostfile"
         command = shlex.join(word for word in destination_of(self._host) if word != "--")
         message = f"{self._host}: {text.format(said=said, host=command)}"
         if code == _SSH_FAILED and "Host key verification failed." in output:
             return UnknownHostKey(message)
-        if code == _SSH_FAILED and is_refusal(" ".join(output)):
+        if is_refused:
             return LoginRefused(message)
         is_lost = code == _SSH_FAILED or code < 0  # or `close` has ended it
         return ConnectionLost(message) if is_lost else RunFailed(message)

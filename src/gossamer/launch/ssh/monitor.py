@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.ssh import results
+from gossamer.launch.ssh import console, results
 from gossamer.launch.ssh.host import processes
 from gossamer.launch.ssh.host.processes import ENDED, FAILED, State
 from gossamer.launch.ssh.host_watch import Change, HostWatch
@@ -47,6 +47,7 @@ class Monitor:
             self.states[self._first] = "unreachable"
         self._vacant = self._first.record.vacant_sites
         self.last_round: int | None = None  # at which the coordinator has let the sites stop
+        self._troubles: dict[str, type[RunFailed]] = {}  # by host: what the user was told
         self._reported: set[Node] = set()  # sites whose failure the user was told
         self._refused_at_start: list[Node] = []  # fails the launch, even if the run finishes
         self._lingers_until_s = math.inf
@@ -188,7 +189,8 @@ class Monitor:
 
     def _stop(self) -> None:
         self._is_stopping = True
-        notify("stopping", "saving; Ctrl-C now stops at once", severity="info")
+        text = "stopping: the sites finish their round and save; Ctrl-C now ends at once, unsaved"
+        notify("stopping", text, severity="info")
         answer = self._ask("stop") if self._has_members() else {}
         self.last_round = answer.get("round")
         if not answer and self._signal is None:
@@ -223,7 +225,6 @@ class Monitor:
 
     def _follow(self, node: Node) -> None:
         sent = None
-        trouble = None  # the kind of error that the user was told
         while not self._is_done and self.states[node] not in ENDED:
             try:
                 state = self._look_at(node)
@@ -232,12 +233,12 @@ class Monitor:
                     node.call(processes.send_signal, wanted.number, wanted.spares_ended)
                     sent = wanted
                 self.states[node] = state
-                trouble = None
                 time.sleep(POLL_S)
             except RunFailed as error:
-                if type(error) is not trouble and not self._is_done:
+                told = self._troubles.get(node.host)
+                self._troubles[node.host] = type(error)
+                if type(error) is not told and not self._is_done:
                     _warn_unreachable(error)
-                trouble = type(error)
                 self.states[node] = "unreachable"
                 time.sleep(RECONNECT_S)
 
@@ -249,7 +250,8 @@ class Monitor:
             if self._is_done:  # during the login, which nobody else would close
                 node.close()
                 return "unreachable"
-            notify("host_back", f"{node.label}: connected again", severity="info")
+            if self._troubles.pop(node.host, None):
+                notify("host_back", f"{node.host}: connected again", severity="info")
         state = node.state()
         self._show_output(node)
         if node is self._first and state == "failed" and results.has_finished([node]):
@@ -260,7 +262,8 @@ class Monitor:
         if is_stranded and self.states[self._first] != "running":
             return "killed"  # it is started when its coordinator is back
         cause = "had lost its coordinator" if is_stranded else "was killed or has rebooted"
-        notify("host_back", f"{node.label}: {cause}; starting again")
+        then = "starting again. It counts as lost until it has loaded"
+        notify("host_back", f"{node.label}: {cause}; {then}")
         node.start()
         self.states[node] = "running"
         time.sleep(RECONNECT_S)
@@ -272,12 +275,10 @@ class Monitor:
 
     def _show_output(self, node: Node) -> None:
         lines, node.offset = node.call(processes.read_log, node.offset)
-        prefix = "" if node is self._first else f"{node.label} | "
         for line in lines:
             for shown in self._filters[node].lines_for(line):
                 self._errors[node] = f"{node.label}: {shown.removeprefix('error: ')}"
-                with suppress(BrokenPipeError):  # the end of `| tee log` must not end the restarts
-                    print(prefix + shown, flush=True)
+                console.show(node, shown, self._sites)
 
 
 def _warn_unreachable(error: RunFailed) -> None:

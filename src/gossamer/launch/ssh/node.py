@@ -31,6 +31,10 @@ _ROUTINE = (  # the notices of `gossamer start` that a launcher's user does not 
     "coordinator_connected",
     "setting_overridden",
     "model_delivered",
+    "interrupted",
+    "resumed",  # the coordinator says it
+    "other_run",  # a new coordinator takes up the run after a move
+    "syncer_without_checkpoint",  # the syncer says what it has lost
 )
 _ROUTINE_WITH_TUNNELS = (*_ROUTINE, "slower_path")
 

@@ -54,14 +54,14 @@ def await_finished_programs(sites: list[Node]) -> None:
 
 
 def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None:
-    """Copy a node's log, journals and tapes here; from the coordinator also store and model."""
+    """Copy a node's logs, journals and tapes here; from the coordinator also store and model."""
     transfer.fetch(node, ".", folder / node.name, files=[LOG])
-    wanted = ["/syncer-*/", "/*/metrics*", f"/*/{TAPE}"]
+    wanted = ["/syncer-*/", "/*/metrics*", f"/*/{TAPE}", f"/{node.name}/", "/*/*.log"]
     flags = []
     if node.index is None:
         wanted.append(f"/{STORE_FILE}*")
         wanted.append(f"/{DELIVERED}/***" if with_model else f"/{DELIVERED}/")
-        flags = ["--delete", "--exclude=*.address", "--filter=P /syncer-*/***"]
+        flags = ["--delete", "--exclude=*.address", "--filter=P /syncer-*/***", "--filter=P *.log"]
     else:
         wanted.append("/worker-*/")
     flags += [f"--include={pattern}" for pattern in wanted]

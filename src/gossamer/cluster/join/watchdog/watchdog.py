@@ -302,7 +302,7 @@ class RankWatchdog:
         The stack is not unwound, as clean-up would wait for the rank that hangs.
         """
         if message:
-            notify("site_ends", message)
+            notify("interrupted" if code < 0 else "site_ends", message)
         if self._engine.site.is_leader and self._beats.heard:
             self._beats.sent = Heartbeat(end=(code, message if code > 0 else ""))
             self._beats.close(NOTICE_S)

@@ -8,6 +8,7 @@ import json
 import os
 import signal
 import subprocess
+import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Literal, TypedDict
@@ -144,6 +145,14 @@ def last_end(folder: Path) -> State:
     if code > _STOPPED_CODE:
         return "killed"
     return _STATES_BY_CODE.get(code, "failed")
+
+
+def ended_ago_s(folder: Path) -> float:
+    """Return the time since a node's end, or its last output if it was killed; 0 if it runs."""
+    if is_running(folder):
+        return 0.0
+    ended_s = max((folder / name).stat().st_mtime for name in (EXIT, LOG))
+    return max(0.0, time.time() - ended_s)
 
 
 def outcome(folder: Path) -> str:

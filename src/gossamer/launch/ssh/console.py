@@ -1,0 +1,38 @@
+"""The form in which the launcher shows a line of a node's log."""
+
+import re
+import sys
+from contextlib import suppress
+
+from gossamer.launch.ssh.node import Node
+from gossamer.notices import hides_details
+from gossamer.printing import folded
+
+_DATE = re.compile(r"^(\w+ \d+ \| )?\d{4}-\d\d-\d\d ")  # perhaps after a syncer's name
+_WORKERS = re.compile(r"\bworkers? (\d+(?:, \d+)*)\b(?: \(([^()]+)\))?")
+
+
+def show(node: Node, line: str, sites: list[Node]) -> None:
+    """Print a site's line after its host's name, and the coordinator's with the hosts' names."""
+    prefix = ""
+    if node.index is not None:
+        prefix = f"{node.label} | "
+    elif hides_details():
+        hosts = {index: host.name for index, host in node.record.away.items()}
+        hosts |= {site.index: site.label for site in sites if site.index is not None}
+        line = with_host_names(_DATE.sub(r"\1", line), hosts)
+    with suppress(BrokenPipeError):  # the end of `| tee log` must not end the restarts
+        print(folded(line, sys.stdout, prefix), flush=True)
+
+
+def with_host_names(line: str, hosts: dict[int, str]) -> str:
+    """Return a line with "gpu2" for "worker 1" and "worker 1 (gpu2)", given the sites' hosts."""
+
+    def named(match: re.Match[str]) -> str:
+        indices = [int(index) for index in match[1].split(",")]
+        if not hosts.keys() >= set(indices):
+            return match[0]
+        names = ", ".join(hosts[index] for index in indices)
+        return names if match[2] in (None, names) else f"{names} ({match[2]})"
+
+    return _WORKERS.sub(named, line)
