@@ -35,6 +35,9 @@ inner_steps = 4
 """
 REGRESSION = 'name = "least_squares"\ndimension = 8'
 CLASSIFIER = 'name = "released_task:Settings"'
+MATRIX = 'name = "released_matrix:Settings"'
+SLOW = "\n[timing]\nstep_time = '1s'\nparameters = 1_000_000_000\nranks = 8"
+SLOW += "\n[network]\nbandwidth = '50Mbit/s'"
 SAVED = "\n[run]\ncheckpoint_every = 2"
 REAL = '\n[run]\nworld = "cluster"'
 RUNS = {
@@ -256,6 +259,30 @@ def store_other_learners(release: Release, target: Path) -> None:
         shutil.copytree(release.work / name, target / name, ignore=UNWANTED)
 
 
+def store_partial_merges(release: Release, target: Path) -> None:
+    """Store a simulation and a real run with partial merges; the release's code stays changed."""
+    shutil.copy(HERE / "released_matrix.py", release.work / "src")
+    # A real model this small would stay dense. Tapes record the scale, so their replays have it.
+    rules = release.work / "src/gossamer/comm/rules.py"
+    rules.write_text(rules.read_text().replace("scale: float = 1.0", "scale: float = 1e6"))
+    method = DEFAULT + "\nfragments = 1"
+    template = RECIPE.replace("inner_steps = 4", "")  # a given interval has dense merges
+    simulated = method + SAVED + SLOW
+    release.run_all(
+        {
+            "train-partial": template.format(task=MATRIX, rounds=4, more=simulated),
+            "launch-partial": template.format(task=MATRIX, rounds=2, more=method + REAL + PACED),
+        }
+    )
+    for name in ("train-partial", "launch-partial"):
+        run = shutil.copytree(release.work / name, target / "partial" / name, ignore=UNWANTED)
+        for folder in filter(Path.is_dir, run.iterdir()):
+            checkpoints = sorted([*folder.glob("round-*"), *folder.glob("merge-*")])
+            kept = checkpoints[0] if name == "train-partial" else checkpoints[-1]
+            for checkpoint in set(checkpoints) - {kept}:
+                shutil.rmtree(checkpoint)
+
+
 def store_tokens(release: Release, target: Path, name: str) -> None:
     """Store one of `TEXTS` and its token cache."""
     for folder in (release.work, target):
@@ -294,6 +321,8 @@ def store(release: Release, target: Path) -> None:
             store_other_learners(release, target)
         if any(release.work.glob("src/**/launch_hosts.py")):
             store_run_on_hosts(release, target)
+        if any(release.work.glob("src/**/partial_merge.py")):
+            store_partial_merges(release, target)
     elif any(release.work.glob("src/**/token_files.py")):
         store_tokens(release, target, "text.jsonl" if own is CODED_RUNS else "text.txt")
 

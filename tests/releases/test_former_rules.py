@@ -23,7 +23,7 @@ STORED = Path(__file__).parent / "stored"
 
 def test_the_recipes_and_checkpoints_of_earlier_releases_have_former_rules(tmp_path: Path) -> None:
     runs = [*STORED.glob("*/train-decoupled"), *STORED.glob("*/train-default")]
-    runs = [run for run in runs if run.parent.name not in ("6e5ac9aa", "b6c101ea")]
+    runs = [run for run in runs if run.parent.name not in ("6e5ac9aa", "b6c101ea", "1e1035d4")]
     assert len(runs) == 8
     for run in runs:
         (tmp_path / "again.toml").write_text(dump_recipe(load_recipe(run / "config.toml")))
@@ -41,11 +41,19 @@ def test_a_run_of_0_7_0_keeps_its_release_and_its_whole_batch(tmp_path: Path) ->
     assert (resumed.release, resumed.divides_batch, preset.divides_batch) == ("0.7.0", False, True)
 
 
-@pytest.mark.parametrize(("line", "release"), [("", "0.8.0"), ('began_with = "0.7.0"', "0.7.0")])
-def test_a_recipe_that_0_8_0_has_stored_keeps_its_release(
-    line: str, release: str, tmp_path: Path
+@pytest.mark.parametrize(
+    ("commit", "line", "release"),
+    [
+        ("b6c101ea", "", "0.8.0"),
+        ("b6c101ea", 'began_with = "0.7.0"', "0.7.0"),
+        ("1e1035d4", "", "0.9.0"),
+        ("1e1035d4", 'began_with = "0.8.0"', "0.8.0"),
+    ],
+)
+def test_a_stored_recipe_keeps_its_release(
+    commit: str, line: str, release: str, tmp_path: Path
 ) -> None:
-    stored = (STORED / "b6c101ea/train-default/config.toml").read_text()
+    stored = (STORED / commit / "train-default/config.toml").read_text()
     path = tmp_path / "config.toml"
     path.write_text(stored.replace("[method]", f"[method]\n{line}"))
     path.write_text(dump_recipe(load_recipe(path)))

@@ -43,7 +43,7 @@ from harnesses.ports import reserve_address
 STORED = Path(__file__).parent / "stored"
 RELEASES = sorted(path.name for path in STORED.iterdir() if path.is_dir())
 each_release = pytest.mark.parametrize("release", RELEASES)
-SINCE_0_6 = ("c930f9e8", "6e5ac9aa", "b6c101ea")
+SINCE_0_6 = ("c930f9e8", "6e5ac9aa", "b6c101ea", "1e1035d4")
 since_0_5 = pytest.mark.parametrize("release", ["b150a6f6", *SINCE_0_6])
 
 
@@ -130,7 +130,7 @@ def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
     assert cli.run(["report", *runs]) == 0
 
 
-@pytest.mark.standard("b6c101ea")
+@pytest.mark.standard("1e1035d4")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(("release", "name"), stored("*/launch-gossip*"))
 def test_a_launched_run_goes_on(release: str, name: str, tmp_path: Path) -> None:
@@ -242,7 +242,7 @@ def test_a_coordinator_goes_on_with_its_store(release: str, tmp_path: Path) -> N
     assert [seat.phase for seat in coordinator.membership.seats] == ["finished"] * 2
 
 
-@pytest.mark.standard("b6c101ea")
+@pytest.mark.standard("1e1035d4")
 @pytest.mark.usefixtures("warm_python")
 @each_release
 def test_a_loop_of_one_s_own_goes_on(release: str, tmp_path: Path) -> None:
@@ -302,7 +302,7 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool
     assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
 
 
-@pytest.mark.standard("b6c101ea")
+@pytest.mark.standard("1e1035d4")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("kept", ["stopped", "bucket"])
 @since_0_5
@@ -337,7 +337,7 @@ def test_the_default_method_goes_on_with_a_prepared_loader(
     assert now > merges
 
 
-@pytest.mark.standard("b6c101ea")
+@pytest.mark.standard("1e1035d4")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(("workers", "inner_steps"), [(2, 4), (1, 2), (3, 50)])
 @since_0_5
@@ -360,7 +360,7 @@ def test_a_launched_run_of_the_default_method_goes_on_and_replays_whole(
     torch.testing.assert_close(replayed, ended)
 
 
-@pytest.mark.standard("b6c101ea")
+@pytest.mark.standard("1e1035d4")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("release", [release for release, _ in stored("*/hosts")])
 @pytest.mark.skipif(not all(map(shutil.which, ("ssh", "rsync"))), reason="needs ssh and rsync")
@@ -398,7 +398,9 @@ def test_a_program_is_compared_with_its_record() -> None:
     "checkpoints",
     ["stopped/worker-000/round-*", "stopped/syncer-000/merge-*", "train-default/checkpoints/*"],
 )
-@pytest.mark.parametrize(("release", "version"), [("6e5ac9aa", 8), ("b6c101ea", 9)])
+@pytest.mark.parametrize(
+    ("release", "version"), [("6e5ac9aa", 8), ("b6c101ea", 9), ("1e1035d4", 10)]
+)
 def test_a_releases_version_of_each_checkpoint_is_among_the_stored(
     checkpoints: str, release: str, version: int
 ) -> None:
@@ -466,6 +468,25 @@ def test_a_tape_is_replayed(
     torch.testing.assert_close(replayed, stored)
     assert (code == 0) == summary["equal"]
     assert "training on cpu (PyTorch finds no GPU)" in printed.err
+
+
+@pytest.mark.standard
+@pytest.mark.parametrize("release", [release for release, _ in stored("*/partial")])
+@pytest.mark.parametrize("name", ["train-partial", "launch-partial"])
+def test_partial_merges_are_resumed_and_replayed(release: str, name: str, tmp_path: Path) -> None:
+    run = copy(release, f"partial/{name}", tmp_path)
+    ended = load_file(run / "workers.safetensors")["parameters"]
+    if name == "train-partial":
+        out = run
+        (run / "summary.json").unlink()
+        (run / "workers.safetensors").unlink()
+        assert cli.run(["train", "--resume", str(run)]) == 0
+    else:
+        out = tmp_path / "out"
+        cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the last bits
+    # The last bits of factors depend on the processor, and may change a value's rounding.
+    parameters = load_file(out / "workers.safetensors")["parameters"]
+    assert torch.dist(parameters, ended) < 0.002 * ended.norm()
 
 
 @pytest.mark.parametrize("release", [release for release, _ in stored("*/cache")])
