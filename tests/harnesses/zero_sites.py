@@ -302,7 +302,7 @@ def write_weights(plan: Plan, out: Path, folder: Path) -> None:
         exchange.write(parts, half, replaces=False)
     check(1.5)
     site.barrier()
-    with values.replaced_by(values.whole):
+    with values.replaced_by(values.share_of(values.whole)):
         check(1)
     check(1.5)
     assert torch.equal(exchange.read(whole), 1.5 * values.flat)

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
-from gossamer.comm.checks import checksum
-from gossamer.comm.collectives import all_reduce_until_complete
-from gossamer.comm.context import Context, Round
-from gossamer.comm.final_average import tally_kind
+from gossamer.comm.context import Round
+from gossamer.comm.fetched_mean import FinalGroup, MemberLost
+from gossamer.comm.final_tensors import FEW_VALUES, FinalTensor, share_tensors
+from gossamer.comm.syncers.letters import LetterContext
+from gossamer.training.layout import new_like
+from gossamer.training.replica import Replica
 
-_DIGESTS = 2**40 - 87  # a prime, small enough for a mean in fp64 to keep a checksum
 # The steps in tags must rise: the final average, `share_first`, `held_zeros`, `share_best`.
 _STEPS_OF_FIRST = 1 << 16
 _STEPS_OF_BEST = 1 << 20
+
+Bases = Mapping[str, Callable[[], Tensor]]
+"""By a parameter's name, what reads its values in the final model. The others are sent exactly."""
 
 
 class Best(NamedTuple):
@@ -27,7 +34,7 @@ class Best(NamedTuple):
 
 
 async def share_best(
-    ctx: Context, round_: Round, score: float | None, *, averages: bool = False
+    ctx: LetterContext, round_: Round, score: float | None, bases: Bases, *, averages: bool = False
 ) -> Best | None:
     """Give all members the replica with the lowest score; return None if none has a score.
 
@@ -36,63 +43,78 @@ async def share_best(
     Args:
         averages: without data weights too, take the mean of the replicas that have a score.
     """
-    steps = count(_STEPS_OF_BEST)
-    return await _share(ctx, round_, score, steps, ctx.data_weights, averages=averages)
+    group = FinalGroup(ctx, round_, count(_STEPS_OF_BEST))
+    choose = partial(_shares, data_weights=ctx.data_weights, averages=averages)
+    return await _share(group, score, choose, bases, "last weights" if averages else "best model")
 
 
-async def share_first(ctx: Context, round_: Round, *, offers: bool) -> None:
-    """Give all members the replica of the first one that `offers` it, if any does."""
+async def share_first(ctx: LetterContext, round_: Round, *, offers: bool) -> None:
+    """Give all members the exact replica of the first one that `offers` it, if any does."""
+    group = FinalGroup(ctx, round_, count(_STEPS_OF_FIRST))
     score = float(ctx.worker) if offers else None
-    await _share(ctx, round_, score, count(_STEPS_OF_FIRST), None, averages=False)
+    await _share(group, score, _shares, {}, "projected weights")
+
+
+def _shares(
+    scores: Mapping[int, float],
+    *,
+    data_weights: Sequence[float] | None = None,
+    averages: bool = False,
+) -> dict[int, float]:
+    """Return the weight of each worker whose replica counts."""
+    sizes = {w: size for w, size in enumerate(data_weights or ()) if size and w in scores}
+    if not sizes:
+        chosen = list(scores) if averages else [min(scores, key=scores.__getitem__)]
+        sizes = dict.fromkeys(chosen, 1.0)
+    return {worker: size / sum(sizes.values()) for worker, size in sizes.items()}
 
 
 async def _share(
-    ctx: Context,
-    round_: Round,
+    group: FinalGroup,
     score: float | None,
-    steps: Iterator[int],
-    data_weights: Sequence[float] | None,
-    *,
-    averages: bool,
+    choose: Callable[[Mapping[int, float]], dict[int, float]],
+    bases: Bases,
+    name: str,
 ) -> Best | None:
-    replica = ctx.replica
+    ctx = group.ctx
+    await group.meet()
+    while True:
+        with suppress(MemberLost):
+            offers = await group.gather([score is not None, score or 0.0])
+            scores = {worker: value for worker, (is_given, value) in offers.items() if is_given}
+            if not scores:
+                return None
+            shares = choose(scores)
+            changes = _Changes()
+            await share_tensors(group, list(changes.of(ctx.replica, bases)), shares, name)
+            await ctx.compute(changes.apply)
+            return Best(list(shares), sum(scores[w] * share for w, share in shares.items()))
 
-    async def average(values: torch.Tensor) -> tuple[int, ...]:
-        nonlocal round_
-        if values.numel():
-            kind = tally_kind(ctx)
-            round_ = await all_reduce_until_complete(ctx, round_, kind, values, step=next(steps))
-        return round_.members.workers
 
-    device = replica.parameters.device
-    digest = await ctx.compute(checksum, replica.parameters) % _DIGESTS
-    while True:  # the choice changes if a member is lost
-        members = await average(torch.zeros(1, device=device))
-        table = torch.zeros(len(members), 3, dtype=torch.float64, device=device)
-        offer = [score is not None, score or 0.0, digest]
-        table[members.index(ctx.worker)] = table.new_tensor(offer) * len(members)
-        await average(table.view(-1))
-        scores = {w: row[1] for w, row in zip(members, table.tolist(), strict=True) if row[0]}
-        if not scores:
-            return None
-        shares = {w: share for w, share in enumerate(data_weights or ()) if w in scores}
-        total = sum(shares.values())
-        if not total:
-            chosen = list(scores) if averages else [min(scores, key=scores.__getitem__)]
-            shares = dict.fromkeys(chosen, 1.0)
-            total = len(chosen)
-        factor = len(members) * shares.get(ctx.worker, 0.0) / total
-        parameters = replica.parameters
-        if {round(row[2]) for row in table.tolist()} != {digest}:  # else all have them already
-            parameters = await ctx.compute(parameters.mul, factor)
-            await average(parameters)
-        floats = replica.buffers.double() * factor
-        counters = replica.counters.double() * factor
-        is_finite = replica.buffers.isfinite()  # masks may not be
-        for term in (floats.nan_to_num_(0, 0, 0), counters):
-            await average(term)
-        if round_.members.workers == members:
-            await ctx.compute(replica.parameters.copy_, parameters)
-            replica.buffers.copy_(floats.where(is_finite, replica.buffers))
-            replica.counters.copy_(counters.round())
-            return Best(list(shares), sum(scores[w] * shares[w] for w in shares) / total)
+class _Changes:
+    """New values for a replica, which keeps its own until `apply`, in case a source is lost."""
+
+    def __init__(self) -> None:
+        self._pairs: list[tuple[Tensor, Tensor]] = []
+
+    def of(self, replica: Replica, bases: Bases) -> Iterator[FinalTensor]:
+        """Yield the replica's parameters, and its buffers in pieces, as most are constant."""
+        for slot in replica.layout.slots:
+            own = replica.parameters[slot.offset : slot.end]
+            take = partial(self._note, own)
+            yield FinalTensor(slot.shape, own.dtype, own, take, bases.get(slot.name))
+        for vector in (replica.buffers, replica.counters):
+            dtype = vector.dtype if vector.is_floating_point() else torch.float64
+            for start in range(0, len(vector), FEW_VALUES):
+                own = vector[start : start + FEW_VALUES]
+                yield FinalTensor((len(own),), dtype, own, partial(self._note, own), is_buffer=True)
+
+    def _note(self, own: Tensor, values: Tensor) -> None:
+        if not own.is_floating_point():
+            values = values.round()
+        self._pairs.append((own, new_like(own).copy_(values.to(own.dtype))))
+
+    def apply(self) -> None:
+        """Write the new values to the replica."""
+        for own, values in self._pairs:
+            own.copy_(values)

@@ -128,7 +128,7 @@ async def all_reduce_encoded(
     values: Tensor,
     coding: Coding,
     *,
-    again: Callable[[], object],
+    again: Callable[[], object] | None,
     step: int = 0,
 ) -> Round:
     """Do `all_reduce_until_complete` with another codec than the method's."""

@@ -2,34 +2,38 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Container, Iterator, Sequence
-from itertools import accumulate, count, groupby
+from collections.abc import Container, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import count
 
 import torch
 from torch import Tensor
 
+from gossamer.codec.registry import codec_of
 from gossamer.comm import buffer_marks
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.checks import checksum
-from gossamer.comm.collectives import all_reduce_until_complete, gather_numbers
+from gossamer.comm.coding import Coding
+from gossamer.comm.collectives import all_reduce_encoded, all_reduce_until_complete, gather_numbers
 from gossamer.comm.context import Context, MethodState, Round
+from gossamer.comm.fetched_mean import FinalGroup
+from gossamer.comm.final_ema import average_ema
+from gossamer.comm.final_tensors import DIFFERENCE_CODEC, FEW_VALUES
 from gossamer.comm.segments import TABLE, TALLY
+from gossamer.comm.shown import check_finite
 from gossamer.comm.slice_average import average_unsent, global_weights_of
+from gossamer.comm.syncers.letters import with_letters
+from gossamer.comm.transfers import announced
 from gossamer.errors import RunFailed
 from gossamer.mixing.anchored_average import Anchored, FinalWeights, sample_slices
 from gossamer.mixing.data_weights import shares_among
 from gossamer.mixing.merge import APART_STEPS
+from gossamer.mixing.slice_sizes import FINAL_CODEC
 from gossamer.sharding import gathered
-from gossamer.training.layout import gather, scatter
-from gossamer.training.replica import Replica
-from gossamer.utils.run_files import EMA_STEPS
+from gossamer.training.layout import gather, length_of, scatter
 
 KIND, BUFFERS = "final", "final_buffers"
 _CHECKSUMS = 2**31 - 1  # a prime, below which a mean in float64 keeps integers exact
-_EMA_STEPS_SHARE = 0.9  # of the most updates; an EMA with fewer remembers older, worse weights
-_MASKED = 1e30  # larger values are of constant attention masks, and would overflow in a sum
-_EMA_GROUP_VALUES = 1 << 24  # that a site's rank 0 gathers at once
 
 
 async def average_replicas(
@@ -60,12 +64,15 @@ async def average_replicas(
     if anchored is not None:
         round_, workers = await _agree_on_final_model(ctx, round_, anchored, steps)
     elif state is not None and await _share_global_weights(ctx, round_, state, has_drifted):
-        round_ = await average_unsent(ctx, round_, KIND, state, step=1)
+        with _announced_average(ctx, round_, codec_of(FINAL_CODEC).num_bytes(replica.layout.numel)):
+            round_ = await average_unsent(ctx, round_, KIND, state, step=1)
         workers = round_.members.workers
     else:
         round_, workers = await _average_parameters(ctx, round_, has_drifted, num_peers)
     if replica.ema_shapes:
-        round_ = await _average_ema(ctx, round_, num_peers, steps)
+        group = FinalGroup(with_letters(ctx), round_, steps)
+        await average_ema(group)
+        round_ = group.round_
     await synchronise_buffers(ctx, round_, round_.members.workers)
     # A failed link leaves buffers apart there. Otherwise the averages below change no bit.
     if not buffer_marks.compares_buffers(replica):
@@ -86,6 +93,16 @@ def tally_kind(ctx: Context) -> str:
     return KIND if ctx.data_weights is None else TALLY
 
 
+@contextmanager
+def _announced_average(ctx: Context, round_: Round, vector_bytes: int) -> Iterator[None]:
+    """Announce all-reduces of vectors that have so many bytes together."""
+    size = len(round_.members.workers)
+    num_bytes = 2 * (size - 1) / size * vector_bytes
+    with announced(ctx, "averaging the final model", num_bytes) as transfer:
+        yield
+        transfer.advance(num_bytes)
+
+
 def _weight_of(ctx: Context, workers: Container[int], members: Sequence[int]) -> float:
     """Return the weight that some workers have together in an average of `members`."""
     weights = shares_among(ctx.data_weights, members) or [1.0] * len(members)
@@ -102,55 +119,6 @@ async def _average_buffers(
         mean = own.clone()
         await all_reduce_until_complete(ctx, round_, BUFFERS, mean, step=next(steps))
         counters.copy_(torch.where(mean == own, counters, mean.round().long()))
-
-
-async def _average_ema(ctx: Context, round_: Round, num_peers: int, steps: Iterator[int]) -> Round:
-    """Give all members the mean of the EMAs with the most updates, and return their round."""
-    replica, kind = ctx.replica, tally_kind(ctx)
-    shapes, device = replica.ema_shapes, replica.parameters.device
-    ends = dict(zip(shapes, accumulate(map(math.prod, shapes.values())), strict=True))
-    while True:  # the weights change if a member is lost
-        updates = torch.zeros(num_peers, dtype=torch.float64, device=device)
-        if EMA_STEPS in replica.kept:
-            updates[ctx.worker] = await ctx.compute(lambda: int(gathered(replica.kept[EMA_STEPS])))
-        round_ = await all_reduce_until_complete(ctx, round_, kind, updates, step=next(steps))
-        members, means = round_.members.workers, dict[str, Tensor]()
-        counted = [w for w in members if updates[w] and _weight_of(ctx, [w], members)]
-        if not counted:
-            return round_
-        chosen = [w for w in counted if updates[w] >= _EMA_STEPS_SHARE * updates[counted].max()]
-        share = _weight_of(ctx, {ctx.worker} & {*chosen}, members) / _weight_of(
-            ctx, chosen, members
-        )
-        for _, group in groupby(shapes, lambda name: ends[name] // _EMA_GROUP_VALUES):
-            names = list(group)
-            term = await ctx.compute(_ema_term, replica, names, share * len(members))
-            round_ = await all_reduce_until_complete(ctx, round_, kind, term, step=next(steps))
-            means |= await ctx.compute(_ema_tensors, replica, names, term)
-        if round_.members.workers == members:
-            replica.kept = replica.kept | means
-            return round_
-
-
-def _ema_term(replica: Replica, names: Sequence[str], factor: float) -> Tensor:
-    """Return some of the EMA's tensors as one vector, times a factor; masks as zeros."""
-    sizes, like = [math.prod(replica.ema_shapes[name]) for name in names], replica.parameters
-    term = torch.zeros(sum(sizes), dtype=like.dtype, device=like.device)
-    for name, piece in zip(names, torch.split(term, sizes), strict=True) if factor else ():
-        piece.copy_(gathered(replica.kept[name]).reshape(-1))
-    return term.masked_fill_(term.abs() > _MASKED, 0.0).mul_(factor)
-
-
-def _ema_tensors(replica: Replica, names: Sequence[str], mean: Tensor) -> dict[str, Tensor]:
-    """Return the tensors in a mean of `_ema_term`s, for `Replica.kept`."""
-    sizes, found = [math.prod(replica.ema_shapes[name]) for name in names], {}
-    for name, piece in zip(names, torch.split(mean, sizes), strict=True):
-        new = piece.view(replica.ema_shapes[name])
-        old = gathered(replica.kept.get(name, new)).to(new.device)
-        is_mask = old.to(new.dtype).abs() > _MASKED
-        new = torch.where(is_mask, old, new) if old.is_floating_point() else new.round()
-        found[name] = replica.parameters.new_empty(new.shape, dtype=old.dtype).copy_(new)
-    return found
 
 
 async def _share_global_weights(
@@ -178,7 +146,8 @@ async def _average_parameters(
         sound = round_.members.workers
     if ctx.worker not in sound:
         await ctx.compute(parameters.zero_)
-    round_ = await all_reduce_until_complete(ctx, round_, KIND, parameters, step=1)
+    with _announced_average(ctx, round_, parameters.nbytes):
+        round_ = await all_reduce_until_complete(ctx, round_, KIND, parameters, step=1)
     members = round_.members.workers
     workers = tuple(worker for worker in members if worker in sound)
     if not (weight := _weight_of(ctx, workers, members)):
@@ -207,13 +176,11 @@ async def _agree_on_final_model(
         round_, weights, unsettled = await _compare(ctx, round_, anchored, checksums, steps)
         if round_.members.workers != members:
             continue
-        index, means, buffers = members.index(ctx.worker), dict[int, Tensor](), replica.buffers
-        for p in unsettled:
-            vectors = replica.parameters, anchored.anchor
-            means[p] = await ctx.compute(_term, weights, index, p, fragments[p], vectors)
-            round_ = await all_reduce_until_complete(
-                ctx, round_, tally_kind(ctx), means[p], step=next(steps)
-            )
+        round_, means = await _average_fragments(
+            ctx, round_, anchored, weights, unsettled, steps=steps
+        )
+        index = members.index(ctx.worker)
+        buffers = replica.buffers
         if buffers.numel() and not all(weights.buffers):  # else their mean follows
             factor = len(members) * weights.buffers[index] / sum(weights.buffers)
             buffers = buffers.double() * factor  # keeps constants
@@ -227,12 +194,49 @@ async def _agree_on_final_model(
     return round_, tuple(w for m, w in enumerate(members) if not weights.lacks_work_of(m))
 
 
+async def _average_fragments(
+    ctx: Context,
+    round_: Round,
+    anchored: Anchored,
+    weights: FinalWeights,
+    unsettled: Mapping[int, bool],
+    *,
+    steps: Iterator[int],
+) -> tuple[Round, dict[int, Tensor]]:
+    """Return the final weights of the fragments that no last merge has settled; see `_compare`."""
+    anchor = anchored.anchor
+    vectors = ctx.replica.parameters, anchor
+    index = round_.members.workers.index(ctx.worker)
+    kind = tally_kind(ctx)
+    fragments = {p: [slice(*span) for span in anchored.record.ranges[p]] for p in unsettled}
+    is_large = sum(map(length_of, fragments.values())) > FEW_VALUES
+    rounded = [p for p, has_one_anchor in unsettled.items() if has_one_anchor and is_large]
+    widths = {p: 1 if p in rounded else anchor.itemsize for p in fragments}
+    num_bytes = sum(widths[p] * length_of(slices) for p, slices in fragments.items())
+    means = {}
+    with _announced_average(ctx, round_, num_bytes):
+        for p, slices in fragments.items():
+            if p in rounded:
+                mean = await ctx.compute(_progress, weights, index, p, slices, vectors)
+                await ctx.compute(check_finite, ctx, mean, "unmerged progress")
+                round_ = await all_reduce_encoded(
+                    ctx, round_, kind, mean, Coding(DIFFERENCE_CODEC), again=None, step=next(steps)
+                )
+                await ctx.compute(mean.add_, await ctx.compute(gather, anchor, slices))
+            else:
+                mean = await ctx.compute(_term, weights, index, p, slices, vectors)
+                round_ = await all_reduce_until_complete(ctx, round_, kind, mean, step=next(steps))
+            means[p] = mean
+    return round_, means
+
+
 async def _compare(
     ctx: Context, round_: Round, anchored: Anchored, checksums: list[int], steps: Iterator[int]
-) -> tuple[Round, FinalWeights, list[int]]:
+) -> tuple[Round, FinalWeights, dict[int, bool]]:
     """Return each member's part in the model, and the fragments that need an average.
 
-    The result is valid only if the returned round has lost no member.
+    Each such fragment says whether all members have the same anchor of it. The result is valid only
+    if the returned round has lost no member.
     """
     record, parameters, members = anchored.record, ctx.replica.parameters, round_.members.workers
 
@@ -264,11 +268,11 @@ async def _compare(
     weights = FinalWeights(records, shares, samples.__getitem__, ctx.num_rounds)
     # After a syncer has lost its disk, one version can stand for different weights.
     differs = (rows != rows[0]).any(0)[-len(checksums) :]
-    unsettled = [
-        p
+    unsettled = {
+        p: not differs[p]
         for p, progress in enumerate(weights.progress)
         if any(progress) or differs[p] or len(weights.newest[p]) < len(members)
-    ]
+    }
     return round_, weights, unsettled
 
 
@@ -282,9 +286,19 @@ def _term(
     weights: FinalWeights, index: int, p: int, slices: list[slice], vectors: tuple[Tensor, Tensor]
 ) -> Tensor:
     """Return a learner's vector, of which the plain mean is fragment p of the final model."""
-    term, anchor = (gather(vector, slices) for vector in vectors)  # of parameters and anchor
-    size = len(weights.buffers)
+    term = _progress(weights, index, p, slices, vectors)
     if term.is_meta:
         return term
-    term.sub_(anchor).mul_(size * weights.progress[p][index])
-    return term.add_(anchor, alpha=size * (index in weights.newest[p]) / len(weights.newest[p]))
+    _, anchor = vectors
+    factor = len(weights.buffers) * (index in weights.newest[p]) / len(weights.newest[p])
+    return term.add_(gather(anchor, slices), alpha=factor)
+
+
+def _progress(
+    weights: FinalWeights, index: int, p: int, slices: list[slice], vectors: tuple[Tensor, Tensor]
+) -> Tensor:
+    """Return a learner's vector, of which the plain mean is fragment p's unmerged progress."""
+    term, anchor = (gather(vector, slices) for vector in vectors)  # of parameters and anchor
+    if term.is_meta:
+        return term
+    return term.sub_(anchor).mul_(len(weights.buffers) * weights.progress[p][index])

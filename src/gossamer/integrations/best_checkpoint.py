@@ -10,6 +10,7 @@ import torch
 
 from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
+from gossamer.integrations.weight_samples import Samples, has_changed, samples_of
 
 
 def _save_as_evaluated(part: TrainerRun, saver: object) -> None:
@@ -19,7 +20,31 @@ def _save_as_evaluated(part: TrainerRun, saver: object) -> None:
         with part.shared_model():
             call(*given, **named)
 
+    part.keeps_best = True
     part.hooks.enter_context(wrapped(saver, "_save_checkpoint", _save))
+
+
+def _evaluate_merged_model(part: TrainerRun, trainer: Any) -> None:
+    """Let a Hugging Face Trainer evaluate merged weights, unless it swaps others in."""
+    before: Samples | None = None  # from when an evaluation fell due
+
+    def decide(call: Callable[..., Any], args: Any, state: Any, control: Any, **named: Any) -> Any:
+        nonlocal before
+        result = call(args, state, control, **named)
+        before = samples_of(trainer.model) if control.should_evaluate else None
+        return result
+
+    def evaluation_loop(loop: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
+        is_schedule_free = hasattr(optimizer, "eval")  # which puts its average in
+        if before is not None and not is_schedule_free:
+            part.begin_evaluation(is_replaced=has_changed(trainer.model, before))
+        return loop(*given, **named)
+
+    flow = trainer.callback_handler.callbacks[0]  # decides on evaluations before the others act
+    for event in ("on_step_end", "on_epoch_end"):
+        part.hooks.enter_context(wrapped(flow, event, decide))
+    part.hooks.enter_context(wrapped(trainer, "evaluation_loop", evaluation_loop))
 
 
 def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
@@ -51,6 +76,7 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
         return result
 
     if args.load_best_model_at_end or args.save_strategy == "best":
+        _evaluate_merged_model(part, trainer)
         _save_as_evaluated(part, trainer)
         part.hooks.enter_context(wrapped(trainer, "_load_best_model", lambda _: None))
         part.hooks.enter_context(wrapped(trainer.callback_handler, "on_train_end", _on_train_end))

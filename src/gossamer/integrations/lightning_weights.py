@@ -13,9 +13,9 @@ from typing import Any
 
 from torch.optim.swa_utils import AveragedModel
 
-from gossamer.cluster.join.state.parameters import sampled
 from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
+from gossamer.integrations.weight_samples import has_changed, samples_of
 
 
 def averages_of(trainer: Any) -> list[AveragedModel]:
@@ -41,6 +41,7 @@ def validate_shared_model(part: TrainerRun, trainer: Any) -> None:
 
     def start(call_hooks: Callable[[], None]) -> None:
         if not _changes_weights(trainer, call_hooks):
+            part.begin_evaluation()
             swapped.enter_context(part.shared_model())
 
     def end(call_hooks: Callable[[], Any]) -> Any:
@@ -64,13 +65,7 @@ def leave_after_last_hooks(part: TrainerRun, trainer: Any) -> None:
 
 def _changes_weights(trainer: Any, call_hooks: Callable[[], None]) -> bool:
     """Call hooks, and return whether the module then has the same parameters with other values."""
-
-    def sample() -> dict[object, list[float]]:
-        named = trainer.lightning_module.named_parameters()
-        return {(name, weight.shape): sampled(weight).tolist() for name, weight in named}
-
-    before = sample()
+    before = samples_of(trainer.lightning_module)
     call_hooks()
-    after = sample()
-    has_changed = before != after and before.keys() == after.keys()
-    return bool(trainer.strategy.reduce_boolean_decision(has_changed, all=False))
+    is_changed = has_changed(trainer.lightning_module, before)
+    return bool(trainer.strategy.reduce_boolean_decision(is_changed, all=False))

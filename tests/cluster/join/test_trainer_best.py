@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 import pytorch_lightning as pl
@@ -15,9 +18,13 @@ from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
 import gossamer as gm
 from gossamer.cluster.coordinator import server
+from gossamer.cluster.join.engine.merged_model import MergedModel
+from gossamer.cluster.join.ranks.site import Site
+from gossamer.cluster.process.measurements import Measurements
 from gossamer.cluster.progress_lines import showing_progress
 from gossamer.exporting import export_run
 from gossamer.integrations import GossamerCallback, LightningCallback
+from gossamer.mixing.anchored_average import Anchored, MergeRecord
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled
 
@@ -124,3 +131,43 @@ def test_all_sites_hold_and_save_the_best_checkpoint(
     shown = lines[-1].partition("best checkpoint's")[2].split()
     assert float(shown[1]) == pytest.approx(loss, 1e-3)
     assert "overshoots" not in caplog.text
+
+
+def global_weights(weight: float, versions: list[int]) -> Anchored:
+    return Anchored(MergeRecord([], 4, versions, [], [], 0), torch.tensor([weight]))
+
+
+def test_global_weights_are_evaluated_only_if_all_fragments_are_new():
+    merged, values = MergedModel(), SimpleNamespace(share_of=lambda whole: whole)
+    held = []
+    for weight, versions in enumerate([[0, 0], [3, 4], [7, 4], [11, 8]]):
+        anchored = global_weights(float(weight), versions)
+        for _ in range(2):  # as with two datasets, between which an update arrives
+            merged.hold(anchored, values, Site())
+            anchored.anchor.add_(0.5)
+        held.append(None if merged.share is None else merged.share.item())
+        merged.release()
+    assert held == [None, 1, None, 3]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("fit", [hugging_face, *scheduled(lightning)])
+def test_the_best_model_is_the_merged_one_that_was_evaluated(tmp_path, monkeypatch, fit):
+    """Merges are scripted, as their times vary: a site's first has the optimum, and no other."""
+
+    def scripted(site):
+        version = next(versions[site])
+        return global_weights(1.0 + version, [version])
+
+    def train(worker):
+        disk = tmp_path / str(worker)
+        run = gm.join(address, worker=worker, folder=disk / "run")
+        return fit(run, Model(), disk / "out", built)["weight"].item()
+
+    versions, built = defaultdict(lambda: count(1)), threading.Barrier(2, timeout=PATIENCE_S)
+    monkeypatch.setattr(Measurements, "global_weights", scripted)
+    with (
+        coordinator_and_syncers(tmp_path, DECOUPLED, workers=2, rounds=None) as address,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        assert list(threads.map(train, range(2), timeout=PATIENCE_S)) == [2.0, 2.0]

@@ -879,6 +879,7 @@ class SiteRun(Run):
             calls = WorkerCalls(
                 count_rounds=lambda: process.progress.rounds_completed,
                 shared_model=process.measurements.shared_model,
+                global_weights=process.measurements.global_weights,
                 copying=partial(process.progress.working, "copying its model", is_awaited=True),
                 announce=partial(self.network.call, process.announce),
             )

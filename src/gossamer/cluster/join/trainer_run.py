@@ -42,6 +42,7 @@ class TrainerRun:
     Attributes:
         first_step: the Trainer's step at the run's beginning: 0, or that of an earlier checkpoint.
         resumed_step: that of a checkpoint which lacks this run's `mark`; otherwise 0.
+        keeps_best: set by an adapter that will call `share_best` with a checkpoint.
         hooks: changes to the Trainer, which are undone when the run is left.
     """
 
@@ -60,6 +61,7 @@ class TrainerRun:
         self._within = 0  # highest `data.uncounted` in this step of the run, which may repeat
         self._num_samples: Tensor | int = 0  # samples since the last call of `run.step`
         self.has_started = False
+        self.keeps_best = False
         self.hooks = ExitStack()
         self._pause_at_most = pause_at_most
         self.resume_option = resume_option
@@ -215,6 +217,8 @@ class TrainerRun:
         """
         run = self.run
         data = self.data
+        if self.keeps_best and is_site(run):
+            run.engine.queries.merged.release()
         before = self.step
         completed = self.run.steps_completed
         if num_samples is not None:
@@ -259,11 +263,21 @@ class TrainerRun:
         """End the pause that `announce` has begun, if there is one."""
         self._pause.close()
 
+    def begin_evaluation(self, *, is_replaced: bool = False) -> None:
+        """With `keeps_best`, let `shared_model` give the newest merged weights until the next step.
+
+        Args:
+            is_replaced: the program has swapped other weights in, which then stay.
+        """
+        run = self.run
+        if self.keeps_best and is_site(run) and not run.over and not self.began_before("0.10.0"):
+            run.engine.queries.hold_merged_model(is_replaced=is_replaced)
+
     def shared_model(self) -> AbstractContextManager[None]:
         """Return a context for evaluating or saving the weights that the sites last agreed on.
 
-        The model gets them temporarily, and only in a run that weights sites by their own data.
-        Otherwise it keeps this site's weights.
+        The model gets them temporarily, and only in a run that weights sites by their own data, or
+        after `begin_evaluation`. Otherwise it keeps this site's weights.
         """
         if not is_site(self.run) or not self.has_started:
             return nullcontext()
@@ -319,6 +333,7 @@ class TrainerRun:
                 run.save_again()
             return True
         assert is_site(run)
+        run.engine.queries.merged.release()
         if not self._site.reach_end():
             return False
         self._site.name_best_metric(metric)

@@ -80,6 +80,8 @@ class TrainerSite:
             report = process.measurements.report_last_evaluation(rounds, sums)
         else:
             is_own = process.measurements.evaluates_own_model(self._run.is_at_boundary)
+            if self._run.engine.queries.merged.share is not None:
+                is_own = False
             report = process.measurements.report_evaluation(
                 rounds, self._run.steps_completed, sums, is_own=is_own
             )

@@ -9,7 +9,7 @@ All sites, and all ranks of a site, take the steps in the same order, as most ar
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,8 +26,10 @@ from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.run_end import Results
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.stranding import unless_stranded
+from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
-from gossamer.cluster.storage.results import read_final, read_summary, write_final
+from gossamer.cluster.storage.results import read_final, read_summary, saved_parameters, write_final
+from gossamer.comm.best_model import Bases
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
 from gossamer.membership.protocol import (
@@ -37,7 +39,7 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.state_transfer import digest
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.run_files import FINAL, LAST_MERGE, REVISED
+from gossamer.utils.run_files import FINAL, LAST_MERGE, REVISED, round_name
 
 _WRITING = "writing its results"
 
@@ -58,6 +60,7 @@ class Ending:
     offers: CheckpointOffers
     journal: Journal | None
     _failure: str | None = None
+    _projected: Sequence[str] = ()  # the parameters that the program's loop projects
     _saved_average: Path | None = None  # of an earlier process that has finished
     _has_checked_data: bool = False  # an earlier process has, and its verdict stands
 
@@ -130,6 +133,7 @@ class Ending:
             projected, masks = await in_thread(
                 "reading its pruning masks", self.program.read_bounds
             )
+            self._projected = projected
             project = partial(in_thread, "projecting the final model", self.program.project)
             if await self._exchanges().keep_bounds(projected, project, masks):
                 await self.member.settle()
@@ -165,7 +169,10 @@ class Ending:
         Without a best-model metric, the result is the mean of the sites' models.
         """
         averages = self.program.best_metric() is None
-        best = await self._exchanges().choose_best(score, self.member.settle, averages=averages)
+        bases = await self.member.in_thread("opening its final model", self._bases)
+        best = await self._exchanges().choose_best(
+            score, bases, self.member.settle, averages=averages
+        )
         if best is None:
             return
         await self._save_changed_model()
@@ -204,6 +211,16 @@ class Ending:
         """
         if self._root is not None and not self._is_averaged:
             await self.member.in_thread(_WRITING, write_final, self._root, self.ctx.replica)
+
+    def _bases(self) -> Bases:
+        """Return the final model on disk, without the parameters whose bounds bear no rounding."""
+        if self._root is None:
+            return {}
+        path = self._root / FINAL
+        if not path.exists():
+            path = self._root / round_name(self.state.rounds_completed) / WorkerCheckpoints.file
+        saved = saved_parameters(path, self.ctx.replica)
+        return {name: read for name, read in saved.items() if name not in self._projected}
 
     def _write_files(self) -> dict[str, Any]:
         job = self.member.job

@@ -17,7 +17,7 @@ from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.run_end import finished_workers, too_late
 from gossamer.cluster.process.user_learners import DoneLearners
-from gossamer.comm.best_model import Best, share_best, share_first
+from gossamer.comm.best_model import Bases, Best, share_best, share_first
 from gossamer.comm.context import MethodState
 from gossamer.comm.fetch import REPEAT_S
 from gossamer.comm.held_zeros import Masks, lost_zeros, restore_zeros
@@ -162,7 +162,7 @@ class FinalExchanges:
         return masks and await self._ctx.compute(lost_zeros, self._ctx.replica, masks)
 
     async def choose_best(
-        self, score: float, settle: Callable[[], Awaitable[None]], *, averages: bool
+        self, score: float, bases: Bases, settle: Callable[[], Awaitable[None]], *, averages: bool
     ) -> Best | None:
         """Compare all sites' `score`s, and load the best (lowest) site's weights into this model.
 
@@ -179,7 +179,9 @@ class FinalExchanges:
             return None
         ctx.end_method()
         offer = score if math.isfinite(score) else None
-        best = await share_best(ctx, ctx.planned_round(ctx.num_rounds), offer, averages=averages)
+        best = await share_best(
+            ctx, ctx.planned_round(ctx.num_rounds), offer, bases, averages=averages
+        )
         await settle()
         if best is None or averages:
             return best

@@ -21,6 +21,7 @@ from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import (
     Entry,
 )
+from gossamer.mixing.anchored_average import Anchored
 from gossamer.runtime.context import WorkerContext
 
 
@@ -95,6 +96,15 @@ class Measurements:
             return None
         name = state.update_base or next(iter(state.equals_parameters), "")
         return getattr(state, name) if name else ctx.base
+
+    def global_weights(self) -> Anchored | None:
+        """Return the weights that a learner with peers has last had from the syncers."""
+        running = self._running
+        member = self._member()
+        if running is None or not member.has_peers:
+            return None
+        ctx, state = running
+        return member.job.method.anchored(state, ctx.replica.layout, ctx.num_workers)
 
     def evaluates_own_model(self, is_at_boundary: bool) -> bool:
         """Return whether an evaluation now would use weights that differ from the other sites'."""

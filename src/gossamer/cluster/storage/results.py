@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+import torch
+from torch import Tensor
 
 from gossamer.cluster.storage.abandoned import RESULTS, move_aside
 from gossamer.cluster.storage.remote import UrlCopy
@@ -15,11 +19,12 @@ from gossamer.errors import CheckpointError
 from gossamer.membership.lineage import last_generation
 from gossamer.membership.protocol import Rollback
 from gossamer.mixing.anchored_average import ANCHOR, Anchored
+from gossamer.training.layout import Slot
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.files import to_json, write_atomically
 from gossamer.utils.run_files import FINAL, SUMMARY
-from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.utils.stored_tensors import StoredTensors, read_values
 
 
 def write_summary(root: Path, summary: dict[str, Any]) -> None:
@@ -77,6 +82,22 @@ def write_final(root: Path, replica: Replica, anchored: Anchored | None = None) 
     except OSError as error:
         target.unlink(missing_ok=True)
         raise OSError(f"cannot write {path}: {error}") from None
+
+
+def saved_parameters(path: Path, replica: Replica) -> dict[str, Callable[[], Tensor]]:
+    """Return what reads each parameter from a file with a replica's vectors; {} without one."""
+    try:
+        stored = StoredTensors(path)
+    except CheckpointError:
+        return {}
+
+    def read(slot: Slot) -> Tensor:
+        values = torch.empty(slot.numel, dtype=replica.parameters.dtype, device="cpu")
+        with stored.opened() as file:
+            read_values(file, stored.offset("parameters") + slot.offset * values.itemsize, values)
+        return values
+
+    return {slot.name: partial(read, slot) for slot in replica.layout.slots}
 
 
 def read_final(path: Path, replica: Replica) -> None:

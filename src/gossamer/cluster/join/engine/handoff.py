@@ -24,6 +24,7 @@ from gossamer.cluster.join.ranks.commands import Request
 from gossamer.cluster.storage.user_state import StateSource
 from gossamer.errors import GossamerError, Interrupted, TooLate
 from gossamer.migrations.modules import former_names
+from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import notify
 from gossamer.runtime.participant import Stopped
 from gossamer.training.replica import TrainReport
@@ -144,6 +145,7 @@ class WorkerCalls(NamedTuple):
 
     count_rounds: Callable[[], int] = lambda: 0
     shared_model: Callable[[bool], Tensor | None] = lambda _: None
+    global_weights: Callable[[], Anchored | None] = lambda: None
     copying: Callable[[], AbstractContextManager[None]] = nullcontext
     announce: Callable[[Changes], object] = lambda _: None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar, assert_never
 
 from torch import nn
@@ -18,6 +18,7 @@ from gossamer.cluster.join.engine.evaluation import (
 from gossamer.cluster.join.engine.handoff import (
     Handoff,
 )
+from gossamer.cluster.join.engine.merged_model import MergedModel
 from gossamer.cluster.join.engine.setup import EngineSetup
 from gossamer.cluster.join.engine.weight_sync import WeightSync
 from gossamer.cluster.join.ranks.commands import (
@@ -47,7 +48,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Queries:
-    """Answers each `Query` in the user's thread. It has no state of its own."""
+    """Answers each `Query` in the user's thread."""
 
     setup: EngineSetup
     handoff: Handoff
@@ -55,6 +56,7 @@ class Queries:
     weights: WeightSync
     projections: Projections
     zeros: ZeroMasks
+    merged: MergedModel = field(default_factory=MergedModel)
 
     def answer(self, query: Query, source: StateSource) -> object:
         """Return the answer for rank 0; all ranks must call this."""
@@ -119,6 +121,22 @@ class Queries:
         with self.using_shared_model(is_at_boundary=True):
             return sums_of(self.setup.evaluate(model))
 
+    def hold_merged_model(self, *, is_replaced: bool) -> None:
+        """Let `using_shared_model` give the global weights, if they suit; all ranks must call this.
+
+        They lack the zeros of a pruned model, so that keeps its own weights.
+
+        Args:
+            is_replaced: the program has swapped other weights in, such as their average.
+        """
+        site = self.setup.program.site
+        is_pruned = bool(self.zeros.pruned(self.projections.unrecorded_slots))
+        if not site.sum([is_replaced or is_pruned])[0]:
+            self.projections.stop_recording()
+            worker = self.handoff.worker
+            with worker.copying():
+                self.merged.hold(worker.global_weights(), self.setup.program.values, site)
+
     @contextmanager
     def using_shared_model(self, *, is_at_boundary: bool) -> Iterator[None]:
         """Give the model the weights that the sites last agreed on, within this context.
@@ -133,10 +151,13 @@ class Queries:
             yield
             return
         with ExitStack() as stack:
-            if self.setup.program.site.sum([shared is not None])[0]:
+            if self.merged.share is not None:
+                with self.handoff.worker.copying():
+                    stack.enter_context(values.replaced_by(self.merged.share))
+            elif self.setup.program.site.sum([shared is not None])[0]:
                 whole = values.whole if shared is None else shared  # only rank 0's is read
                 with self.handoff.worker.copying():
-                    stack.enter_context(values.replaced_by(whole))
+                    stack.enter_context(values.replaced_by(values.share_of(whole)))
             stack.enter_context(self.projections.applied())
             yield
 

@@ -443,16 +443,20 @@ class UserParameters:
         device = next(iter(self._buffers.floats.values()), self.floats).device
         return [queue_copy(vector, device) if vector.is_cpu else vector for vector in vectors]
 
+    def share_of(self, whole: Tensor) -> Tensor:
+        """Return this rank's part of rank 0's flat vector; all ranks must call this."""
+        (share,) = self._site.divide([(whole, self.shapes)])
+        return share
+
     @contextmanager
-    def replaced_by(self, whole: Tensor) -> Iterator[None]:
-        """Within the block, load rank 0's flat vector `whole` into the model's parameters.
+    def replaced_by(self, share: Tensor) -> Iterator[None]:
+        """Within the block, load a result of `share_of` into the model's parameters.
 
         Their exact values are restored afterwards. This object's own flat vector, which other
         threads may read, and the master weights are not touched.
         """
-        (shares,) = self._site.divide([(whole, self.shapes)])
         tensors = self._parameters()
-        pieces = self._split(shares)
+        pieces = self._split(share)
         with self.set_aside():
             for index, tensor in tensors.items():
                 self._site.write(tensor, pieces[index])

@@ -87,6 +87,10 @@ class ZeroMasks(WeightObserver):
         self._was_nonzero[slot] = self._was_nonzero[slot].to(is_nonzero.device) | is_nonzero
         return is_nonzero
 
+    def pruned(self, changed: Collection[int]) -> set[int]:
+        """Return the parameters that are pruned on this rank; see `collect`."""
+        return {slot for slot in self._masks if slot in changed or self._is_pruned[slot]}
+
     def collect(self, site: Site, changed: Collection[int] = ()) -> dict[int, Tensor]:
         """Gather uint8 masks of the zero weights on rank 0, by parameter index; a collective.
 
@@ -95,7 +99,7 @@ class ZeroMasks(WeightObserver):
         """
         weights = self._weights()
         masks = {}
-        pruned = {slot for slot in self._masks if slot in changed or self._is_pruned[slot]}
+        pruned = self.pruned(changed)
         for slot, ranks in enumerate(site.sum([slot in pruned for slot in weights])):
             if ranks:
                 mask = _blank_mask(weights[slot])
