@@ -36,8 +36,9 @@ FREQUENT_MERGES = {"merge_every": "auto", "outer_learning_rate": 1.0, "outer_mom
 class Poisoned(TinyMLP):
     """A worker's batch of one step is not finite, so that it diverges there; None: no worker."""
 
-    def __init__(self, worker: int | None, step: int) -> None:
-        super().__init__(num_hidden=4, batch_size=4)
+    def __init__(self, worker: int | None, step: int, width: int | None = None) -> None:
+        sizes = {"num_inputs": width, "num_hidden": width} if width else {"num_hidden": 4}
+        super().__init__(**sizes, batch_size=4)
         self._poisoned = (worker, step)
 
     def train_batch(self, worker: int, step: int) -> tuple[Tensor, Tensor]:
@@ -64,6 +65,7 @@ class Case:
     poisoned: int | None
     quiet_after_s: float
     checkpoint_every: int | None = None
+    width: int | None = None  # of a model that is large enough for factors
 
     def run(self) -> SimulationResult | None:
         """Run it and hold it to its accounts; None where no learner was left.
@@ -74,7 +76,7 @@ class Case:
         try:
             result = simulate(
                 method=self.method,
-                task=Poisoned(self.poisoned, 2 * self.method.inner_steps),
+                task=Poisoned(self.poisoned, 2 * self.method.inner_steps, self.width),
                 workers=self.workers,
                 rounds=ROUNDS,
                 seed=self.seed,

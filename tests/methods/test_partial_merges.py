@@ -236,8 +236,9 @@ def test_a_site_catches_up_after_an_outage_while_the_others_merge(
     result = run(
         link="200Mbit/s", workers=3, rounds=25, training=training, faults=faults, numerics="none"
     )
-    assert total(result, "exact_updates") == 4
-    assert len(notices.texts("catching_up")) == 1
+    assert total(result, "replayed_updates") >= 4 * 4
+    assert total(result, "fetched_snapshots") == 0
+    assert "updates that it has missed" in notices.texts("transfer")[0]
     afterwards = [pull for pull in pulls if 200 < pull.step < 740]
     assert all(pull.partial for pull in afterwards)
     assert max(later.step - pull.step for pull, later in pairwise(afterwards)) < 15

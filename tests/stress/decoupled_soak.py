@@ -1,11 +1,15 @@
 """Decoupled DiLoCo under fault plans by the thousand, and its memory over ten thousand steps.
 
     python tests/stress/decoupled_soak.py plans --seeds 1000
+    python tests/stress/decoupled_soak.py logs --seeds 1000
     python tests/stress/decoupled_soak.py memory
 
 `plans` draws settings, speeds, links and faults from each seed, and checks that every token is
 accounted for and merged at most once, that no merge has made NaN, and that the run ends. It prints
 the seeds that fail and what else was seen, and exits with 1 where one has failed.
+
+`logs` does the same for the default method with faulty update logs, and checks that all recovered
+weights have a syncer's bits.
 
 `memory` kills a learner or a syncer every 50 s of virtual time, and prints resident memory,
 objects of Python, letters and tasks, tenth by tenth.
@@ -27,6 +31,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from gossamer.comm.syncers.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.errors import GossamerError
 from gossamer.measure.settings import Measure
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
@@ -43,6 +48,8 @@ from harnesses.decoupled_cases import (
     with_frequent_merges,
     with_rare_checkpoints,
 )
+from harnesses.decoupled_runs import total
+from harnesses.log_cases import run_log_case
 
 LEARNERS, INNER_STEPS = 4, 24
 
@@ -75,6 +82,22 @@ def plans(first: int, count: int) -> dict[str, Any]:
         )
     cpu_s = round(time.process_time() - began, 1)
     return {"first": first, "seeds": count, "failed": failed, "seen": dict(seen), "cpu_s": cpu_s}
+
+
+def logs(first: int, count: int) -> dict[str, Any]:
+    """Run the cases with update logs of some seeds, and count how weights were recovered."""
+    seen: Counter[str] = Counter()
+    failed: dict[int, str] = {}
+    for seed in range(first, first + count):
+        try:
+            result = run_log_case(seed)
+        except (GossamerError, AssertionError) as error:
+            failed[seed] = f"{type(error).__name__}: {error}"
+            print(seed, failed[seed], flush=True)
+            continue
+        for name in (REPLAYED_UPDATES, FETCHED_SNAPSHOTS) if result else ():
+            seen[name] += round(total(result, name))
+    return {"first": first, "seeds": count, "failed": failed, "seen": dict(seen)}
 
 
 class Tenths(NullListener):
@@ -127,15 +150,15 @@ def memory(steps: int) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("command", choices=["plans", "memory"])
+    parser.add_argument("command", choices=["plans", "logs", "memory"])
     parser.add_argument("--seeds", type=int, default=1000, help="how many plans")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--steps", type=int, default=10_000, help="virtual steps of each learner")
     parser.add_argument("--out", type=Path, help="JSON-lines file that the result is appended to")
     given = parser.parse_args()
     torch.set_num_threads(1)
-    is_plans = given.command == "plans"
-    found = plans(given.first, given.seeds) if is_plans else memory(given.steps)
+    by_seeds = {"plans": plans, "logs": logs}.get(given.command)
+    found = by_seeds(given.first, given.seeds) if by_seeds else memory(given.steps)
     text = json.dumps({"command": given.command, **found})
     print(text)
     if given.out:

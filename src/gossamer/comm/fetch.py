@@ -1,8 +1,8 @@
-"""A process that lacks weights has to get them from a peer: this is the transfer that does so.
+"""The transfer of weights from a peer, outside the method and on no tape.
 
 A new syncer fetches from a learner; a joiner, and a learner that is stale at the run's end, from
-the syncers; a late site from a finished worker. Each fragment comes whole and with its version, so
-merges may go on meanwhile. These messages are outside the method, and on no tape.
+the syncers; a late site from a finished worker. Each fragment comes with its version, so merges go
+on meanwhile. Of the global weights only the missed updates travel (`comm.syncers.recovery`).
 """
 
 from __future__ import annotations
@@ -24,11 +24,16 @@ from gossamer.comm.syncers.messages import (
     read,
     send,
 )
+from gossamer.comm.syncers.recovery import CATCHING_UP, GlobalWeights, is_short
+from gossamer.comm.transfers import announced
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
+from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, scatter
 
 REPEAT_S = 0.25  # between two copies of a message, of which the receiver takes only one
 _BEYOND_ALL_VERSIONS = 2**62
+_GAINING = 0.75  # of the bytes of the pass before
+_ATTEMPTS_MAX = 4  # each failure rules out a damaged entry of a log
 
 
 @dataclass(frozen=True)
@@ -53,6 +58,62 @@ class Fetcher:
         """Return the version that a peer has of a fragment."""
         return (await self.fetch(peer, fragment, _BEYOND_ALL_VERSIONS)).version
 
+    async def catch_up(
+        self, weights: GlobalWeights, fragments: Sequence[Fragment], peers: Sequence[int]
+    ) -> None:
+        """Bring these fragments of `weights` to the versions of their `peers`, which may merge on.
+
+        Further passes fetch the merges of that time, as long as they gain on them. Also raises
+        `PayloadCorrupt`.
+
+        Args:
+            peers: the one to ask for each fragment of the model.
+        """
+        num_bytes = await self.missed_bytes(weights, fragments, peers)
+        with announced(self.ctx, CATCHING_UP, num_bytes) as transfer:
+            while True:
+                were_near = True
+                for part in fragments:
+                    received_bytes, was_near = await self._update(weights, part, peers[part.index])
+                    transfer.advance(received_bytes)
+                    were_near &= was_near
+                if were_near:
+                    return
+                previous_bytes = num_bytes
+                num_bytes = await self.missed_bytes(weights, fragments, peers)
+                if not 0 < num_bytes < _GAINING * previous_bytes:
+                    return
+                transfer.expect(num_bytes)
+
+    async def missed_bytes(
+        self, weights: GlobalWeights, fragments: Sequence[Fragment], peers: Sequence[int]
+    ) -> int:
+        """Return the bytes that the first pass of `catch_up` would fetch now."""
+        if not self.ctx.rules.logs_updates:
+            return sum(map(weights.num_bytes, fragments))
+        async with self.ctx.task_group() as tasks:
+            sizes = [tasks.start(self._size(weights, f, peers[f.index])) for f in fragments]
+        return sum(size.result() for size in sizes)
+
+    async def _size(self, weights: GlobalWeights, part: Fragment, peer: int) -> int:
+        held = await weights.held(part)
+        request = Fetch(step=0, part=part.index, min_version=_BEYOND_ALL_VERSIONS, held=held)
+        return (await self._ask(peer, request, (NoWeights,))).num_bytes
+
+    async def _update(self, weights: GlobalWeights, part: Fragment, peer: int) -> tuple[int, bool]:
+        """Fetch one fragment; return the reply's bytes, and whether it `is_short`."""
+        for attempts_left in reversed(range(_ATTEMPTS_MAX)):
+            held = await weights.held(part) if attempts_left else ()
+            request = Fetch(step=0, part=part.index, min_version=0, held=held)
+            reply = await self._ask(peer, request, (Weights, NoWeights))
+            if reply.version == LOST:
+                raise PeerLost("a syncer has lost its weights")
+            values = await weights.weights_in(part, reply)
+            if values is not None:
+                await self.ctx.compute(weights.put, part, values, reply.version)
+                return reply.payload.nbytes, is_short(reply.replay)
+        raise PayloadCorrupt(f"peer {peer} has sent no weights that fit this model")
+
     async def metadata(
         self, peer: int, min_version: int = 0, generation: int | None = None
     ) -> Metadata:
@@ -60,7 +121,7 @@ class Fetcher:
         request = FetchMetadata(step=0, min_version=min_version, generation=generation)
         return await self._ask(peer, request, (Metadata,))
 
-    async def _ask(self, peer: int, request: Fetch, answers: Sequence[type[M]]) -> M:
+    async def _ask(self, peer: int, request: Message, answers: Sequence[type[M]]) -> M:
         ctx, seen = self.ctx, 0
         keys = {(peer, expected.kind, request.part) for expected in answers}
         heard_s = asked_s = repeat_at_s = ctx.now()
@@ -120,6 +181,39 @@ async def serve(
             return NoWeights(step=step, part=p, version=held)
         return Weights(step=step, part=p, version=held, payload=gather(weights(), fragments[p]))
 
+    await _answer_requests(ctx, weights_for if weights else None, metadata, to_syncers=to_syncers)
+
+
+async def serve_global(
+    ctx: LetterContext,
+    weights: GlobalWeights,
+    fragments: Sequence[Fragment],
+    metadata: Callable[[], Metadata | None] = lambda: None,
+) -> None:
+    """Answer the workers' `Fetcher`s with what they lack of the global weights; never returns."""
+
+    def weights_for(request: Fetch) -> Weights:
+        step = request.step
+        p = request.part
+        version = int(weights.versions[p]) if p < len(fragments) else LOST
+        if version == LOST:
+            return NoWeights(step=step, part=p, version=LOST)
+        if version < request.min_version:
+            num_bytes = weights.reply_bytes(fragments[p], request.held)
+            return NoWeights(step=step, part=p, version=version, num_bytes=num_bytes)
+        payload, replay = weights.reply(fragments[p], request.held)
+        return Weights(step=step, part=p, version=version, payload=payload, replay=replay)
+
+    await _answer_requests(ctx, weights_for, metadata, to_syncers=False)
+
+
+async def _answer_requests(
+    ctx: LetterContext,
+    weights_for: Callable[[Fetch], Weights] | None,
+    metadata: Callable[[], Metadata | None],
+    *,
+    to_syncers: bool,
+) -> None:
     def metadata_for(request: FetchMetadata) -> Metadata:
         held = metadata()
         is_wanted = held and request.generation in (None, *held.origin[1:2])
@@ -133,7 +227,7 @@ async def serve(
         for peer, kind, part in ctx.arrived():
             if (peer in ctx.syncers) != to_syncers:
                 continue
-            if kind == Fetch.kind and weights and (request := read(ctx, Fetch, peer, part)):
+            if kind == Fetch.kind and weights_for and (request := read(ctx, Fetch, peer, part)):
                 send(ctx, peer, await ctx.compute(weights_for, request))
             elif kind == FetchMetadata.kind and (asked := read(ctx, FetchMetadata, peer)):
                 send(ctx, peer, metadata_for(asked))

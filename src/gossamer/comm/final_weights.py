@@ -14,7 +14,7 @@ from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights
 from gossamer.comm.syncers.downlink import UPDATES, StepReceiver
 from gossamer.comm.syncers.learner import LearnerState
 from gossamer.comm.syncers.letters import LetterContext
-from gossamer.comm.syncers.messages import Update, Weights
+from gossamer.comm.syncers.messages import Update
 from gossamer.errors import PeerLost, TimedOut
 from gossamer.mixing.anchored_average import ROUNDS_KEPT_MAX
 from gossamer.mixing.fragments import Fragment
@@ -55,21 +55,27 @@ class FinalUpdates:
             await self.apply_updates()
             seen = await self._ctx.mail(seen, REPEAT_S)
         await self.apply_updates()
+        held = self._state.versions
+        stale = [self._merged[p] for p, version in versions.items() if version.result() > held[p]]
         with suppress(PeerLost, TimedOut):
-            for p, version in versions.items():
-                if version.result() > (held := int(self._state.versions[p])):
-                    await self._adopt(await self._fetcher.fetch(syncers[p], p, held + 1))
+            await self._fetcher.catch_up(self._receiver.weights, stale, syncers)
+        for part in stale:
+            self._note_version(int(held[part.index]))
 
     async def _version_at(self, syncer: int, p: int) -> int:
         with suppress(PeerLost, TimedOut):
             return await self._fetcher.version(syncer, p)
         return 0
 
-    async def _adopt(self, weights: Update | Weights | None) -> None:
+    async def _adopt(self, weights: Update | None) -> None:
         state = self._state
         if weights is None or weights.version <= state.versions[p := weights.part]:
             return
         await self._ctx.compute(put_weights, state.anchor, self._merged[p].slices, weights)
         state.versions[p] = weights.version
-        if weights.version - state.heard.max() > ROUNDS_KEPT_MAX * self._round_steps:
+        self._note_version(weights.version)
+
+    def _note_version(self, version: int) -> None:
+        state = self._state
+        if version - state.heard.max() > ROUNDS_KEPT_MAX * self._round_steps:
             state.stale_steps = self._round_steps  # its buffers belong to far older weights

@@ -341,6 +341,27 @@ def next_expiry(records: Iterable[MemberRecord], now_s: float, plan: RunSpec) ->
     return min((time_s for time_s in times if time_s > now_s), default=None)
 
 
+def _is_at_hand(record: MemberRecord) -> bool:
+    return record.phase == "running" and record.attached and record.suspicion is None
+
+
+def awaits_syncer(records: Sequence[MemberRecord], joiner: MemberRecord, plan: RunSpec) -> bool:
+    """Return whether a joiner waits for a syncer's return, rather than copy a donor's state."""
+    borrows = joiner.saving.borrows and not plan.settings.needs_donor
+    syncers = records[plan.num_workers : plan.num_planned]
+    return borrows and not plan.beside and not all(map(_is_at_hand, syncers))
+
+
+def has_nothing_to_add(
+    records: Sequence[MemberRecord], joiner: MemberRecord, plan: RunSpec
+) -> bool:
+    """Return whether all others have done their rounds while a joiner fetches from a syncer."""
+    if joiner.donor is None or records[joiner.donor].role != "syncer":
+        return False
+    running = [record for record in workers_of(records) if record.phase == "running"]
+    return all(record.rounds_completed >= plan.num_rounds for record in running)
+
+
 def choose_lender(
     records: Sequence[MemberRecord], joiner: MemberRecord, plan: RunSpec
 ) -> tuple[int, int] | None:
@@ -353,7 +374,7 @@ def choose_lender(
     borrows = joiner.saving.borrows and not plan.settings.needs_donor
     if not (borrows and syncers) or syncers[0].worker == joiner.refused_donor:
         return None
-    if not all(s.phase == "running" and s.attached and s.suspicion is None for s in syncers):
+    if not all(map(_is_at_hand, syncers)):
         return None
 
     def next_round(worker: MemberRecord) -> int:
@@ -403,8 +424,7 @@ def choose_donor(
         return newest_started + lead
 
     def can_give(donor: MemberRecord) -> bool:
-        is_at_hand = donor.phase == "running" and donor.attached and donor.suspicion is None
-        if not is_at_hand or donor.role != joiner.role:
+        if not _is_at_hand(donor) or donor.role != joiner.role:
             return False
         is_current = bool(plan.num_syncers) or donor.round_started >= newest_started - 1
         is_in_time = first_round(donor) < plan.num_rounds

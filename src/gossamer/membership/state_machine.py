@@ -74,11 +74,13 @@ from gossamer.membership.records import (
     MemberRecord,
     Suspicion,
     allow_to_follow,
+    awaits_syncer,
     check_result,
     check_vacant,
     choose_donor,
     choose_lender,
     find_peer_id,
+    has_nothing_to_add,
     is_superseded,
     new_records,
     overdue,
@@ -954,6 +956,9 @@ class Membership:
     def _serve_joiners(self, now_s: float) -> None:
         """Assign donors to joiners, as far as there are any."""
         for record in sorted(self.seats, key=lambda own: own.saving.borrows):  # after the syncers
+            shares_data = self.attendance.data_weights is None
+            if shares_data and has_nothing_to_add(self.seats, record, self.plan):
+                self._requeue(record)  # or the run's end would wait for it
             is_ready = record.phase == "waiting" and record.attached
             if not is_ready or record.worker in self.leaving:
                 continue
@@ -965,7 +970,7 @@ class Membership:
                 else:
                     self.enter(record, "seed" if record.never_saved else "learners")
                 continue
-            if cut_from(self.seats, record):
+            if cut_from(self.seats, record) or awaits_syncer(self.seats, record, self.plan):
                 continue
             lead = LEAD_ROUNDS + self.unheard_rounds
             loan = None if self.early_end else choose_lender(self.seats, record, self.plan)

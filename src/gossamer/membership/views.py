@@ -20,7 +20,12 @@ from gossamer.membership.protocol import (
     View,
     WorkerStatus,
 )
-from gossamer.membership.records import MemberRecord, rounds_to_resume_from, workers_of
+from gossamer.membership.records import (
+    MemberRecord,
+    awaits_syncer,
+    rounds_to_resume_from,
+    workers_of,
+)
 from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
 from gossamer.printing import with_machine
@@ -102,6 +107,8 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
                 f"other: {link_advice([record, *(records[peer] for peer in peers)])}"
             )
     verb = "waits" if len(queue) == 1 else "wait"
+    if all(awaits_syncer(records, record, plan) for record in waiting):
+        return f"{_names(queue, plan)} {verb} for a syncer that is away; start it again"
     most = plan.founding.joiners_per_donor
     return f"{_names(queue, plan)} {verb} for a donor (at most {most} joiners each)"
 

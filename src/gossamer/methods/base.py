@@ -423,6 +423,12 @@ class Method(Settings):
         """Return whether a joiner can start from those weights at any step."""
         return False
 
+    def logs_updates(self, num_workers: int) -> bool:
+        """Return whether its processes keep an update log, from which others catch up."""
+        are_steps = self._compresses_points and self.codec_differences is not False
+        has_copies = (self.sends or Sends()).across
+        return self.starts_from_syncers(num_workers) and are_steps and not has_copies
+
     def syncer_share(self, layout: ParameterLayout, index: int) -> SyncerShare | None:
         """Return all that syncer `index` needs of the model; None: it needs a whole replica.
 

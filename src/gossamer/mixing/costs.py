@@ -34,6 +34,8 @@ class MergeWork(Enum):
     APPLY = auto()  # a learner decodes and checks the update
     WRITE = auto()  # the loop adds it to the parameters
     FACTORS = auto()  # any process works on factors; counted in `factor_products`
+    REPLAY = auto()  # a process that has missed the update decodes and checks it
+    DISK = auto()  # it reads the update from a log; counted in bytes
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,6 +66,9 @@ UNCOMPRESSED = MergeCosts(encode_s=1.5e-9, decode_s=8.5e-9, step_s=7e-9, apply_s
 """Without a codec."""
 
 
+DISK_BYTE_S = 1e-9
+"""The time to read or write a byte of an update log, with its CRC: that of a local SSD."""
+
 PRODUCT_S = 0.035e-9
 """One core's time for a matrix product with a thin factor, for each value and rank."""
 
@@ -73,6 +78,7 @@ _PRODUCTS_AND_PASSES = {
     MergeWork.DECODE: (1, 0),
     MergeWork.STEP: (4, 7),
     MergeWork.APPLY: (2, 5),
+    MergeWork.REPLAY: (1, 3),
 }
 _PASS_RANK = 16
 

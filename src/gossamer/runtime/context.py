@@ -38,6 +38,7 @@ from gossamer.comm.points import prepare_differences
 from gossamer.comm.rules import Rules
 from gossamer.comm.state import keep_private
 from gossamer.comm.syncers.letters import Letter, Mail
+from gossamer.comm.syncers.update_log import UpdateLog
 from gossamer.comm.tags import DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
@@ -142,6 +143,8 @@ class WorkerContext(Outlet, Mail):
         needed_ahead: returns the answer of `bytes_ahead`; None: 0, or in a replay the tape's.
         measured_stall_s: likewise, the answer of `stall_s`.
         measured_rate: likewise, the answer of `link_rate`.
+        fetching_workers: likewise, the answer of `fetching`.
+        update_log: see `gossamer.comm.syncers.letters.LetterContext`.
         modelled_work: takes the time of `spend`; None: the work takes its own time, or none.
         is_replayable: false for a user's loop, whose tape needs no checksums.
         hands_on: returns whether the state at this boundary is saved, donated or the result.
@@ -158,6 +161,8 @@ class WorkerContext(Outlet, Mail):
     measured_stall_s: Callable[[int], float] | None = None
     measured_rate: Callable[[int], float | None] | None = None
     modelled_work: Callable[[MergeWork, int], Awaitable[None]] | None = None
+    fetching_workers: Callable[[], tuple[int, ...]] | None = None
+    update_log: UpdateLog | None = None
     is_replayable = True
     hands_on: Callable[[MethodState], bool] | None = None
     leaves_at: Callable[[int], bool] | None = None
@@ -287,6 +292,15 @@ class WorkerContext(Outlet, Mail):
 
     def joining(self) -> tuple[int, ...]:
         return tuple(self._taped("joining", self._joining()))
+
+    def fetching(self) -> tuple[int, ...]:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        workers = () if self.fetching_workers is None else self.fetching_workers()
+        return tuple(self._taped("fetching", workers))
+
+    def recorded(self, name: str, outcome: bool) -> bool:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        return self._taped(name, outcome)
 
     def _taped(self, name: str, value: R) -> R:
         """Pass an answer that depends on timing through the recorder, if there is one."""

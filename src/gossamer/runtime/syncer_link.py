@@ -1,7 +1,7 @@
 """A learner that joins or resumes should not wait for a donor, so it starts from the syncers.
 
-It fetches their weights, and the newest `remainder` that the learners have sent them. This module
-has both sides of that, and a learner's other messages to its syncers outside the method.
+It fetches what it lacks of their weights, and the newest `remainder` that the learners have sent
+them. This module has both sides of that, and a learner's other messages outside the method.
 """
 
 from __future__ import annotations
@@ -13,15 +13,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from gossamer.comm.context import MethodState
-from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve, step_at
+from gossamer.comm.fetch import REPEAT_S, Fetcher, serve_global, step_at
+from gossamer.comm.syncers.learner import LearnerState
 from gossamer.comm.syncers.letters import LOST, Mail
 from gossamer.comm.syncers.messages import Message, Metadata, Remainder, send
+from gossamer.comm.syncers.recovery import GlobalWeights
 from gossamer.comm.syncers.shards import in_charge
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.syncers.syncer import SyncerState
+from gossamer.comm.transfers import QUIET_S
 from gossamer.errors import PeerLost, TimedOut
 from gossamer.membership.protocol import Entry, View
 from gossamer.methods.base import Method
@@ -34,8 +38,10 @@ from gossamer.runtime.remainder import (
     remainder_of,
     with_remainder,
 )
+from gossamer.training.replica import Replica
 
 _SMALL_BYTES = 1 << 20  # a larger remainder is sent by one learner, in rounds that are saved
+_LOOK_EVERY_S = 0.5
 _TAKING = "taking the syncers' state"
 
 
@@ -55,12 +61,12 @@ async def serve_learners(
     """Let learners fetch from a syncer, whose state may hold only a `share` of the model."""
     if isinstance(state, SyncerState):
         parts = method.lent_fragments(ctx.replica.layout)
-        await serve(
-            ctx.outside_method(),
-            lambda: state.point,
-            [(share.placed(part) if share else part).slices for part in parts],
-            version=lambda p: int(state.versions[p]),
-            metadata=remainder,
+        outside = ctx.outside_method()
+        await serve_global(
+            outside,
+            GlobalWeights(outside, state.point, state.versions),
+            [share.placed(part) if share else part for part in parts],
+            remainder,
         )
 
 
@@ -71,6 +77,9 @@ class SyncerLink:
     Args:
         in_thread: runs a function with its arguments, after a text that names the work.
         remainder_bytes: the size of the remainder that the worker has last sent.
+        load_anchor: writes the global weights in the worker's newest checkpoint to a replica's
+            parameters, and returns their versions; None if it has no checkpoint.
+        former_state: the state that this process had until it was evicted.
     """
 
     method: Method
@@ -78,6 +87,9 @@ class SyncerLink:
     view: Callable[[], View]
     in_thread: Callable[..., Awaitable[Any]]
     remainder_bytes: int = 0
+    load_anchor: Callable[[Replica], Tensor | None] = lambda replica: None
+    former_state: MethodState | None = None
+    _versions: Tensor | None = None  # of the weights in the replica, between attempts to join
 
     def tell(self, ctx: WorkerContext, message: Message) -> None:
         """Send a message to all syncers."""
@@ -92,46 +104,125 @@ class SyncerLink:
         is_first = self.view().running_workers()[:1] == (ctx.worker,)
         may_send = is_first or self.method.starts_from_syncers(ctx.num_workers)
         most = math.inf if is_first and is_saved else _SMALL_BYTES
-        size = max(self.remainder_bytes, replica.buffers.numel() * replica.buffers.dtype.itemsize)
-        if may_send and size <= most and self.method.lent_fragments(replica.layout):
+        is_small = self._remainder_size(replica) <= most
+        if may_send and is_small and self.method.lent_fragments(replica.layout):
             content = await self.in_thread("copying buffers", remainder_of, replica, state)
             self.remainder_bytes, rounds = content.numel(), state.rounds_completed
             step, origin = step_at(ctx.now()), (ctx.worker, entry.generation, entry.incarnation)
             self.tell(ctx, Remainder(step=step, payload=content, version=rounds, origin=origin))
 
+    def _remainder_size(self, replica: Replica) -> int:
+        return max(self.remainder_bytes, replica.buffers.numel() * replica.buffers.dtype.itemsize)
+
     async def fetch_saved(self, ctx: WorkerContext, fetcher: Fetcher, syncer: int) -> MethodState:
         """Return the state with which the syncers resume. Raises `PeerLost`."""
         if (remainder := await fetcher.metadata(syncer)).version == LOST:
             raise PeerLost("the syncer no longer has a worker's state")
-        await self._fetch_weights(ctx, fetcher, syncer)
-        return await self._state_from(ctx, with_remainder, remainder.payload)
+        origins = await self._fetch_weights(ctx, fetcher, syncer)
+        state = await self._state_from(ctx, with_remainder, remainder.payload)
+        if isinstance(state, LearnerState) and self._has_log(ctx):
+            state.versions = state.versions.new_tensor([version for *_, version in origins])
+        return state
+
+    def _has_log(self, ctx: WorkerContext) -> bool:
+        return ctx.rules.logs_updates and self.method.logs_updates(ctx.num_workers)
 
     async def fetch_current(
         self, ctx: WorkerContext, entry: Entry, syncer: int
     ) -> tuple[MethodState, Loan] | None:
         """Return a joiner's state from running syncers, and its origin; None if they have none."""
+        # A large remainder comes too rarely to wait for it.
+        may_wait = self._has_log(ctx) and self._remainder_size(ctx.replica) <= _SMALL_BYTES
+        while True:
+            try:
+                if may_wait:
+                    await self._await_syncers(ctx, entry, syncer)
+                return await self._fetch_current(ctx, entry, syncer)
+            except (TimedOut, TimeoutError):
+                return None
+            except PeerLost:
+                if not may_wait:
+                    return None
+                await asyncio.sleep(_LOOK_EVERY_S)
 
+    async def _fetch_current(
+        self, ctx: WorkerContext, entry: Entry, syncer: int
+    ) -> tuple[MethodState, Loan] | None:
         def is_current(remainder: Metadata) -> bool:
             return LOST < remainder.version < ctx.num_rounds and self.view().early_end is None
 
         fetcher = Fetcher(ctx, ctx.present_syncers, ctx.deadline)
         # A syncer that has just resumed has only its checkpoint's remainder, of no generation.
         remainder_since = partial(fetcher.metadata, syncer, generation=entry.generation)
-        try:
-            # A syncer that stays behind has not heard the learners, so its weights are old too.
-            async with asyncio.timeout(2 * ctx.spec.keepalive_s):
-                while (first := await remainder_since(entry.round)).version == LOST:
-                    await asyncio.sleep(REPEAT_S)
-            if not is_current(first):
-                return None
-            await self.in_thread(_TAKING, read_remainder, first.payload, ctx.replica)
-            fragments = await self._fetch_weights(ctx, fetcher, syncer)
-            newer = await remainder_since(first.version + 1)  # the weights may have taken rounds
-        except (PeerLost, TimedOut, TimeoutError):
+        # A syncer that stays behind has not heard the learners, so its weights are old too.
+        async with asyncio.timeout(2 * ctx.spec.keepalive_s):
+            while (first := await remainder_since(entry.round)).version == LOST:
+                await asyncio.sleep(REPEAT_S)
+        if not is_current(first):
             return None
+        await self.in_thread(_TAKING, read_remainder, first.payload, ctx.replica)
+        fragments = await self._fetch_weights(ctx, fetcher, syncer)
+        newer = await remainder_since(first.version + 1)  # the weights may have taken rounds
         remainder = newer if is_current(newer) else first
         loan = Loan((*remainder.origin, remainder.version), fragments)
         return await self._state_from(ctx, as_joiner, remainder.payload, loan), loan
+
+    async def _await_syncers(self, ctx: WorkerContext, entry: Entry, syncer: int) -> None:
+        """Wait while syncers restart, as the alternative is a donor's whole state.
+
+        They are ready when they have a learner's remainder, and weights as new as that learner's.
+        """
+        fetcher = Fetcher(ctx, ctx.present_syncers, ctx.deadline)
+
+        async def are_ready() -> bool:
+            if len(ctx.present_syncers()) < len(ctx.syncers):
+                return False
+            remainder = await fetcher.metadata(syncer, generation=entry.generation)
+            if remainder.version == LOST:
+                return False
+            if remainder.version >= ctx.num_rounds:
+                return True
+            given = remainder.payload, ctx.replica
+            tensors, _ = await self.in_thread(_TAKING, read_remainder, *given)
+            async with ctx.task_group() as tasks:
+                owners = enumerate(syncers_of(ctx, self.method))
+                versions = [tasks.start(fetcher.version(owner, p)) for p, owner in owners]
+            needed = tensors["state.versions"].tolist()
+            return all(v.result() >= least for v, least in zip(versions, needed, strict=True))
+
+        began_s = ctx.now()
+        while self.view().running_workers() and not await are_ready():
+            if ctx.now() > began_s + QUIET_S:
+                text = f"worker {ctx.worker} waits until the restarted syncer has the run's state"
+                ctx.warn_once("awaits syncer", f"{text}, at the end of this round")
+            ctx.progress.count()  # waiting for others must not look like a hang
+            await asyncio.sleep(_LOOK_EVERY_S)
+
+    async def own_weights(self, ctx: WorkerContext) -> GlobalWeights:
+        """Return the global weights that this site holds, in the parameters of its replica.
+
+        They are those in its memory, or else in its checkpoint, or else the run's first ones. Its
+        update log leads on from there.
+        """
+        replica = ctx.replica
+        count = len(self.method.lent_fragments(replica.layout))
+        if self._versions is None:
+            log = ctx.update_log
+            has_snapshots = log is not None and all(map(log.snapshot, range(count)))
+            if isinstance(self.former_state, LearnerState):
+                await ctx.compute(replica.parameters.copy_, self.former_state.anchor)
+                self._versions = self.former_state.versions.clone()
+            elif self._has_log(ctx) and not has_snapshots:
+                self._versions = await self.in_thread(_TAKING, self.load_anchor, replica)
+        if self._versions is None or len(self._versions) != count:
+            self._versions = torch.zeros(count, dtype=torch.int64, device="cpu")
+        encoding = self.method.encoding(MethodState())
+        return GlobalWeights(ctx, replica.parameters, self._versions, encoding)
+
+    def note_start(self, state: MethodState) -> None:
+        """Note the state with which the method runs, from which the worker can join again."""
+        self.former_state = state
+        self._versions = None
 
     async def _state_from(
         self, ctx: WorkerContext, build: Callable[..., MethodState], remainder: Tensor, *more: Loan
@@ -146,11 +237,13 @@ class SyncerLink:
         self, ctx: WorkerContext, fetcher: Fetcher, nearest: int
     ) -> list[tuple[int, ...]]:
         """Write the syncers' weights to the replica; return `Loan.fragments`."""
-        fragments, origins = self.method.lent_fragments(ctx.replica.layout), list[tuple[int, ...]]()
-        for part, syncer in zip(fragments, syncers_of(ctx, self.method, nearest), strict=True):
-            weights = await fetcher.fetch(syncer, part.index)
-            if weights.version == LOST or (entry := self.view().entry(syncer)) is None:
-                raise PeerLost("a syncer has lost its weights")
-            await ctx.compute(put_weights, ctx.replica.parameters, part.slices, weights)
-            origins.append((syncer, entry.generation, entry.incarnation, weights.version))
+        weights = await self.own_weights(ctx)
+        syncers = syncers_of(ctx, self.method, nearest)
+        entries = list(map(self.view().entry, syncers))
+        await fetcher.catch_up(weights, self.method.lent_fragments(ctx.replica.layout), syncers)
+        origins = list[tuple[int, ...]]()
+        for syncer, entry, version in zip(syncers, entries, weights.versions.tolist(), strict=True):
+            if entry is None or entry != self.view().entry(syncer):
+                raise PeerLost("a syncer has restarted")
+            origins.append((syncer, entry.generation, entry.incarnation, version))
         return origins

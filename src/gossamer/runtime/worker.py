@@ -126,6 +126,7 @@ class Worker(Participant):
         """Run the method to its last round, then wait until all that was sent has arrived."""
         assert self._ctx is not None
         settle(state, self._replica)
+        self._syncers.note_start(state)
         split_residual(self._method, state, self._replica.layout)
         self._ctx.encoding = self._method.encoding(state)
         self._ctx.leaves_at = self._leaves_at

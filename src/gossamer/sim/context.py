@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from gossamer.comm.context import MethodState, Outgoing
+from gossamer.comm.syncers.update_log import UpdateLog
 from gossamer.comm.transfers import Observer
 from gossamer.membership.member_log import MemberLog
 from gossamer.notices import NoticeRecord
@@ -59,7 +60,13 @@ def new_context(
         size_scale=run.size_scale,
         trains_on_cpu=bool(run.timing.trains_on_cpu),
         plain_bf16=bool(run.timing.plain_bf16),
+        logs_updates=not run.method.began_before("0.10.0"),
     )
+    if ctx.rules.logs_updates and run.method.logs_updates(run.num_workers):
+        ctx.fetching_workers = run.joiners
+        # A learner's log is read only after a crash, and a simulated disk takes memory.
+        if not is_worker or run.settings.faults.has_crashes:
+            ctx.update_log = UpdateLog(run.disks[peer_id].updates)
     ctx.transfers.observer = _observer(run, peer_id)
     ctx.measured_rate = lambda sender: run.letters.link_rate(sender, peer_id)
     if not run.method.began_before("0.8.0"):  # a stored simulation keeps its clock

@@ -27,8 +27,11 @@ from gossamer.membership.lineage import series_of
 from gossamer.membership.protocol import Saving, Series
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import CHECKPOINTS_KEPT
+from gossamer.sim.update_store import SimUpdateStore
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
+
+_LOG = "updates"
 
 
 @dataclass(frozen=True)
@@ -64,9 +67,11 @@ class Disk:
 
     Args:
         every: rounds between them; 0: none.
+        updates: the files of its update log.
     """
 
-    def __init__(self, every: int) -> None:
+    def __init__(self, every: int, updates: SimUpdateStore) -> None:
+        self.updates = updates
         self._every = every
         self.saving = Saving(every=every)
         self._saved: dict[int, MemoryCheckpoint] = {}
@@ -108,6 +113,9 @@ class Disk:
             for completed, own in self._saved.items()
             for name, tensor in own.tensors.items()
         }
+        if self.updates.contents:
+            plain[_LOG] = {"busy_until_s": self.updates.busy_until_s}
+            tensors |= {f"{_LOG}.{name}": raw for name, raw in self.updates.contents.items()}
         return plain, tensors
 
     def refill(self, plain: dict[str, Any], tensors: dict[str, Tensor]) -> None:
@@ -115,7 +123,24 @@ class Disk:
         self._saved = {
             int(completed): MemoryCheckpoint(tensors=below(f"{completed}.", tensors), **own)
             for completed, own in plain.items()
+            if completed != _LOG
         }
+        if _LOG in plain:
+            self.updates.busy_until_s = plain[_LOG]["busy_until_s"]
+            self.updates.contents = below(f"{_LOG}.", tensors)
+
+    def erase(self) -> None:
+        """Lose all files."""
+        self._saved = {}
+        self.updates.contents = {}
+
+    def load_anchor(self, replica: Replica) -> Tensor | None:
+        """See `SyncerLink.load_anchor`."""
+        if not self._saved:
+            return None
+        tensors = self._saved[max(self._saved)].tensors
+        replica.parameters.copy_(tensors["state.anchor"])
+        return tensors["state.versions"].clone()
 
     def offer(self, run_id: str) -> Offer:
         """Return the checkpoints that the worker can resume from."""

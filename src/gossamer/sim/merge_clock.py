@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from gossamer.comm.syncers.codec_costs import costs_with
-from gossamer.mixing.costs import PRODUCT_S, MergeWork, syncer_threads
+from gossamer.mixing.costs import DISK_BYTE_S, PRODUCT_S, MergeWork, syncer_threads
 from gossamer.mixing.interval import merge_cost_s
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.run_state import RunState
@@ -23,12 +23,15 @@ class MergeClock:
         threads = syncer_threads(timing.syncer_cores or THREADS_MAX)
         codec = timing.payload_dtype or run.method.codec_in_use
         costs = costs_with(codec, timing.parameters or run.engine.layout.numel)
+        cores = threads if peer_id in run.syncers else ranks
         self._value_s = {
             MergeWork.ENCODE: costs.encode_s / ranks,
             MergeWork.DECODE: costs.decode_s / threads,
             MergeWork.STEP: costs.step_s / threads,
             MergeWork.APPLY: costs.apply_s / ranks,
-            MergeWork.FACTORS: PRODUCT_S / (threads if peer_id in run.syncers else ranks),
+            MergeWork.FACTORS: PRODUCT_S / cores,
+            MergeWork.REPLAY: costs.apply_s / cores,
+            MergeWork.DISK: DISK_BYTE_S,
         }
         self._loop_s = partial(
             merge_cost_s,

@@ -47,6 +47,7 @@ from gossamer.sim.network.links import Network, SimNetwork
 from gossamer.sim.network.messages import SimMessages
 from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.trace import Trace
+from gossamer.sim.update_store import SimUpdateStore
 from gossamer.training.engine import Engine
 from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import WORKERS_MAX, check_limit
@@ -199,7 +200,6 @@ class RunState:
             self.messages.kill(peer_id)  # it has no process yet
         self.rows = rows if self.newcomers else rows[: self.num_workers]
         self.stats = [Lifetime() for _ in range(num_peers)]
-        self.disks = [Disk(settings.own_checkpoint_every) for _ in range(num_peers)]
         self.history: list[dict[str, Any]] = list(history)
         self.lost: list[dict[str, Any]] = []
         self._begin_tracking_workers()
@@ -210,6 +210,8 @@ class RunState:
         dtype = settings.timing.payload_dtype
         self._bytes_per_value = None if dtype is None else BYTES_PER_VALUE[dtype]
         self.size_scale = (settings.timing.parameters or engine.layout.numel) / engine.layout.numel
+        stores = [SimUpdateStore(self.loop.time, self.size_scale) for _ in range(num_peers)]
+        self.disks = [Disk(settings.own_checkpoint_every, store) for store in stores]
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
@@ -351,9 +353,13 @@ class RunState:
             r.worker for r in records if r.worker in self.in_method and r.phase == "running"
         )
 
+    def joiners(self) -> tuple[int, ...]:
+        """Return the workers that are getting their state."""
+        return tuple(seat.worker for seat in self.membership.seats if seat.phase == "joining")
+
     def listeners(self) -> tuple[int, ...]:
         """Return the workers that get updates although they do not train."""
-        workers = [seat.worker for seat in self.membership.seats if seat.phase == "joining"]
+        workers = list(self.joiners())
         if self.method.starts_from_syncers(self.num_workers):
             workers += self.waiting
         return tuple(workers)

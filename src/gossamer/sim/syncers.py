@@ -89,7 +89,7 @@ class Syncers:
         state = run.syncer_states[peer_id] = run.method.init_syncer(replica, run.num_workers)
         if is_lost:
             state.note_lost()
-        run.disks[peer_id].drop_after(-1)
+        run.disks[peer_id].erase()
         run.disks[peer_id].save_merge(replica, state, 0)
 
     async def _after_merge(self, ctx: WorkerContext, state: MethodState) -> None:

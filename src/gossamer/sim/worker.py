@@ -6,6 +6,8 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any
 
+from torch import Tensor
+
 from gossamer.comm.context import MethodState
 from gossamer.comm.slice_average import global_weights_of
 from gossamer.comm.state import check_state, settle
@@ -42,6 +44,7 @@ from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.norm_board import SimNormBoard
 from gossamer.sim.run_state import RunState
 from gossamer.training.layout import gather, scatter
+from gossamer.training.replica import Replica
 from gossamer.utils.seeding import derive_seed
 
 
@@ -82,7 +85,9 @@ class SimWorker(Worker):
         self._peers = Peers(peer_id, self._transport, lambda lost: None)
         self._donor = Donor(peer_id, self._pack, self._reassign)
         self._disk = run.disks[peer_id]
-        self._syncers = SyncerLink(run.method, self._transport, self._newest_view, _at_once)
+        self._syncers = SyncerLink(
+            run.method, self._transport, self._newest_view, _at_once, load_anchor=self._load_anchor
+        )
         self._uses_syncers_weights = run.method.starts_from_syncers(run.num_workers)
         self._saving = self._disk.saving.model_copy(update={"borrows": self._uses_syncers_weights})
         self._state = state
@@ -327,6 +332,14 @@ class SimWorker(Worker):
         run.agreed_ns[worker] = run.loop.time_ns()
         run.own_parameters |= own
         return workers
+
+    def _load_anchor(self, replica: Replica) -> Tensor | None:
+        """Load a checkpoint's global weights, or else those with which a new process begins."""
+        versions = self._disk.load_anchor(replica)
+        if versions is None:
+            _, (fresh,) = self._run.engine.new_replicas(1)
+            replica.parameters.copy_(fresh.parameters)
+        return versions
 
     async def _begin(self) -> MethodState:
         self._run.go_back(0)

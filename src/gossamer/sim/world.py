@@ -215,7 +215,7 @@ class Simulation:
             return self._ends(process, Absence(None, str(error)))
         if isinstance(state, Crash):
             if state.loses_disk:
-                run.disks[worker].drop_after(0)
+                run.disks[worker].erase()
             return self._ends(process, Absence(state.return_ns, "crashed"))
         if state is not None:
             self._coordinator.finish(process, process.leaves("finished", "did the last round"))

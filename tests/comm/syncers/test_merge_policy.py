@@ -8,16 +8,19 @@ from dataclasses import replace
 import pytest
 
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.catch_up import HELD_STEPS_MAX
+from gossamer.comm.syncers.former_merge_policy import HELD_STEPS_MAX, FormerMergePolicy
 from gossamer.comm.syncers.merge_policy import (
     Action,
     AnswersRead,
     AnswersSeen,
+    Behind,
+    CaughtUp,
     MergePolicy,
+    Postpone,
     Reason,
     Tick,
 )
-from gossamer.comm.syncers.messages import LastMergeRequest, Report, WeightsReceipt, WeightsRequest
+from gossamer.comm.syncers.messages import LastMergeRequest, Report
 from gossamer.comm.syncers.outer_step import MergeKind
 from gossamer.comm.syncers.reports import Joined, Left
 from gossamer.comm.syncers.rule import MergeRule
@@ -192,62 +195,100 @@ def test_a_large_models_open_pulls_are_bounded_by_their_bytes(
     assert open_pulls(policy, range(1, 40), [2, 2]) == most
 
 
-REQUEST = WeightsRequest(sender=1, step=1, update_step=1)
+@pytest.mark.parametrize("is_back", [False, True])
+def test_merges_go_on_without_a_learner_until_it_has_caught_up(policy, is_back: bool) -> None:
+    report(policy, 1)
+    policy.handle(Behind(1, 0))
+    assert report(policy, H)
+    if is_back:
+        policy.handle(CaughtUp(1, 0))
+    closes = policy.handle(AnswersSeen(0, [], arrived=[0]))
+    assert [close.missing for close in closes] == ([] if is_back else [{1: Reason.BEHIND}])
+
+
+def test_a_silent_learner_makes_no_merge_dense(policy: MergePolicy) -> None:
+    report(policy, 1)
+    for step in range(2, 2 * H):
+        report(policy, step, [H])
+    assert policy.reporting() == [0]
+    assert not policy.needs_dense(0)
+
+
+def test_a_postponed_pull_waits_unless_it_is_a_last_one(policy: MergePolicy) -> None:
+    report(policy, 1)
+    policy.handle(Postpone(0, seconds=2 * H))
+    assert not report(policy, 2 * H)
+    policy.handle(LastMergeRequest(sender=0, step=2, version=0))
+    assert policy.handle(Tick([0]))
+
+
+# ------------------------------------------------------------------------ tapes from before 0.10.0
+
+
+@pytest.fixture
+def former() -> MergePolicy:
+    policy = FormerMergePolicy(RULE, [100], {}, Rules(), (1, 1))
+    for learner in range(2):
+        policy.handle(Joined(learner))
+    return policy
+
+
+REQUEST = Behind(1, 0)
 
 
 @pytest.mark.parametrize(
     "release",
-    [WeightsReceipt(sender=1, step=2), Left(1), LastMergeRequest(sender=0, step=2, version=0)],
+    [CaughtUp(1, 0), Left(1), LastMergeRequest(sender=0, step=2, version=0)],
 )
-def test_a_fragment_is_not_pulled_while_its_weights_travel(policy: MergePolicy, release) -> None:
-    report(policy, 1)
-    policy.handle(REQUEST)
-    assert not report(policy, 3 * H)
-    policy.handle(release)
-    assert report(policy, 3 * H + 1)
+def test_a_fragment_is_not_pulled_while_its_weights_travel(former: MergePolicy, release) -> None:
+    report(former, 1)
+    former.handle(REQUEST)
+    assert not report(former, 3 * H)
+    former.handle(release)
+    assert report(former, 3 * H + 1)
 
 
-def test_weights_that_take_too_long_hold_up_a_fragment_only_once(policy: MergePolicy) -> None:
-    report(policy, 1)
-    policy.handle(REQUEST)
-    assert not report(policy, 451)
-    assert report(policy, 452)
-    (close,) = policy.handle(AnswersSeen(0, [], arrived=[0]))
+def test_weights_that_take_too_long_hold_up_a_fragment_only_once(former: MergePolicy) -> None:
+    report(former, 1)
+    former.handle(REQUEST)
+    assert not report(former, 451)
+    assert report(former, 452)
+    (close,) = former.handle(AnswersSeen(0, [], arrived=[0]))
     assert close.missing == {1: Reason.BEHIND}
-    policy.handle(AnswersRead(0, {0: 452}, []))
-    policy.handle(WeightsReceipt(sender=1, step=2))
-    policy.handle(REQUEST)
-    assert report(policy, 452 + H)
+    former.handle(AnswersRead(0, {0: 452}, []))
+    former.handle(CaughtUp(1, 0))
+    former.handle(REQUEST)
+    assert report(former, 452 + H)
 
 
-def test_a_learner_that_answers_after_all_is_awaited_and_not_too_slow(policy: MergePolicy) -> None:
-    report(policy, 1)
-    policy.handle(REQUEST)
-    report(policy, 452)
-    policy.handle(WeightsReceipt(sender=1, step=2))
-    assert policy.needs_dense(0)
-    assert not policy.handle(AnswersSeen(0, begun=[1], arrived=[0]))
-    policy.handle(AnswersRead(0, {0: 452, 1: 5}, []))
-    assert not policy.needs_dense(0)
+def test_a_learner_that_answers_after_all_is_awaited_and_not_too_slow(former: MergePolicy) -> None:
+    report(former, 1)
+    former.handle(REQUEST)
+    report(former, 452)
+    former.handle(CaughtUp(1, 0))
+    assert former.needs_dense(0)
+    assert not former.handle(AnswersSeen(0, begun=[1], arrived=[0]))
+    former.handle(AnswersRead(0, {0: 452, 1: 5}, []))
+    assert not former.needs_dense(0)
 
 
-def test_weights_that_arrive_in_time_again_end_the_dense_merges(policy: MergePolicy) -> None:
-    report(policy, step := 1)
+def test_weights_that_arrive_in_time_again_end_the_dense_merges(former: MergePolicy) -> None:
+    report(former, step := 1)
     for travel_steps, is_dense in ((int(HELD_STEPS_MAX) + 1, True), (1, False)):
-        policy.handle(REQUEST)
-        report(policy, step := step + travel_steps)
-        policy.handle(WeightsReceipt(sender=1, step=step))
-        assert policy.needs_dense(0) == is_dense
+        former.handle(REQUEST)
+        report(former, step := step + travel_steps)
+        former.handle(CaughtUp(1, 0))
+        assert former.needs_dense(0) == is_dense
 
 
 @pytest.mark.parametrize(("outdated", "missing"), [([1], [{1: Reason.BEHIND}]), ([], [])])
 def test_an_outdated_answer_does_not_count_as_caught_up(
-    policy: MergePolicy, outdated: list[int], missing: list[dict[int, Reason]]
+    former: MergePolicy, outdated: list[int], missing: list[dict[int, Reason]]
 ) -> None:
-    report(policy, H)
-    policy.handle(REQUEST)
-    policy.handle(AnswersSeen(0, [], arrived=[0, 1]))
-    policy.handle(AnswersRead(0, {0: H, 1: H}, [], outdated=outdated))
-    assert report(policy, H + int(HELD_STEPS_MAX) + 1)
-    closes = policy.handle(AnswersSeen(0, [], arrived=[0]))
+    report(former, H)
+    former.handle(REQUEST)
+    former.handle(AnswersSeen(0, [], arrived=[0, 1]))
+    former.handle(AnswersRead(0, {0: H, 1: H}, [], outdated=outdated))
+    assert report(former, H + int(HELD_STEPS_MAX) + 1)
+    closes = former.handle(AnswersSeen(0, [], arrived=[0]))
     assert [close.missing for close in closes] == missing

@@ -44,6 +44,7 @@ from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.results import supersede_results
+from gossamer.cluster.storage.update_files import UpdateFiles
 from gossamer.cluster.transport.copier import Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
@@ -541,7 +542,8 @@ class Process(Participant):
             copies = UrlCopy(process_home, stem=stem, claim=Claim(self._link.credentials))
             copies.on_copied = partial(self.progress.mark, "upload")
             copies.rate = self._link.rate
-        self._folder = ProcessFolder(home, process_home.folder, copies)
+        updates = UpdateFiles(process_home.folder, lambda: self._replica.parameters.nbytes)
+        self._folder = ProcessFolder(home, process_home.folder, copies, updates=updates)
         return process_home.folder
 
     def _new_journal(self, root: Path, **more: int) -> Journal:
@@ -573,7 +575,7 @@ class Process(Participant):
 
     async def _leave_folder(self) -> None:
         """Wait for pending uploads, and release the checkpoint folder."""
-        await self._folder.leave(self._thread)
+        await self._folder.leave(self._thread, has_finished=self.summary is not None)
 
     def _limits(self) -> Limits:
         """Return the transport's limits on incoming message size, buffered bytes and connections.
@@ -955,4 +957,7 @@ class Process(Participant):
         ctx.needed_ahead = self._transport.bytes_ahead
         ctx.measured_stall_s = self._transport.stall_s
         ctx.measured_rate = self._transport.link_rate
+        if job.method.logs_updates(job.training.workers):
+            ctx.fetching_workers = lambda: self._newest_view().joining_workers()
+            ctx.update_log = self._folder.updates.log if self._folder.updates else None
         return ctx

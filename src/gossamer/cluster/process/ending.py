@@ -144,7 +144,7 @@ class Ending:
     async def _serve_late_sites(self) -> None:
         """Send a sound model to the sites that still wait to join."""
         if not (self._failure or self._lost_data()):
-            await late_sites.hand_out(self.member, self.ctx)
+            await late_sites.hand_out(self.member, self.ctx, self.state)
 
     async def _write(self) -> dict[str, Any]:
         """Write the model and the summary to the worker's folder, and return the summary."""

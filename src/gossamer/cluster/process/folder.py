@@ -1,4 +1,4 @@
-"""The folder of a worker or syncer: its checkpoints, journal and tape, and their uploads."""
+"""The folder of a worker or syncer: its checkpoints, journal, tape, update log and uploads."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from gossamer.cluster.storage.checkpoint import (
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.tape import TAPE, Tape
+from gossamer.cluster.storage.update_files import UpdateFiles
 from gossamer.membership.protocol import (
     Entry,
     View,
@@ -36,6 +37,7 @@ class ProcessFolder:
     keeper: Keeper | None = None  # retains the checkpoints that a rollback can go to
     journal: Journal | None = None
     checkpoints: Checkpoints | None = None
+    updates: UpdateFiles | None = None
     _tape: Tape | None = None
 
     def retain(
@@ -88,8 +90,10 @@ class ProcessFolder:
             if self.copies is not None and journal.path.is_file():
                 self.copies.push()
 
-    async def leave(self, writer: Executor) -> None:
+    async def leave(self, writer: Executor, *, has_finished: bool) -> None:
         """Wait for pending uploads, and release the folder after the writes of this thread."""
+        if self.updates is not None:
+            await self.updates.close(keep=not has_finished)
         if self.copies is not None:
             await self.copies.settle()
         if self.checkpoints is not None:

@@ -1,8 +1,9 @@
 """A user's program that joins too late to train still needs the run's final model.
 
 A site that is waiting to join when the others finish fetches the model from the finishing worker
-with the lowest index. A site that comes later reads a finished worker's files, next to its own
-folder or in the bucket.
+with the lowest index; with an update log, only what it has missed. A site that comes later, or that
+lacks more than a slow link carries soon, reads a finished worker's files, next to its own folder or
+in the bucket.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from torch import Tensor
+
 from gossamer.cluster.outcome import report_outcome
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.run_end import finished_workers
@@ -26,21 +29,34 @@ from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_final, read_summary
 from gossamer.cluster.storage.selection import read_label
 from gossamer.comm.context import MethodState
-from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve
+from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve, serve_global
 from gossamer.comm.state import kept_from, set_progress
-from gossamer.comm.syncers.messages import HasFinalModel, Remainder, Weights, read_all, send
+from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.messages import (
+    HasFinalModel,
+    Remainder,
+    read_all,
+    send,
+)
+from gossamer.comm.syncers.recovery import GlobalWeights
 from gossamer.comm.tasks import in_background
+from gossamer.comm.transfers import announced
 from gossamer.errors import CheckpointError, PeerLost, TimedOut
 from gossamer.membership.protocol import View
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import check_model
 from gossamer.runtime.remainder import remainder_of, with_remainder
+from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import pieces_of
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import STATE
 from gossamer.utils.run_files import FINAL, SUMMARY, round_name, worker_name
 from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.utils.units import format_bytes
+
+_SMALL_SHARE = 1 / 4  # of the model's bytes: five dense merges
+_WAIT_S = 30.0  # of the finished sites, for one that lacks more
 
 
 class LateArrival:
@@ -49,20 +65,21 @@ class LateArrival:
     The model comes from a finishing worker over the network, or else from that worker's files.
     """
 
-    _handed: tuple[Remainder, list[Weights]] | None = None  # the model received while waiting
+    _handed: tuple[Remainder, Tensor] | None = None  # the model received while waiting
 
     async def receive_during(
         self,
         entering: Awaitable[MethodState | None],
         member: Member,
         context: Callable[[], WorkerContext | None],
+        syncers: SyncerLink,
     ) -> MethodState | None:
         """Await `entering` (joining the run), and meanwhile accept a final model from a peer.
 
         Returns the result of `entering`. A received model is kept for `load`, unless this worker
         has rounds left to train.
         """
-        receiving = asyncio.create_task(_receive(member, context))
+        receiving = asyncio.create_task(_receive(member, context, syncers))
         try:
             state = await entering
         finally:
@@ -76,13 +93,10 @@ class LateArrival:
     ) -> bool:
         """Load the other workers' final model into `replica`; return whether one was available."""
         if self._handed is not None:
-            remainder, fetched = self._handed
+            offer, weights = self._handed
             schedule = replica.schedule
-            with_remainder(remainder.payload, replica, MethodState())
-            for piece, weights in zip(
-                pieces_of(member.job.method, replica.layout), fetched, strict=True
-            ):
-                put_weights(replica.parameters, piece, weights)
+            with_remainder(offer.payload, replica, MethodState())
+            replica.parameters.copy_(weights)
             replica.schedule = schedule
             self._handed = None
             return True
@@ -117,7 +131,7 @@ def waiting_in(view: View) -> set[int]:
     }
 
 
-async def hand_out(member: Member, ctx: WorkerContext) -> None:
+async def hand_out(member: Member, ctx: WorkerContext, state: MethodState) -> None:
     """Serve the final model to the sites that are still waiting to join the run.
 
     Only the running or finished worker with the lowest index does so. Returns when those sites have
@@ -133,13 +147,20 @@ async def hand_out(member: Member, ctx: WorkerContext) -> None:
     if not lacking:
         return
     content = await member.in_thread("copying buffers", remainder_of, replica, MethodState())
+    method = member.job.method
+    outside = ctx.outside_method()
+    if isinstance(state, LearnerState) and method.logs_updates(ctx.num_workers):
+        weights = GlobalWeights(outside, replica.parameters, state.versions)
+        serving = serve_global(outside, weights, method.lent_fragments(replica.layout))
+    else:
+        serving = serve(outside, lambda: replica.parameters, pieces_of(method, replica.layout))
+    offer = Remainder(step=time.monotonic_ns(), payload=content)
     for worker in sorted(lacking):
-        send(transport, worker, Remainder(step=time.monotonic_ns(), payload=content))
-    pieces = pieces_of(member.job.method, replica.layout)
+        send(transport, worker, offer)
     seen = 0
     sent = 0
     moved_s = time.monotonic()
-    with in_background(serve(ctx.outside_method(), lambda: replica.parameters, pieces)):
+    with in_background(serving):
         while lacking and time.monotonic() < moved_s + ctx.deadline:
             member.progress.count()  # waiting for others must not look like a hang
             seen = await transport.mail(seen, REPEAT_S)
@@ -151,8 +172,8 @@ async def hand_out(member: Member, ctx: WorkerContext) -> None:
 
 
 async def _receive(
-    member: Member, context: Callable[[], WorkerContext | None]
-) -> tuple[Remainder, list[Weights]]:
+    member: Member, context: Callable[[], WorkerContext | None], syncers: SyncerLink
+) -> tuple[Remainder, Tensor]:
     """Wait until a finishing worker offers the final model (`hand_out`), and fetch its weights.
 
     Returns the offer, which holds the rest of the state (buffers, counters), and the weights.
@@ -165,11 +186,45 @@ async def _receive(
             ctx = context()
             assert ctx is not None
             fetcher = Fetcher(ctx, lambda: member.view().running_workers(), ctx.deadline)
-            count = len(pieces_of(member.job.method, ctx.replica.layout))
+            has_log = member.job.method.logs_updates(ctx.num_workers)
+            fetch = _fetch_missed if has_log else _fetch_all
             with suppress(PeerLost, TimedOut):  # the worker's files are tried next
-                fetched = [await fetcher.fetch(offer.sender, index) for index in range(count)]
+                weights = await fetch(ctx, fetcher, syncers, offer)
                 send(transport, offer.sender, HasFinalModel(step=offer.step))
-                return offer, fetched
+                if weights is not None:
+                    return offer, weights
+
+
+async def _fetch_all(
+    ctx: WorkerContext, fetcher: Fetcher, syncers: SyncerLink, offer: Remainder
+) -> Tensor | None:
+    vector = await ctx.compute(ctx.replica.parameters.clone)
+    with announced(ctx, "fetching the final model", vector.nbytes) as transfer:
+        for index, piece in enumerate(pieces_of(syncers.method, ctx.replica.layout)):
+            weights = await fetcher.fetch(offer.sender, index)
+            await ctx.compute(put_weights, vector, piece, weights)
+            transfer.advance(weights.payload.nbytes)
+    return vector
+
+
+async def _fetch_missed(
+    ctx: WorkerContext, fetcher: Fetcher, syncers: SyncerLink, offer: Remainder
+) -> Tensor | None:
+    """Return the final weights, from those that this site holds; None if it lacks too much."""
+    own = await syncers.own_weights(ctx)
+    weights = await ctx.compute(own.copy)  # the replica may get a state to train after all
+    fragments = syncers.method.lent_fragments(ctx.replica.layout)
+    peers = [offer.sender] * len(fragments)
+    num_bytes = await fetcher.missed_bytes(weights, fragments, peers)
+    is_small = num_bytes <= _SMALL_SHARE * weights.vector.nbytes
+    try:
+        async with asyncio.timeout(None if is_small else _WAIT_S):
+            await fetcher.catch_up(weights, fragments, peers)
+    except TimeoutError:
+        text = f"this site lacks {format_bytes(num_bytes)} of the final model"
+        notify("model_not_fetched", f"{text}, for which the finished sites do not wait")
+        return None
+    return weights.vector
 
 
 def load_saved(

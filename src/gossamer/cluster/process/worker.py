@@ -284,7 +284,9 @@ class WorkerProcess(Process, Worker):
         entering = super()._enter()
         if not self.job.shares_final_model:
             return await entering
-        return await self._late_arrival.receive_during(entering, self.member, lambda: self._ctx)
+        return await self._late_arrival.receive_during(
+            entering, self.member, lambda: self._ctx, self._syncers
+        )
 
     async def _join(self) -> None:
         await super()._join()
@@ -306,10 +308,15 @@ class WorkerProcess(Process, Worker):
             unless_evicted=self._run_as_member,
             settle=self._settle,
         )
-        sent_bytes = self._syncers.remainder_bytes if hasattr(self, "_syncers") else 0
+        former = getattr(self, "_syncers", None)
         self._syncers = SyncerLink(
-            self.job.method, self._transport, self._newest_view, self._in_thread, sent_bytes
+            self.job.method, self._transport, self._newest_view, self._in_thread
         )
+        if former is not None:
+            self._syncers.remainder_bytes = former.remainder_bytes
+            self._syncers.former_state = former.former_state
+        if isinstance(self._folder.checkpoints, WorkerCheckpoints):
+            self._syncers.load_anchor = self._folder.checkpoints.load_anchor
         if self._link.credentials and is_supervised():
             differ = self.member.has_own_replica and not ends_with_average(self.job, self._replica)
             models = self.job.training.workers if differ else 1

@@ -546,6 +546,19 @@ class WorkerCheckpoints(Checkpoints):
         tensors = state_tensors(blank) | below("state.", others)
         return _state(path, blank, tensors, document)
 
+    def load_anchor(self, replica: Replica) -> Tensor | None:
+        """See `gossamer.runtime.syncer_link.SyncerLink`."""
+        rounds = self.numbers()
+        if not rounds:
+            return None
+        with suppress(CheckpointError, KeyError):  # then it fetches a snapshot
+            path = self._folder(rounds[-1]) / self.file
+            saved = StoredTensors(path)
+            if saved.fits("state.anchor", replica.parameters):
+                read_into(saved, {"state.anchor": replica.parameters})
+                return saved["state.versions"]
+        return None
+
     def load_moments(self, replica: Replica) -> int | None:
         """Load only the optimizer state of the newest checkpoint, for a joiner that keeps its own.
 

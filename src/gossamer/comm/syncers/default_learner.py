@@ -27,7 +27,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from gossamer.codec.partial import DENSE, is_partial
+from gossamer.codec.partial import is_partial
 from gossamer.codec.registry import unshortened
 from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
@@ -35,6 +35,7 @@ from gossamer.comm.syncers import partial_merge
 from gossamer.comm.syncers.answers import AnswerDraft, advance_anchor
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
 from gossamer.comm.syncers.codec_costs import costs_with, spend_on
+from gossamer.comm.syncers.downlink import UPDATES, sends_steps
 from gossamer.comm.syncers.fragment_record import (
     FragmentRecord,
     PendingAnswer,
@@ -111,6 +112,7 @@ class DefaultLearner(Learner):
         self._last_transfer_s = 0.0
         self._postponed_until = [0] * len(fragments)  # the `state.step` of each one's next answer
         self._may_be_partial = may_be_partial(ctx, fragments)
+        self._asks_for_updates = ctx.rules.logs_updates and sends_steps(ctx) and not rule.beside
         self._steps_here = 0  # steps since this learner object was created
         self._has_work = asyncio.Event()
         self._buffers = LearnerBuffers(ctx, state, rule.schedule.period)
@@ -467,7 +469,24 @@ class DefaultLearner(Learner):
             self._note_format(pull)
             self._postponed_until[pull.part] = self.state.step + self._postponement(pull)
             if not record.is_busy:
+                self._note_missed_updates(record, pull)
                 record.release()
+
+    def _note_missed_updates(self, record: FragmentRecord, pull: Pull) -> None:
+        """Ask for a fragment's updates if a pull shows that they were sent in vain, or never."""
+        ctx = self.ctx
+        missed_steps = pull.version - int(self.state.versions[pull.part])
+        if missed_steps <= 0 or not self._asks_for_updates or record.needs_weights:
+            return
+        # A pull may overtake the update of the one merge that this learner has answered for.
+        usual_steps = self.state.merge_gaps.get(str(pull.part), math.inf)
+        if record.sent is not None and missed_steps < 2 * usual_steps:
+            return
+        keys = {(pull.sender, kind, pull.part) for kind in UPDATES}
+        if keys.isdisjoint([*ctx.arrived(), *ctx.arriving()]):
+            record.needs_weights = True
+            record.unusable_step = pull.step - 1  # the reply does not end this pull
+            self._has_work.set()
 
     def _note_format(self, pull: Pull) -> None:
         if not pull.dense_ms:  # the links are not measured yet
@@ -515,7 +534,7 @@ class DefaultLearner(Learner):
                 if self._postponed_until[p] > self.state.step:
                     steps_left = max(steps_left, self._postponed_until[p] - self.state.step)
                 yield pull, 0 if self._is_idle else steps_left
-            elif not record.update_step and record.sent is None:
+            elif not (record.update_step or self._asks_for_updates) and record.sent is None:
                 # The update was sent before this learner came. Otherwise the pull has overtaken it.
                 yield pull, 0
 
@@ -647,23 +666,15 @@ class DefaultLearner(Learner):
         record.enter(State.APPLYING)
         await super()._read_update(syncer, kind, part, take)
         if kind == ExactUpdate.kind and self._may_be_partial:
-            send(self.ctx, syncer, WeightsReceipt(step=self.state.step, part=part.index))
+            self._send_receipt(syncer, record)
         if record.update is None:  # the update was outdated or unusable
             record.release()
-            if record.needs_weights:
-                self._explain_catching_up()
 
-    def _explain_catching_up(self) -> None:
-        numel = self.state.anchor.numel()
-        size_ratio = torch.float32.itemsize * numel / DENSE.num_bytes(numel)
-        seconds = size_ratio * self.state.dense_ms / 1000
-        if seconds > _WAIT_QUIETLY_S:
-            self.ctx.warn_once(
-                "catching up",
-                f"worker {self.ctx.worker} has missed updates, and fetches those weights "
-                f"uncompressed: about {format_duration(seconds)} for the whole model on these "
-                f"links. Until then only a part of its training counts",
-            )
+    def _send_receipt(self, syncer: int, record: FragmentRecord) -> None:
+        receipt = WeightsReceipt(step=self.state.step, part=record.index)
+        if record.update and self.ctx.rules.logs_updates:
+            receipt = replace(receipt, version=record.update.version)
+        send(self.ctx, syncer, receipt)
 
     async def _decode(self, part: Fragment, update: Update, *, is_training: bool) -> None:
         """Store a syncer's update as the global weights, and queue the change to the parameters.
@@ -691,10 +702,7 @@ class DefaultLearner(Learner):
         if is_stale or not includes_answer:
             # The steps are kept for the next merge. After a restart the update may have some of
             # them already, which then count twice.
-            paused_steps = update.version - int(state.versions[p])
-            # Partial updates lack the other learners' held steps too, so those are not stale.
-            are_held_by_all = isinstance(update, StepUpdate) and state.partial
-            age = max(state.new_steps(p) if are_held_by_all else steps, paused_steps)
+            age = self._age_of_steps(update)
             sent = None
             work = Work(0, 0, state.settled_s[p]) if age <= age_max else None
         replaces = True
@@ -704,6 +712,18 @@ class DefaultLearner(Learner):
         write = await self.ctx.compute(self._move_anchor, part, update.payload, sent, replaces)
         holds_steps = not replaces and (sent is None or is_partial(sent, part.numel))
         record.update = PendingUpdate(update.version, write, merged, work, holds_steps)
+
+    def _age_of_steps(self, update: Update) -> int:
+        """Return how many of the unmerged steps repeat the progress that an update has."""
+        state = self.state
+        p = update.part
+        is_recovered = isinstance(update, ExactUpdate) and self.ctx.rules.logs_updates
+        steps = int(state.steps[p])
+        if state.partial and (is_recovered or isinstance(update, StepUpdate)):
+            steps = state.new_steps(p)  # partial updates lack the others' held steps too
+        if is_recovered:
+            steps -= update.step - update.version  # the others' steps since then are not in it
+        return max(steps, update.version - int(state.versions[p]))
 
     def _move_anchor(
         self, part: Fragment, values: Tensor, sent: Tensor | None, replaces: bool

@@ -4,15 +4,15 @@ The syncer (the merging server) encodes its outer step with `codec_down`, and ap
 step itself, so its weights are bit-identical to those that its learners compute. It needs no copy
 of their weights, and all of them get the same payload. With error feedback, a payload's rounding
 error is added to the fragment's next step. A learner that lacks the weights which a step starts
-from, as after a join, a lost update or a rollback, sends a `WeightsRequest`.
+from, as after a join, a lost update or a rollback, sends a `WeightsRequest` (`recovery`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -20,13 +20,12 @@ from torch import Tensor
 from gossamer.codec.base import LARGEST, check_encodable
 from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.kernels import Sections
-from gossamer.codec.partial import is_partial
+from gossamer.codec.partial import DENSE
 from gossamer.codec.payloads import kernels_with
 from gossamer.codec.registry import unshortened
 from gossamer.comm.checks import checksum, checksum_from_sums, checksum_of_runs
 from gossamer.comm.coding import Coding
 from gossamer.comm.syncers import partial_merge
-from gossamer.comm.syncers.answers import merged_weights
 from gossamer.comm.syncers.block_merge import EncodedMean
 from gossamer.comm.syncers.fragment_record import FragmentRecord
 from gossamer.comm.syncers.letters import LOST, LetterContext
@@ -36,7 +35,6 @@ from gossamer.comm.syncers.messages import (
     StepUpdate,
     Update,
     WeightsRequest,
-    codec_of_message,
     decode,
     encode,
     read,
@@ -46,7 +44,16 @@ from gossamer.comm.syncers.messages import (
 )
 from gossamer.comm.syncers.outer_step import OuterStep
 from gossamer.comm.syncers.precision import precise_codec
+from gossamer.comm.syncers.recovery import (
+    CATCHING_UP,
+    CHECKSUMS,
+    GlobalWeights,
+    after_update,
+    is_short,
+)
 from gossamer.comm.syncers.shards import Merging
+from gossamer.comm.syncers.update_log import Stamp
+from gossamer.comm.transfers import WeightTransfer, announced
 from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, new_like, scatter, views_of
@@ -57,12 +64,20 @@ UPDATES = {update.kind: update for update in (ExactUpdate, StepUpdate, EmptyUpda
 
 _UNSENT = "unsent"  # in `residuals`: a step's payload, as a merge is saved before it is sent
 KEPT_ERROR = "error."  # in `residuals`; smaller than one update, so bf16 has digits enough
-_CHECKSUMS = 2**61 - 1  # a prime, so that a header's number depends on all bits
+
+
+class SentReply(NamedTuple):
+    """A syncer's note of its reply to a `WeightsRequest`; see `recovery.is_short`."""
+
+    learner: int
+    fragment: int
+    is_short: bool
 
 
 class _Sending(Merging, Protocol):
     residuals: dict[str, Tensor]
     unsent: list[int]
+    step: int
 
 
 class _Receiving(Protocol):
@@ -77,7 +92,7 @@ def sends_steps(ctx: LetterContext) -> bool:
 
 
 def _checksum(values: Tensor) -> int:
-    return checksum(values) % _CHECKSUMS
+    return checksum(values) % CHECKSUMS
 
 
 class UpdateSender:
@@ -103,6 +118,7 @@ class UpdateSender:
         self._state = state
         self._fragments = fragments
         self._sends_steps = sends_steps(ctx)
+        self.weights = GlobalWeights(ctx, state.point, state.versions)
         if not ctx.continues:  # the codec may be another one now
             state.residuals.pop(_UNSENT, None)
             state.unsent = []
@@ -116,18 +132,28 @@ class UpdateSender:
         if not self._sends_steps:
             self._step(part.slices, self._decoded(part, delta))
             return
-        state = self._state
         encoding = self._ctx.encoding
         name = encoding.codec_down
         if self.is_precise and encoding.keeps_error_down:
             name = precise_codec(name, part.numel)
         elif self.is_last:
             name = unshortened(name)
+        base = self._logged_base(part)
         rounded = self._round_by_kernel(part, delta, name)
         if rounded is None:
             rounded = self._round_at_once(part, self._decoded(part, delta), name)
-        state.residuals[_UNSENT], result = rounded
+        self._keep_step(part, base, *rounded)
+
+    def _logged_base(self, part: Fragment) -> Stamp | None:
+        return None if self._ctx.update_log is None else self.weights.stamp(part)
+
+    def _keep_step(self, part: Fragment, base: Stamp | None, payload: Tensor, result: int) -> None:
+        """Keep a step's payload and the checksum of its result, to be sent and for the log."""
+        state = self._state
+        state.residuals[_UNSENT] = payload
         state.unsent = [int(state.versions[part.index]), result]
+        if base is not None:
+            self.weights.note_update(part, base, Stamp(state.step, result), payload)
 
     def take_partial_step(
         self, part: Fragment, answers: Sequence[Tensor], weights: Sequence[float]
@@ -135,13 +161,13 @@ class UpdateSender:
         """Do `take_step` with the weighted mean of partial answers; the update has their format."""
         state = self._state
         error = self._kept_error(part, state.point[: part.numel])
+        base = self._logged_base(part)
         payload, result = answers[0], 0
         if error is not None:  # else the run is only timed
             shares = [weight / sum(weights) for weight in weights]
             payload = partial_merge.merge_answers(part, answers, shares, self._step, error)
             result = checksum_of_runs(views_of(state.point, part.slices))
-        state.residuals[_UNSENT] = payload
-        state.unsent = [int(state.versions[part.index]), result % _CHECKSUMS]
+        self._keep_step(part, base, payload, result % CHECKSUMS)
 
     def _decoded(self, part: Fragment, delta: Tensor | EncodedMean) -> Tensor:
         if isinstance(delta, Tensor):
@@ -183,7 +209,7 @@ class UpdateSender:
             error=self._kept_error(part, like),
         )
         check_encodable(like.new_tensor([refused]), codec, LARGEST)
-        return payload, checksum_from_sums(weights, [total]) % _CHECKSUMS
+        return payload, checksum_from_sums(weights, [total]) % CHECKSUMS
 
     def _for_kernel(
         self, part: Fragment, delta: Tensor | EncodedMean, codec: BlockCodec
@@ -257,25 +283,28 @@ class UpdateSender:
             "merged_tokens": int(state.merged_tokens[p, learner]) if is_known else 0,
         }
 
-    async def serve(self) -> list[WeightsRequest]:
-        """Send the uncompressed weights that learners ask for, and return those requests."""
+    async def serve(self) -> list[SentReply]:
+        """Send the learners the updates or the snapshots that they ask for."""
         if not self._sends_steps:
             return []
         served = []
         ctx = self._ctx
         state = self._state
-        payloads: dict[int, Tensor] = {}
+        replies: dict[tuple[int, ...], tuple[Tensor, tuple[int, ...]]] = {}
         for request in read_all(ctx, WeightsRequest):
             learner = request.sender
             p = request.part
             version = int(state.versions[p]) if p < len(self._fragments) else LOST
             if version == LOST:
                 continue
-            if p not in payloads:
-                payloads[p] = await ctx.compute(gather, state.point, self._fragments[p].slices)
+            key = p, *request.held
+            if key not in replies:
+                part = self._fragments[p]
+                replies[key] = await ctx.compute(self.weights.reply, part, request.held)
+            payload, replay = replies[key]
             fields = self._fields(learner, p, max(version, request.update_step))
-            send(ctx, learner, ExactUpdate(**fields, payload=payloads[p]))
-            served.append(request)
+            send(ctx, learner, ExactUpdate(**fields, payload=payload, replay=replay))
+            served.append(SentReply(learner, p, ctx.recorded("short", is_short(replay))))
         return served
 
 
@@ -288,6 +317,9 @@ class StepReceiver:
         self._ctx = ctx
         self._state = state
         self._records = records
+        self.weights = GlobalWeights(ctx, state.anchor, state.versions)
+        self._announcement = ExitStack()
+        self._transfer: WeightTransfer | None = None
         # Partial updates come so often that some fall between a request and its reply.
         self._tracks_requests = ctx.encoding.has_partial_merges
 
@@ -306,7 +338,7 @@ class StepReceiver:
             return await decode(ctx, read(ctx, Update, syncer, p), like)
         if kind == ExactUpdate.kind:
             ctx.record("exact_updates", 1.0)
-            exact = await decode(ctx, read(ctx, ExactUpdate, syncer, p), like)
+            exact = await self._recovered(part, read(ctx, ExactUpdate, syncer, p))
             if self._tracks_requests and exact and exact.step >= (record.unusable_step or 0):
                 record.unusable_step = None
             return exact
@@ -329,21 +361,53 @@ class StepReceiver:
         record.needs_weights = True
         return None
 
+    async def _recovered(self, part: Fragment, reply: ExactUpdate | None) -> Update | None:
+        """Return a reply to `ask` with the weights that it stands for; None if it is unusable."""
+        if reply is None:
+            return None
+        is_news = reply.version > int(self._state.versions[part.index])
+        if not is_news and self._ctx.rules.logs_updates:
+            return reply
+        self._show_progress(part, reply.payload.nbytes)
+        weights = await self.weights.weights_in(part, reply)
+        return None if weights is None else replace(reply, payload=weights)
+
     async def _merged(self, part: Fragment, update: StepUpdate) -> Tensor | None:
         """Return the weights that a step leads to; None if it is damaged, or they differ."""
         ctx = self._ctx
-        anchor = self._state.anchor
-        if ctx.encoding.has_partial_merges and is_partial(update.payload, part.numel):
-            subtract = partial(partial_merge.merged_weights, anchor, part, update.payload)
-        else:
-            codec = codec_of_message(ctx, update, part.numel)
-            subtract = partial(merged_weights, anchor, part.slices, update.payload, codec)
+
+        def merged() -> Tensor | None:
+            weights, result = after_update(ctx.encoding, self._state.anchor, part, update.payload)
+            if result != update.checksum:
+                return None
+            if ctx.update_log is not None:
+                stamps = self.weights.stamp(part), Stamp(update.version, result)
+                self.weights.note_update(part, *stamps, update.payload, weights)
+            return weights
+
         try:
-            merged, result = await ctx.compute(subtract)
+            return await ctx.compute(merged)
         except PayloadCorrupt as error:
             reject(ctx, update.sender, str(error))
             return None
-        return merged if result % _CHECKSUMS == update.checksum else None
+
+    def _announce(self) -> None:
+        """Begin to show the catching up; its size is a guess until the first reply has come."""
+        if self._transfer is None:
+            num_bytes = DENSE.num_bytes(self._state.anchor.numel())
+            shown = announced(self._ctx, CATCHING_UP, num_bytes, blocks=False)
+            self._transfer = self._announcement.enter_context(shown)
+
+    def _show_progress(self, part: Fragment, num_bytes: int) -> None:
+        if self._transfer is not None:
+            others = sum(r.needs_weights for r in self._records if r.index != part.index)
+            self._transfer.advance(num_bytes)
+            self._transfer.expect(others * num_bytes)
+
+    def end_announcement(self) -> None:
+        """Stop showing the catching up."""
+        self._announcement.close()
+        self._transfer = None
 
     def _awaits_weights(self) -> bool:
         if any(kind == ExactUpdate.kind for _, kind, _ in self._ctx.arriving()):
@@ -359,18 +423,23 @@ class StepReceiver:
             if self._tracks_requests and record.has_asked_for_weights:
                 record.unusable_step = record.update_step
 
-    def ask(self, syncers: Sequence[int], *, at_once: bool) -> None:
-        """Request the uncompressed weights of fragments whose updates could not be applied.
+    async def ask(
+        self, fragments: Sequence[Fragment], syncers: Sequence[int], *, at_once: bool
+    ) -> None:
+        """Request the weights of fragments whose updates could not be applied.
 
-        By default one at a time: on a link that is only fast enough for compressed updates,
-        fragments sent in parallel would all be outdated on arrival.
+        By default one at a time, as transfers share a link equally with the others' merges.
 
         Args:
             syncers: the syncer of each fragment.
             at_once: ask for all, as the learner waits for them.
         """
         ctx = self._ctx
-        steps = {r.index: r.unusable_step for r in self._records if r.unusable_step is not None}
+        if not any(record.needs_weights for record in self._records):
+            self.end_announcement()
+        # A fragment that is being updated has no settled weights to start from.
+        settled = [r for r in self._records if not (r.update and ctx.rules.logs_updates)]
+        steps = {r.index: r.unusable_step for r in settled if r.unusable_step is not None}
         if not steps:
             return
         if not at_once and self._awaits_weights():
@@ -380,5 +449,7 @@ class StepReceiver:
         wanted = order if at_once else order[-1:]
         for p in wanted:
             self._records[p].unusable_step = None
-            request = WeightsRequest(step=self._state.step, part=p, update_step=steps[p])
+            held = await self.weights.held(fragments[p])
+            request = WeightsRequest(step=self._state.step, part=p, update_step=steps[p], held=held)
             send(ctx, syncers[p], request)
+        self._announce()

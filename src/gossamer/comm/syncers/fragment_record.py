@@ -30,8 +30,8 @@ class State(Enum):
 
 
 TRANSITIONS = {
-    State.TRAINING: {State.REQUESTED, State.APPLYING},
-    State.REQUESTED: {State.COPYING, State.APPLYING},
+    State.TRAINING: {State.REQUESTED, State.APPLYING, State.NEEDS_WEIGHTS},
+    State.REQUESTED: {State.COPYING, State.APPLYING, State.NEEDS_WEIGHTS},
     State.COPYING: {State.COPYING, State.SENT},
     State.SENT: {State.REQUESTED, State.APPLYING, State.NEEDS_WEIGHTS},
     State.APPLYING: {State.TRAINING, State.REQUESTED, State.SENT, State.NEEDS_WEIGHTS},

@@ -252,6 +252,7 @@ class Learner(ABC):
             self._check_merges()
             unmerged_outcome = "pending"  # they reach the final model from this replica
         finally:
+            self._step_receiver.end_announcement()
             if is_in_round:
                 self._discard_unmerged()
             ctx.record(f"{unmerged_outcome}_tokens", float(self.state.tokens.sum()))
@@ -314,7 +315,7 @@ class Learner(ABC):
     def _accept(self, request: Pull | PaperPull | RestoreRequest) -> bool:
         """Return whether a syncer's request names a valid fragment; store its throughput ratio."""
         p = request.part if isinstance(request, Pull) else request.fragment
-        if p >= len(self.fragments):
+        if not 0 <= p < len(self.fragments):
             reject(self.ctx, request.sender, f"it asks for fragment {p} of {len(self.fragments)}")
             return False
         if not isinstance(request, RestoreRequest) and request.speedup_percent is not None:
@@ -373,9 +374,15 @@ class Learner(ABC):
             p = request.fragment
             version = int(state.versions[p])
             total = state.trained
-            weights = await ctx.compute(gather, state.anchor, self.fragments[p].slices)
+            reply = self._step_receiver.weights.reply
+            payload, replay = await ctx.compute(reply, self.fragments[p], request.held)
             restored = RestoredWeights(
-                step=request.step, part=p, payload=weights, version=version, total_tokens=total
+                step=request.step,
+                part=p,
+                payload=payload,
+                version=version,
+                total_tokens=total,
+                replay=replay,
             )
             send(ctx, syncer, restored)
 
@@ -386,7 +393,7 @@ class Learner(ABC):
         syncers = self._senders()
         await self._read_updates(syncers, take)
         if sends_steps(self.ctx):
-            self._step_receiver.ask(syncers, at_once=waits)
+            await self._step_receiver.ask(self.fragments, syncers, at_once=waits)
 
     def _senders(self) -> list[int]:
         """Return the syncer that sends each fragment's updates."""

@@ -28,6 +28,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Context, Outgoing
+from gossamer.comm.syncers.update_log import UNKNOWN_VERSION, UpdateLog
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
 from gossamer.errors import ConfigError, PayloadCorrupt
@@ -37,7 +38,7 @@ from gossamer.training.turn import Turn
 NOTHING = torch.zeros(1, dtype=torch.uint8, device="cpu")
 """The payload of messages that have only a header."""
 
-LOST = -1  # the version of values that a syncer has lost with its disk; older than all others
+LOST = UNKNOWN_VERSION  # of values that a syncer has lost with its disk; older than all others
 _DOUBLINGS_MAX = 10
 
 
@@ -148,6 +149,16 @@ class LetterContext(Context, Mail, Protocol):
         The saved state about messages is then still valid. Otherwise this is the first process with
         its peer id, or an earlier one has died, whose sent and received messages may be lost.
         """
+
+    @property
+    def update_log(self) -> UpdateLog | None:
+        """This process's log of updates. A replay has none, so no decision may depend on it."""
+
+    def recorded(self, name: str, outcome: bool) -> bool:
+        """Return an outcome that depends on a disk; in a replay, that of the recorded run."""
+
+    def fetching(self) -> tuple[int, ...]:
+        """Return those of `joining` that fetch the updates which they lack from the syncers."""
 
     def ends_at(self, boundary: int) -> bool:
         """Return whether this worker exits after `boundary` rounds: at the run's end, or a stop."""

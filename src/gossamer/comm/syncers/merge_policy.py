@@ -25,14 +25,14 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
 
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.catch_up import HELD_STEPS_MAX, CatchUp
-from gossamer.comm.syncers.messages import LastMergeRequest, Report, WeightsReceipt, WeightsRequest
+from gossamer.comm.syncers.catch_up import CatchUp
+from gossamer.comm.syncers.messages import LastMergeRequest, Report
 from gossamer.comm.syncers.outer_step import MergeKind, Occasion
 from gossamer.comm.syncers.precision import overdue_after
 from gossamer.comm.syncers.reports import Joined, Left
@@ -50,7 +50,7 @@ _ROUNDS_MOVING_MAX = 4  # that timeout's limit, if earlier answers were slow
 ROUNDS_SILENT = 0.5  # timeout in rounds for a report, or for an answer to begin
 _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
-_STRAGGLER_MISSES = 2  # missed merges in a row; a single miss may be a lost message
+STRAGGLER_MISSES = 2  # missed merges in a row; a single miss may be a lost message
 _UPDATE_EVERY_MAX = 16  # a straggler is included at least once in this many merges
 _STORED_KEYS = {  # of the fields of `_Exchange` that a checkpoint has under another name
     "age_at_half": "half_took",
@@ -110,6 +110,27 @@ class LateAnswer(NamedTuple):
     step: int
 
 
+class Behind(NamedTuple):
+    """Event: a learner lacks so many of a fragment's updates that no merge should wait for it."""
+
+    learner: int
+    fragment: int
+
+
+class CaughtUp(NamedTuple):
+    """Event: a learner has a fragment's newest weights, or is about to."""
+
+    learner: int
+    fragment: int
+
+
+class Postpone(NamedTuple):
+    """Event: a fragment's next pull must wait for `seconds`, unless it is for a last merge."""
+
+    fragment: int
+    seconds: float
+
+
 class Merged(NamedTuple):
     """Event: the syncer's latest merge was at global `step`.
 
@@ -162,8 +183,9 @@ Event = (
     | Left
     | Report
     | LastMergeRequest
-    | WeightsRequest
-    | WeightsReceipt
+    | Behind
+    | CaughtUp
+    | Postpone
     | Tick
     | AnswersSeen
     | AnswersRead
@@ -202,6 +224,7 @@ class _Exchange:
         usual_steps: the most steps of a learner in the previous merge, unless that was overdue.
         answered: when the newest pull was sent that any learner has answered.
         was_special: the previous merge was overdue, or a learner's last.
+        not_before: see `Postpone`.
     """
 
     pulled: int | None = None
@@ -218,6 +241,7 @@ class _Exchange:
     usual_steps: int = 0
     answered: int = 0
     was_special: bool = False
+    not_before: int = 0
 
     def missed(self, learner: int) -> int:
         return self.misses.get(str(learner), 0)
@@ -247,6 +271,8 @@ class MergePolicy:
         widths: the bytes for each value in a usual answer, and in a precise one.
     """
 
+    _catch_up_type = CatchUp
+
     def __init__(
         self,
         rule: MergeRule,
@@ -272,7 +298,7 @@ class MergePolicy:
         self._early_until: float | None = saved.get("early_until")
         self._gap_ended: int = saved.get("gap_ended", 0)  # end of the last gap in all reports
         self._due: list[int] = list(saved.get("due", ()))  # fragments, the longest due first
-        self._catch_up = CatchUp(len(sizes), saved.get("catch_up", {}))
+        self.catch_up = self._catch_up_type(len(sizes), saved.get("catch_up", {}))
         self._is_requested = False  # a last merge has fallen due since the last `Tick`
         exchanges = saved.get("exchanges", [{}] * len(sizes))
         self._exchanges = [_Exchange.from_saved(exchange) for exchange in exchanges]
@@ -286,7 +312,7 @@ class MergePolicy:
             "gap_ended": self._gap_ended,
             "paces": [[learner, *pace] for learner, pace in self._paces.items()],
             "due": list(self._due),
-            "catch_up": self._catch_up.saved(),
+            "catch_up": self.catch_up.saved(),
             "reached": [list(item) for item in self._reached.items()],
             "exchanges": [exchange.saved() for exchange in self._exchanges],
         }
@@ -299,10 +325,7 @@ class MergePolicy:
             case Report():
                 self._on_report(event)
             case LastMergeRequest(part=p):
-                self._exchanges[p].is_last = True
-                if self._exchanges[p].pulled is None and p not in self._due:
-                    self._due.append(p)
-                    self._is_requested = True
+                self._on_last_request(p)
             case Tick(fragments):
                 self._advance(fragments)
                 if self._reached and not self._awaits_first_reports():
@@ -316,11 +339,14 @@ class MergePolicy:
                 return [occasion]
             case LateAnswer():
                 self._on_late_answer(event)
-            case WeightsRequest(part=p, sender=learner):
-                self._catch_up.note_sent(learner, p, self._now)
+            case Behind(learner, p):
+                self.catch_up.note_behind(learner, p)
                 self._exchanges[p].forgive(learner)
-            case WeightsReceipt(part=p, sender=learner):
-                self._catch_up.note_received(learner, p, self._now)
+            case CaughtUp(learner, p):
+                self.catch_up.note_current(learner, p)
+            case Postpone(p, seconds):
+                steps = min(round(seconds / self.fastest_step_s()), APART_STEPS // 2)
+                self._exchanges[p].not_before = self._now + steps
             case Merged(step) if step > self._now:
                 self._now = step + 1
         return []
@@ -341,18 +367,12 @@ class MergePolicy:
     def needs_dense(self, fragment: int) -> bool:
         """Return whether a fragment's next merge must be dense, however slow the links are.
 
-        That holds for a last merge, and after so long an outage that the replicas may be apart. It
-        also holds while a learner is silent or too slow: each merge that it misses costs it a
-        fragment's exact weights.
+        That holds for a last merge, and after so long an outage that the replicas may be apart.
         """
         exchange = self._exchanges[fragment]
         unmerged_steps = self._now - (exchange.answered or self._now)  # unknown after a restart
         may_be_apart = unmerged_steps > max(APART_STEPS, self._overdue_after(exchange))
-        learners = self.learners()
-        is_silent = not all(map(self._is_reporting, learners))
-        misses = max((e.missed(m) for e in self._exchanges for m in learners), default=0)
-        is_too_slow = misses >= _STRAGGLER_MISSES or bool(self._catch_up.too_slow)
-        return exchange.is_last or may_be_apart or is_silent or is_too_slow
+        return exchange.is_last or may_be_apart
 
     def skips(self, learner: int, fragment: int) -> bool:
         """Return whether a slow learner is left out of a fragment's next update and pull.
@@ -368,7 +388,7 @@ class MergePolicy:
         learner = event.learner
         self._reached.pop(learner, None)
         self._connected.discard(learner)
-        self._catch_up.forget(learner)
+        self.catch_up.forget(learner)
         for exchange in self._exchanges:
             exchange.forgive(learner)
         if isinstance(event, Joined):
@@ -389,6 +409,12 @@ class MergePolicy:
         if report.interval is not None and report.progress is not None:
             limits = report.rate_percent, report.gain_percent_max
             self._paces[learner] = _Pace(report.interval, report.progress, *limits)
+
+    def _on_last_request(self, fragment: int) -> None:
+        self._exchanges[fragment].is_last = True
+        if self._exchanges[fragment].pulled is None and fragment not in self._due:
+            self._due.append(fragment)
+            self._is_requested = True
 
     def _advance(self, fragments: Container[int]) -> None:
         """Advance the global step by the new reports, and queue the fragments that fall due."""
@@ -451,26 +477,17 @@ class MergePolicy:
                 self._early_until = self._now + self._round_steps + self._jitter()
         return self._now <= self._early_until and len(self._reached) < len(self._connected)
 
-    def _held_fragments(self) -> set[int]:
-        """Return the fragments whose next pull waits until a learner has their exact weights."""
-        held = set()
-        for (learner, p), sent in self._catch_up.awaited().items():
+    def _ready_fragments(self) -> Iterator[int]:
+        """Yield the fragments that are due and may be pulled, the longest due first."""
+        for p in list(self._due):
             exchange = self._exchanges[p]
-            can_wait = self._now - (exchange.answered or sent) <= HELD_STEPS_MAX
-            if can_wait and self._is_reporting(learner) and not exchange.is_last:
-                held.add(p)
-        return held
+            is_postponed = self._now < exchange.not_before and not exchange.is_last
+            if exchange.pulled is None and not is_postponed:
+                yield p
 
     def _open_due(self, fragments: Container[int]) -> list[OpenPull]:
         pulls = []
-        held = self._held_fragments()
-        for p in [p for p in self._due if self._exchanges[p].pulled is None]:
-            # A pull without answers would take the only place until its timeout.
-            would_block = held and not any(self._can_answer(m, p) for m in self._reached)
-            if p in held or would_block:
-                continue
-            if held and self.open_fragments():
-                break
+        for p in self._ready_fragments():
             if not self._has_room_for(p, fragments):
                 break
             self._due.remove(p)
@@ -541,7 +558,7 @@ class MergePolicy:
         for learner in (m for m in exchange.asked if m not in answered):
             if not self._is_reporting(learner):
                 missing[learner] = Reason.SILENT if learner in self._connected else Reason.LEFT
-            elif has_quorum and exchange.missed(learner) >= _STRAGGLER_MISSES:
+            elif has_quorum and exchange.missed(learner) >= STRAGGLER_MISSES:
                 missing[learner] = Reason.STRAGGLER
             elif answered and self._is_behind(learner, seen):
                 missing[learner] = Reason.BEHIND
@@ -564,10 +581,10 @@ class MergePolicy:
         return [ClosePull(seen.fragment, exchange.pulled, tuple(exchange.asked), missing)]
 
     def _is_behind(self, learner: int, seen: AnswersSeen) -> bool:
-        return self._catch_up.lacks(learner, seen.fragment) and learner not in seen.begun
+        return self.catch_up.lacks(learner, seen.fragment) and learner not in seen.begun
 
     def _can_answer(self, learner: int, fragment: int) -> bool:
-        return self._is_reporting(learner) and not self._catch_up.lacks(learner, fragment)
+        return self._is_reporting(learner) and not self.catch_up.lacks(learner, fragment)
 
     def _timeouts(self, exchange: _Exchange) -> tuple[float, float]:
         """Return two timeouts, in steps since a pull: for an answer to begin, and to complete."""
@@ -596,7 +613,7 @@ class MergePolicy:
         if answered:
             exchange.answered = exchange.pulled
         exchange.pulled = None
-        self._catch_up.note_merge(read.fragment, [m for m in answered if m not in read.outdated])
+        self.catch_up.note_merge(read.fragment, [m for m in answered if m not in read.outdated])
         exchange.previous_duration = exchange.age_at_newest
         has_timed_out = exchange.age_at_half is None
         if self._rule.has_data_weights:  # a silent learner must not lengthen later waits
@@ -609,20 +626,18 @@ class MergePolicy:
                 exchange.forgive(learner)
             elif missed or learner in exchange.asked:
                 exchange.misses[str(learner)] = missed + 1
-                if missed < _STRAGGLER_MISSES and learner in read.begun:
+                if missed < STRAGGLER_MISSES and learner in read.begun:
                     self._mark_straggler(learner, read.fragment)
 
     def _on_late_answer(self, late: LateAnswer) -> None:
         if self._now - late.step <= self._round_steps + self._jitter():
             self._exchanges[late.fragment].forgive(late.learner)
-        if (late.learner, late.fragment) not in self._catch_up.awaited():
-            self._catch_up.note_current(late.learner, late.fragment)
 
     def _mark_straggler(self, learner: int, fragment: int) -> None:
         """Stop waiting for a slow learner on all fragments of at least half this one's size."""
         for size, exchange in zip(self._sizes, self._exchanges, strict=True):
             if 2 * size >= self._sizes[fragment]:
-                exchange.misses[str(learner)] = max(exchange.missed(learner), _STRAGGLER_MISSES)
+                exchange.misses[str(learner)] = max(exchange.missed(learner), STRAGGLER_MISSES)
 
     def _overdue_after(self, exchange: _Exchange) -> int:
         usual_steps = max(exchange.usual_steps, _JITTER_STEPS)  # jitter alone is never unusual

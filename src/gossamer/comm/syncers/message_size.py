@@ -6,6 +6,10 @@ that time. Their rank is at most what the slowest process can compute in it.
 
 A syncer's first merges are partial on any link, as a dense one could hold an unmeasured link for
 hundreds of steps.
+
+A learner that is away has to fetch the updates of that time later. So its link still limits their
+size and their pace, for as long as the update log reaches back. While it catches up, new updates
+take only a quarter of that link.
 """
 
 from __future__ import annotations
@@ -17,9 +21,9 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import median_low
 from typing import Any, NamedTuple
 
-from gossamer.codec.partial import DENSE, RANK_MAX, PartialFormat, format_for
+from gossamer.codec.partial import DENSE, RANK_MAX, PartialCodec, PartialFormat, format_for
 from gossamer.comm.syncers.letters import LetterContext
-from gossamer.comm.syncers.merge_policy import MergePolicy
+from gossamer.comm.syncers.merge_policy import MergePolicy, Postpone
 from gossamer.comm.syncers.messages import Capacity, Pull, read_all
 from gossamer.comm.syncers.partial_merge import tiles_in
 from gossamer.mixing.fragments import Fragment
@@ -36,6 +40,9 @@ _RANK_LEAST = 8  # for less, the interval grows
 _FIXED_RANKS = 16  # a partial merge's passes over memory take as long as this much more rank
 _TIMES_KEPT = 5
 _FORGETTING = 0.98  # in each dense merge, so that processes which were slow are tried again
+_CATCH_UP_SHARE = 1 / 4  # of a link, that new updates take while the missed ones travel
+_LOGGED_MERGES = 20  # so many dense updates are as large as a snapshot
+_PACED_INTERVALS_MAX = 4  # a link that needs longer for the smallest updates cannot follow them
 
 
 class Budget(NamedTuple):
@@ -43,6 +50,17 @@ class Budget(NamedTuple):
 
     size: float
     rank: int
+
+
+def _target_s(wanted_steps: int, step_s: float) -> float:
+    return max(max(_TARGET_STEPS, wanted_steps) * step_s, _TARGET_S_LEAST)
+
+
+def _size_of(part: Fragment, form: PartialFormat | None) -> float:
+    """Return the size of a fragment's payloads, as a share of a dense one."""
+    if form is None:
+        return 1.0
+    return PartialCodec(tiles_in(part), form).num_bytes / DENSE.num_bytes(part.numel)
 
 
 def budget_for(*, wanted_steps: int, step_s: float, dense_s: float, rank_s: float) -> Budget:
@@ -54,7 +72,7 @@ def budget_for(*, wanted_steps: int, step_s: float, dense_s: float, rank_s: floa
         rank_s: the slowest process's `time_of_a_rank`; 0 if it is unknown.
     """
     computing_s = rank_s * (_FIXED_RANKS + _RANK_LEAST) / _BUSY_SHARE
-    target_s = max(max(_TARGET_STEPS, wanted_steps) * step_s, _TARGET_S_LEAST, computing_s)
+    target_s = max(_target_s(wanted_steps, step_s), computing_s)
     rank = round(_BUSY_SHARE * target_s / rank_s) - _FIXED_RANKS if rank_s else RANK_MAX
     return Budget(target_s / max(dense_s, target_s), min(rank, RANK_MAX))
 
@@ -87,6 +105,8 @@ class _Measured:
         rank_s: the slowest process's `time_of_a_rank` for the whole model, in recent merges.
         swept: the share of each fragment's sweep that is done.
         formats: that of each fragment's newest pull, if it is partial.
+        last_seen: the time of a dense merge on each learner's link, and the global step, when it
+            last took part.
     """
 
     has_merged: bool = False
@@ -94,6 +114,7 @@ class _Measured:
     rank_s: list[float] = field(default_factory=lambda: [0.0] * _TIMES_KEPT)
     swept: dict[str, float] = field(default_factory=dict)
     formats: dict[str, list[int]] = field(default_factory=dict)
+    last_seen: dict[str, list[float]] = field(default_factory=dict)
 
 
 class MessageSizes:
@@ -120,6 +141,23 @@ class MessageSizes:
         num_bytes = DENSE.num_bytes(self._numel) * self._ctx.rules.size_scale
         return max((num_bytes / rate for rate in rates if rate), default=0.0)
 
+    def _lagging_dense_s(self, policy: MergePolicy, step: int) -> float:
+        """Return `_dense_s` for the learners that are away or behind, and note the others'."""
+        last_seen = self._measured.last_seen
+        reporting = policy.reporting()
+        catching_up = policy.catch_up.learners().union(self._ctx.fetching())
+        for learner in reporting:
+            if learner not in catching_up or not last_seen.get(str(learner), [0])[0]:
+                last_seen[str(learner)] = [self._dense_s([learner]), step]
+        times_s = [0.0]
+        for name, (dense_s, seen_step) in last_seen.items():
+            away_s = (step - seen_step) * policy.fastest_step_s()
+            if int(name) in catching_up:
+                times_s.append(dense_s / _CATCH_UP_SHARE)
+            elif int(name) not in reporting and away_s < _LOGGED_MERGES * dense_s:
+                times_s.append(dense_s)
+        return max(times_s)
+
     def _capacities(self, learners: Sequence[int]) -> list[list[int]]:
         known = self._measured.capacities
         for message in read_all(self._ctx, Capacity):
@@ -132,11 +170,20 @@ class MessageSizes:
         return PartialFormat(*numbers) if numbers else None
 
     def sized(self, pull: Pull, part: Fragment, policy: MergePolicy) -> Pull:
-        """Return a new pull with its format, and the links' time."""
+        """Return a new pull with its format, and the links' time; postpone the next if need be."""
         measured = self._measured
         key = str(part.index)
         dense_s = self._dense_s(policy.reporting())
-        form = None if policy.needs_dense(part.index) else self._fitting(part, policy, dense_s)
+        lagging_s = 0.0
+        if self._ctx.rules.logs_updates:
+            lagging_s = self._lagging_dense_s(policy, pull.step)
+        form = None
+        if not policy.needs_dense(part.index):
+            form = self._fitting(part, policy, max(dense_s, lagging_s))
+        if lagging_s:  # no answer comes over that link, which would set the pace
+            target_s = _target_s(policy.wanted_interval(), policy.fastest_step_s())
+            seconds = min(_size_of(part, form) * lagging_s, _PACED_INTERVALS_MAX * target_s)
+            policy.handle(Postpone(part.index, seconds))
         if form is not None:
             index = round(measured.swept.get(key, 0) * form.num_slices) % form.num_slices
             form = form._replace(slice_index=index)

@@ -353,29 +353,33 @@ class TokensTotal(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class WeightsRequest(Message):
-    """A learner's request for a fragment's full weights, as it cannot apply a `StepUpdate`.
+    """A learner's request for a fragment's weights, as it cannot apply a `StepUpdate`.
 
     `step` is the learner's local step.
     """
 
     kind = "lacks"
     update_step: int
+    held: tuple[int, ...] = ()  # see `GlobalWeights.held`
 
 
+@dataclass(frozen=True, kw_only=True)
 class ExactUpdate(Update):
-    """A syncer's reply to a `WeightsRequest`: a fragment's uncompressed global weights.
+    """A syncer's reply to a `WeightsRequest`: a fragment's missed updates, or a snapshot.
 
     It has a kind of its own, so that no later `StepUpdate` replaces it in transit.
     """
 
     kind = "exact"
-    is_exact = True
+    replay: tuple[int, ...] = ()  # see `GlobalWeights.reply`
 
 
+@dataclass(frozen=True, kw_only=True)
 class WeightsReceipt(Message):
     """A learner's word, at its local `step`, that a fragment's `ExactUpdate` has arrived."""
 
     kind = "receipt"
+    version: int | None = None  # that the learner has with it
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -383,18 +387,20 @@ class RestoreRequest(Message):
     """A request for a learner's copy of the global weights, from a syncer that has lost merges."""
 
     kind = "restore"
+    minimum = LOST
     fragment: int
+    held: tuple[int, ...] = ()  # see `GlobalWeights.held`
 
 
 @dataclass(frozen=True, kw_only=True)
 class RestoredWeights(Message):
-    """A learner's reply to the `RestoreRequest` of `step`: uncompressed global weights."""
+    """A learner's reply to the `RestoreRequest` of `step`: missed updates, or a snapshot."""
 
     kind = "received"
     traffic = PAYLOAD
-    is_exact = True
     version: int
     total_tokens: int  # in its newest `TokensTotal`
+    replay: tuple[int, ...] = ()  # see `GlobalWeights.reply`
 
 
 # ----------------------------------------------------------------- syncers that divide the learners
@@ -461,16 +467,19 @@ class Fetch(Message):
 
     kind = "fetch"
     min_version: int
+    held: tuple[int, ...] = ()  # see `GlobalWeights.held`
 
 
 @dataclass(frozen=True, kw_only=True)
 class Weights(Message):
-    """A peer's reply to the `Fetch` of `step`: a fragment's uncompressed weights."""
+    """A peer's reply to the `Fetch` of `step`: a fragment's missed updates, or a snapshot."""
 
     kind = "weights"
     traffic = PAYLOAD
     minimum = LOST
     version: int
+    num_bytes: int = 0  # of the payload that a `NoWeights` would have had
+    replay: tuple[int, ...] = ()  # see `GlobalWeights.reply`
 
 
 class NoWeights(Weights):
@@ -481,10 +490,11 @@ class NoWeights(Weights):
 
 
 @dataclass(frozen=True, kw_only=True)
-class FetchMetadata(Fetch):
+class FetchMetadata(Message):
     """A request for a peer's `Metadata`: the parameter layout, or state other than weights."""
 
     kind = "fetch_metadata"
+    min_version: int
     generation: int | None = None  # asks only for what a learner of this generation has sent
 
 
@@ -533,7 +543,7 @@ class Done(Message):
 
 
 class HasFinalModel(Message):
-    """A receipt from a site that came late: it has fetched the run's final model.
+    """A receipt from a site that came late: it has fetched the final model, or will not.
 
     `step` is that of the `Remainder` message which belongs to that model.
     """

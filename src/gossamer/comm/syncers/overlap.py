@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossamer.comm.syncers import merge_policy
+from gossamer.comm.syncers.downlink import SentReply
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.merge_policy import ClosePull, MergePolicy, OpenPull
 from gossamer.comm.syncers.message_size import MessageSizes
@@ -20,7 +21,6 @@ from gossamer.comm.syncers.messages import (
     LastMergeRequest,
     Pull,
     WeightsReceipt,
-    WeightsRequest,
     read_all,
     send,
 )
@@ -76,13 +76,19 @@ class OverlappedPulls:
                     return pulled
             await self.reports.wait()
 
-    def follow_weights(self, served: Sequence[WeightsRequest]) -> None:
-        """Tell the policy which exact weights have arrived, and which are newly on their way."""
+    def follow_weights(self, replies: Sequence[SentReply]) -> None:
+        """Tell the policy who has caught up, and who is behind, as these new replies show."""
+        logs_updates = self.ctx.rules.logs_updates
         for receipt in read_all(self.ctx, WeightsReceipt):
-            if receipt.part < len(self.fragments):
-                self.policy.handle(receipt)
-        for request in served:
-            self.policy.handle(request)
+            if receipt.part >= len(self.fragments):
+                continue
+            is_newest = receipt.version == self.shards.version(self.fragments[receipt.part])
+            if is_newest or not logs_updates:
+                self.policy.handle(merge_policy.CaughtUp(receipt.sender, receipt.part))
+        for learner, p, is_short in replies:
+            # Merges wait for the last few updates, or a learner would never draw level.
+            event = merge_policy.CaughtUp if is_short else merge_policy.Behind
+            self.policy.handle(event(learner, p))
 
     def _pull_due(self) -> None:
         ctx = self.ctx

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from gossamer.codec.partial import PartialFormat
@@ -254,16 +255,16 @@ class Reports:
     def _needed(self) -> int:
         return max(1, min(self._minimum, len(self._connected)))
 
-    async def restore(self, learner: int, step: int, part: int, answer: _Reader[M]) -> list[M]:
+    async def restore(self, learner: int, request: RestoreRequest, answer: _Reader[M]) -> list[M]:
         """Request a learner's copy of a fragment's global weights, and wait for the reply.
 
         Return a list of the replies in time. If that learner is lost, another is asked.
         """
         if self._ctx.rules.syncers_catch_up:
             # Fragments are pulled at one step and close in any order, but only newer steps count.
-            step = max(step, self._restore_step + 1)
-            self._restore_step = step
-        return await self._ask((learner,), RestoreRequest(step=step, fragment=part), answer)
+            self._restore_step = max(request.step, self._restore_step + 1)
+            request = replace(request, step=self._restore_step)
+        return await self._ask((learner,), request, answer)
 
     async def pull(
         self, learners: Iterable[int], step: int, part: int, answer: _Reader[M]

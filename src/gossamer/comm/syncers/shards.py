@@ -182,11 +182,6 @@ class ByFragment:
         """
         return False
 
-    async def received(self, learner: int, part: Fragment) -> RestoredWeights | None:
-        """Read a learner's reply to a `RestoreRequest`: its copy of the global weights, or None."""
-        weights = read(self._ctx, RestoredWeights, learner, part.index)
-        return await decode(self._ctx, weights, self._like(part))
-
     def restore(self, part: Fragment, received: RestoredWeights) -> None:
         """Replace a fragment's global weights by a learner's copy if newer; zero its momentum."""
         state = self._state

@@ -31,18 +31,21 @@ from gossamer.comm.syncers.block_merge import (
 from gossamer.comm.syncers.buffer_merges import merge_buffers
 from gossamer.comm.syncers.codec_costs import spend_on
 from gossamer.comm.syncers.downlink import KEPT_ERROR, UpdateSender
+from gossamer.comm.syncers.former_merge_policy import FormerMergePolicy
 from gossamer.comm.syncers.former_outer_step import FormerOuterStep
 from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.merge_policy import MergePolicy
 from gossamer.comm.syncers.message_size import MessageSizes, may_be_partial
-from gossamer.comm.syncers.messages import Answer
+from gossamer.comm.syncers.messages import Answer, RestoredWeights, RestoreRequest, read
 from gossamer.comm.syncers.outer_step import FixedOuterStep, IntervalOuterStep, MergeKind, OuterStep
 from gossamer.comm.syncers.overlap import OverlappedPulls
 from gossamer.comm.syncers.precision import answer_widths, codec_of_payload
+from gossamer.comm.syncers.recovery import CATCHING_UP
 from gossamer.comm.syncers.reports import Pulled, Reports, warn_of_restoring
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import ByFragment, ByLearner
 from gossamer.comm.syncers.token_budget import Tally, budget_of
+from gossamer.comm.transfers import announced
 from gossamer.migrations.releases import is_before
 from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment
@@ -166,16 +169,17 @@ class SyncerFragments:
         self._pulls = None  # under the paper's rule
         if rule.due_steps is None:
             sizes = [round(part.numel * ctx.rules.size_scale) for part in fragments]
-            policy = MergePolicy(rule, sizes, saved, ctx.rules, answer_widths(ctx.encoding))
+            kind = MergePolicy if ctx.rules.logs_updates else FormerMergePolicy
+            policy = kind(rule, sizes, saved, ctx.rules, answer_widths(ctx.encoding))
             self._pulls = OverlappedPulls(
                 ctx, policy, self._reports, self.shards, fragments, self._sizes
             )
 
     async def _meanwhile(self) -> None:
         await self.shards.serve()
-        requests = await self._updates.serve()
+        replies = await self._updates.serve()
         if self._pulls and self._sizes:
-            self._pulls.follow_weights(requests)
+            self._pulls.follow_weights(replies)
         if self._rule.in_step:
             self._reports.warn_if_ahead(self._state.step, self._rule.schedule.period)
         if self._tally is not None:
@@ -210,6 +214,10 @@ class SyncerFragments:
             if is_outdated and not await self._restore(part, pulled.answers):
                 state.step = pulled.step
                 continue
+            if is_outdated and self._would_leave_out(pulled):
+                state.step = pulled.step
+                await self._send_update(part, pulled.step)
+                continue
             version = int(state.versions[part.index])
             catches_up = self._rule.in_step and self._ctx.rules.syncers_catch_up
             if catches_up and version >= pulled.step:
@@ -221,6 +229,15 @@ class SyncerFragments:
             state.step = max(pulled.step, version + 1)
             make_room(state, pulled.learners)
             return pulled
+
+    def _would_leave_out(self, pulled: Pulled) -> bool:
+        """Return whether a learner lacks the last update of this syncer's previous process.
+
+        The merge should wait for it, or all its steps of the outage would be too old afterwards.
+        """
+        if not (self._pulls and self._ctx.rules.logs_updates):
+            return False
+        return any(self._is_behind(answer, pulled.part) for answer in pulled.answers)
 
     async def _pull_quorum(self) -> Pulled:
         """Follow progress reports until a fragment is due; request it from punctual learners."""
@@ -243,9 +260,25 @@ class SyncerFragments:
         """
         if not answers or self.shards.awaits_copy(part):
             return False
-        ahead = max(answers, key=lambda answer: answer.version)
-        take = partial(self.shards.received, part=part)
-        replies = await self._reports.restore(ahead.sender, ahead.step, part.index, take)
+        ahead = max(answers, key=self._suitability)
+        weights = self._updates.weights
+        request = RestoreRequest(
+            step=ahead.step, fragment=part.index, held=await weights.held(part)
+        )
+
+        async def take(learner: int) -> RestoredWeights | None:
+            reply = read(self._ctx, RestoredWeights, learner, part.index)
+            if reply is None:
+                return None
+            transfer.advance(reply.payload.nbytes)
+            values = await weights.weights_in(part, reply)
+            if values is None:  # a reply without news, so that the wait ends
+                return replace(reply, version=LOST)
+            return replace(reply, payload=values)
+
+        with announced(self._ctx, CATCHING_UP, weights.num_bytes(part)) as transfer:
+            replies = await self._reports.restore(ahead.sender, request, take)
+        replies = [reply for reply in replies if reply.version != LOST]
         if not replies:
             return False
         received = max(replies, key=lambda weights: weights.version)
@@ -260,6 +293,11 @@ class SyncerFragments:
         # In place of a learner that has gone, one with older values may have answered.
         is_newest = self.shards.version(part) >= ahead.version
         return is_newest or not self._ctx.rules.restores_any_merge
+
+    def _suitability(self, answer: Answer) -> tuple[int, int]:
+        """Rank a learner as the source of lost weights: by its version, and then by its link."""
+        rate = self._ctx.link_rate(answer.sender) if self._ctx.rules.logs_updates else 0
+        return answer.version, rate
 
     async def outer_gradients(self, pulled: Pulled) -> list[Answer]:
         """Return the learners' answers that can be merged, with payloads prepared for `merge`.
@@ -464,6 +502,10 @@ class SyncerFragments:
         payload = await self._updates.payload(part)
         learners = self.shards.learners()
         make_room(state, learners)
+        fetching = self._ctx.fetching()
+        policy = self._pulls.policy if self._pulls and not self._rule.beside else None
         for learner in learners:
-            if self._rule.beside or not (self._pulls and self._pulls.policy.skips(learner, p)):
-                self._updates.post(learner, p, payload, step)
+            if learner in fetching or (policy and policy.skips(learner, p)):
+                continue
+            lacks = policy and self._ctx.rules.logs_updates and policy.catch_up.lacks(learner, p)
+            self._updates.post(learner, p, None if lacks else payload, step)

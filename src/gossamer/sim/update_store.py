@@ -1,0 +1,45 @@
+"""The part of a simulated disk that holds a process's update log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from torch import Tensor
+
+from gossamer.comm.syncers.update_log import LogEntry
+from gossamer.mixing.costs import DISK_BYTE_S
+
+
+@dataclass
+class SimUpdateStore:
+    """A `LogStore` in memory, whose writes keep the disk busy; a busy one takes no snapshot.
+
+    Args:
+        size_scale: the size of the model that the run is timed as, over the trained one's.
+    """
+
+    now_s: Callable[[], float]
+    size_scale: float
+    busy_until_s: float = 0.0
+    contents: dict[str, Tensor] = field(default_factory=dict)  # by the entries' names
+
+    def entries(self) -> list[LogEntry]:
+        return list(map(LogEntry.named, self.contents))
+
+    def accepts(self, entry: LogEntry) -> bool:
+        backlog_s = self.busy_until_s - self.now_s()
+        return bool(entry.num_updates) or backlog_s < self._write_s(entry) / 2
+
+    def _write_s(self, entry: LogEntry) -> float:
+        return entry.num_bytes * self.size_scale * DISK_BYTE_S
+
+    def write(self, entry: LogEntry, content: Tensor) -> None:
+        self.busy_until_s = max(self.busy_until_s, self.now_s()) + self._write_s(entry)
+        self.contents[entry.name] = content
+
+    def read(self, entry: LogEntry) -> Tensor | None:
+        return self.contents.get(entry.name)
+
+    def remove(self, entry: LogEntry) -> None:
+        self.contents.pop(entry.name, None)
