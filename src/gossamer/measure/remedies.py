@@ -81,7 +81,11 @@ _REMEDIES: dict[Kind, tuple[_Remedy, ...]] = {
         ),
         _FEWER_PARAMETERS,
     ),
-    "weight_transfers": (_Remedy("use faster links"), _FEWER_PARAMETERS),
+    "weight_transfers": (
+        _Remedy("give all sites the same seed if their first weights differ"),
+        _Remedy("use faster links"),
+        _FEWER_PARAMETERS,
+    ),
     "busy_syncer": (
         _Remedy("give it up to {cores} free cores"),
         _Remedy("divide the model among more syncers (a new run with --spread-syncers)"),
