@@ -796,13 +796,14 @@ class WorkerProcess(Process, Worker):
                 done.add_note(f"saved in {self.root}; {resuming_command()} rejoins the run")
             raise done
         await self.measurements.pass_boundary(ctx, index)
-        if index < ctx.num_rounds and await self.early_end.is_last_boundary(
-            self.member, ctx, index
-        ):
-            await self._end_early(ctx, state)
+        has_rounds_left = index < ctx.num_rounds
+        if has_rounds_left and await self.early_end.is_last_boundary(self.member, ctx, index):
+            await self._end_early(state)
 
-    async def _end_early(self, ctx: WorkerContext, state: MethodState) -> None:
+    async def _end_early(self, state: MethodState) -> None:
         """Make the completed round the method's last, and save and evaluate it as such."""
+        ctx = self._ctx  # the method's own: with a tape, a boundary gets only a copy
+        assert ctx is not None
         index = state.rounds_completed
         is_saved = not index or self._checkpointer.is_due(ctx, index)
         ctx.num_rounds = index
