@@ -1,7 +1,8 @@
-"""TRL's GRPO or RLOO Trainer with a tiny model; as a script, the program of an attached site."""
+"""TRL's Trainers with rollouts, for a tiny model; as a script, the program of an attached site."""
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import json
 import os
@@ -15,10 +16,23 @@ import torch
 import trl
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model
-from tokenizers import Tokenizer, models
+from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
 
 RATE, GROUP = 1e-3, 4
+SETTINGS = {
+    "num_train_epochs": 1,
+    "per_device_train_batch_size": 4,
+    "use_cpu": True,
+    "max_completion_length": 1,
+    "learning_rate": RATE,
+    "bf16": False,
+    "gradient_checkpointing": False,
+    "report_to": [],
+    "save_strategy": "no",
+    "disable_tqdm": True,
+    "logging_steps": 1,
+}
 
 
 def save_model(folder: Path) -> None:
@@ -81,20 +95,7 @@ def make_trainer(
             )
             return loss
 
-    settings = {
-        "num_train_epochs": 1,
-        "per_device_train_batch_size": 4,
-        "num_generations": GROUP,
-        "use_cpu": True,
-        "max_completion_length": 1,
-        "learning_rate": RATE,
-        "bf16": False,
-        "gradient_checkpointing": False,
-        "report_to": [],
-        "save_strategy": "no",
-        "disable_tqdm": True,
-        "logging_steps": 1,
-    }
+    settings = SETTINGS | {"num_generations": GROUP}
     arguments = getattr(trl, f"{kind}Config")(str(folder / "out"), **settings | options)
     model = GPT2LMHeadModel.from_pretrained(folder / "model")
     if has_lora:  # TRL copies a given adapter as the reference
@@ -103,6 +104,36 @@ def make_trainer(
     data = Dataset.from_dict({"prompt": list(map(str, range(prompts)))})
     data = data.to_iterable_dataset(4) if is_stream else data
     trainer = Noting(model, reward, arguments, data, callbacks=callbacks)
+    return trainer
+
+
+def make_distiller(folder, worker, *, kind, is_stream=False, callbacks, on_batch, **options):
+    """Return a Trainer with a teacher and 16 prompts, whose `trained` has each batch's prompts."""
+    module = trl
+    if not hasattr(trl, f"{kind}Trainer"):
+        module = importlib.import_module(f"trl.experimental.{kind.lower()}")
+
+    class Noting(getattr(module, f"{kind}Trainer")):
+        def compute_loss(self, model, inputs, **named):
+            on_batch(self)
+            self.trained.append(inputs.get("prompt_ids", inputs.get("input_ids"))[:, 0].tolist())
+            return super().compute_loss(model, inputs, **named)
+
+    rows = [{"prompt": str(n), "completion": ".", "privileged_context": "7"} for n in range(16)]
+    data = Dataset.from_list(rows)
+    tokenizer = PreTrainedTokenizerFast.from_pretrained(folder / "model")
+    if kind == "GOLD":  # which accepts no other
+        tokenizer.backend_tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    teacher = GPT2LMHeadModel(GPT2Config.from_pretrained(folder / "model"))
+    trainer = Noting(
+        model=GPT2LMHeadModel.from_pretrained(folder / "model"),
+        args=getattr(module, f"{kind}Config")(str(folder / "out"), **SETTINGS | options),
+        train_dataset=data.to_iterable_dataset(4) if is_stream else data,
+        processing_class=tokenizer,
+        callbacks=callbacks,
+        **({} if kind == "SDFT" else {"teacher_model": teacher}),
+    )
+    trainer.trained = []
     return trainer
 
 

@@ -1,4 +1,4 @@
-"""TRL's GRPO and RLOO Trainers, which train on completions that they generate.
+"""TRL's Trainers that train on completions which they generate, as in GRPO or distillation.
 
 A *rollout* is a group of completions for each prompt of a batch, and serves several of the
 Trainer's batches. The run divides the prompts, and one of its steps is the fewest optimizer steps
@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from fractions import Fraction
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.utils.data import IterableDataset
 
@@ -20,28 +20,39 @@ from gossamer.cluster.join.loaders import PreparedLoader, SiteLoader
 from gossamer.cluster.join.loaders.batch_division import Lowered
 from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
-from gossamer.integrations.hugging_face_batch import set_arguments
+from gossamer.integrations.hugging_face_batch import count_whole_batch, set_arguments
 from gossamer.migrations.releases import Release
 from gossamer.utils.private import set_private
 
 _ROLL_OUT = "_generate_and_score_completions"
-_SIZES = ("generation_batch_size", "steps_per_generation")
-_OF_TRAINER = ("num_generations", "num_iterations", _ROLL_OUT)
+_OF_BUFFER = ("_buffered_inputs", "_step")
 _TOKENS = "num_items_in_batch"  # of a rollout's completions, by which GRPO divides its loss
 _OF_PROCESSES = ("num_workers", "persistent_workers", "prefetch_factor", "multiprocessing_context")
 
 
+class _Sizes(NamedTuple):
+    """A rollout's prompts, the completions for each, and the Trainer's batches that it serves."""
+
+    prompts: int
+    group: int
+    uses: int
+
+
 def has_rollouts(trainer: Any) -> bool:
-    """Return whether a Trainer has the arguments and the rollouts of TRL's GRPO or RLOO.
+    """Return whether a Trainer takes its batches from a buffer of completions, as TRL's do.
 
     Its class does not tell, as Unsloth builds another from TRL's source.
     """
-    has_sizes = all(hasattr(trainer.args, name) for name in _SIZES)
-    return has_sizes and all(hasattr(trainer, name) for name in _OF_TRAINER)
+    if isinstance(trainer.train_dataset, IterableDataset) and not hasattr(trainer, _ROLL_OUT):
+        return False  # TRL's experimental Trainers repeat no stream
+    return all(hasattr(trainer, name) for name in _OF_BUFFER)
 
 
 def ordered_since(trainer: Any) -> Release:
     """Return the first release whose runs divide the prompts of a Trainer that `has_rollouts`."""
+    is_like_grpo = hasattr(trainer, _ROLL_OUT) and hasattr(trainer, "num_iterations")
+    if not is_like_grpo:
+        return "0.10.0"
     return "0.6.0" if _is_of_trl(_rollout_class(trainer)) else "0.9.0"
 
 
@@ -66,49 +77,51 @@ def prepare_rollouts(part: TrainerRun, trainer: Any, plain: Any, *, by_epochs: b
     data = getattr(plain, "dataset", plain)
     sampler = getattr(plain, "sampler", plain)
     is_stream = isinstance(data, IterableDataset)
-    uses = trainer.num_iterations * args.steps_per_generation
-    batches = math.lcm(uses, args.gradient_accumulation_steps)  # in a step of the run
-    rollouts = batches // uses
-    steps = batches // args.gradient_accumulation_steps
     order = type(trainer).get_train_dataloader if is_stream else type(sampler)
     if not (_is_of_trl(order) or order is _rollout_class(trainer).get_train_dataloader):
         return part.data.prepare(plain, obstacle=f"{order.__qualname__} orders the prompts")
+    if is_stream:  # the loader's own stream repeats the prompts already, as this sampler would
+        sampler = _rollout_class(trainer)._get_train_sampler(trainer, ())
+        data = trainer.train_dataset
+        data = data.shuffle(seed=args.seed) if sampler.shuffle else data
+    sizes = _Sizes(sampler.batch_size, sampler.mini_repeat_count, sampler.repeat_count)
+    batches = math.lcm(sizes.uses, args.gradient_accumulation_steps)  # in a step of the run
+    rollouts = batches // sizes.uses
+    steps = batches // args.gradient_accumulation_steps
     if part.given_steps and steps > 1:
         return part.data.prepare(plain, obstacle="--rounds is given and steps share a rollout")
-    if is_stream:  # the loader's own stream repeats the prompts already
-        data = trainer.train_dataset
-        data = data.shuffle(seed=args.seed) if trainer.shuffle_dataset else data
 
     def prompt_loader() -> SiteLoader:
         return SiteLoader(
             data,
-            args.generation_batch_size // trainer.num_generations,
+            sizes.prompts,
             shuffle=not is_stream and sampler.shuffle,
             collate_fn=list,
             **{name: getattr(plain, name) for name in _OF_PROCESSES},
         )
 
     if part.data.divides_batch(prompt_loader(), by_epochs=by_epochs):
-        _divide_rollouts(part, trainer)
+        sizes = _divide_rollouts(part, trainer, sizes)
     prompts = part.data.prepare(prompt_loader(), rollouts, optimizer_steps=steps)
-    part.data.division.could_shrink = args.generation_batch_size > trainer.num_generations
-    return prompts and _RolloutLoader(part, trainer, plain, prompts)
+    part.data.division.could_shrink = sizes.prompts > 1
+    return prompts and _RolloutLoader(part, trainer, plain, prompts, sizes)
 
 
-def _divide_rollouts(part: TrainerRun, trainer: Any) -> None:
+def _divide_rollouts(part: TrainerRun, trainer: Any, sizes: _Sizes) -> _Sizes:
     """Lower the accumulation and the rollout's size alike, so that steps stay as on-policy.
 
     A rollout must consist of whole groups of completions, and of whole batches.
     """
     args = trainer.args
     division = part.data.division
-    group = trainer.num_generations
+    group = sizes.group
     accumulate = args.gradient_accumulation_steps
     micro_batch = args.per_device_train_batch_size
-    rollout = Fraction(args.generation_batch_size)
+    rollout = Fraction(sizes.prompts * group)
+    batches = rollout // (micro_batch * trainer.accelerator.num_processes)
 
     def fits(count: int) -> bool:
-        has_whole_batches: bool = args.steps_per_generation * count % accumulate == 0
+        has_whole_batches: bool = batches * count % accumulate == 0
         return has_whole_batches and rollout * count / accumulate % group == 0
 
     fewest = division.share_of_accumulation(accumulate)
@@ -121,48 +134,48 @@ def _divide_rollouts(part: TrainerRun, trainer: Any) -> None:
         site_micro_batch = next(n for n in smaller if site_rollout * n / micro_batch % group == 0)
         site_rollout = site_rollout * site_micro_batch / micro_batch
         division.micro_batch = Lowered(int(rollout / group), int(site_rollout / group))
-    sizes = {
+    arguments = {
         "per_device_train_batch_size": site_micro_batch,
         "gradient_accumulation_steps": site_accumulate,
-        "steps_per_generation": args.steps_per_generation * site_accumulate // accumulate,
-        "generation_batch_size": int(site_rollout),
     }
-    set_arguments(part, trainer, sizes)
+    if hasattr(args, "steps_per_generation"):
+        arguments["steps_per_generation"] = batches * site_accumulate // accumulate
+    if hasattr(args, "generation_batch_size"):  # Trainers differ in what it counts
+        share = site_rollout / rollout
+        arguments["generation_batch_size"] = math.ceil(args.generation_batch_size * share)
+    set_arguments(part, trainer, arguments)
+    return _Sizes(site_rollout // group, group, sizes.uses * site_accumulate // accumulate)
 
 
 @dataclass
 class _RolloutLoader:
-    """Yields this rank's rows of each rollout for each of its `uses`, as TRL's loader does."""
+    """Yields this rank's rows of each rollout for each of its uses, as TRL's loader does."""
 
     part: TrainerRun
     trainer: Any
     plain: Any
     prompts: PreparedLoader
-
-    @property
-    def uses(self) -> int:
-        count: int = self.trainer.num_iterations * self.trainer.args.steps_per_generation
-        return count
+    sizes: _Sizes
 
     @property
     def dataset(self) -> Any:
         return self.plain.dataset
 
     def __len__(self) -> int:
-        return len(self.prompts) * self.uses
+        return len(self.prompts) * self.sizes.uses
 
     def __iter__(self) -> Iterator[Any]:
         trainer = self.trainer
-        size = trainer.args.generation_batch_size // trainer.accelerator.num_processes
+        size = self.sizes.prompts * self.sizes.group // trainer.accelerator.num_processes
         first = trainer.accelerator.process_index * size  # a group may span ranks
-        numbers = [row // trainer.num_generations for row in range(first, first + size)]
+        numbers = [row // self.sizes.group for row in range(first, first + size)]
         # TRL picks from its buffer by this count. A callback may have ended a pass in mid-rollout.
         set_private(trainer, "_step", 0)
         self.part.data.uncounted = 0
         for prompts in self.prompts:
             # TRL needs full batches, so an epoch's last one may have a prompt in two groups.
             rows = [copy.deepcopy(prompts[number % len(prompts)]) for number in numbers]
-            yield from [self.plain.collate_fn(rows)] * self.uses
+            yield from [self.plain.collate_fn(rows)] * self.sizes.uses
 
 
 def follow_rollouts(part: TrainerRun, trainer: Any) -> None:
@@ -195,16 +208,21 @@ def follow_rollouts(part: TrainerRun, trainer: Any) -> None:
         set_private(trainer, "_last_loaded_step", -1)
         return result
 
-    part.expect_sparse_rewards()
     handler = trainer.callback_handler
-    part.hooks.enter_context(wrapped(part, "count_step", _count_step))
+    if hasattr(trainer, "reward_funcs"):
+        part.expect_sparse_rewards()
+        part.hooks.enter_context(wrapped(part, "count_step", _count_step))
     part.hooks.enter_context(wrapped(trainer, "training_step", _training_step))
-    part.hooks.enter_context(wrapped(trainer, _ROLL_OUT, _roll_out))
-    if trainer.args.use_vllm:
+    if hasattr(trainer, _ROLL_OUT):
+        part.hooks.enter_context(wrapped(trainer, _ROLL_OUT, _roll_out))
+    else:
+        count_whole_batch(part, trainer)
+    has_own_period = hasattr(trainer, "vllm_sync_frequency")
+    if getattr(trainer.args, "use_vllm", False) and not has_own_period:
         part.hooks.enter_context(wrapped(trainer, "evaluation_loop", _change_weights))
         part.hooks.enter_context(wrapped(handler, "on_step_end", _change_weights))
     for callback in handler.callbacks:
-        if hasattr(callback, "sync_target_model"):
+        if hasattr(callback, "sync_target_model") and hasattr(trainer.args, "ref_model_sync_steps"):
             _pace_reference(part, trainer, callback)
 
 

@@ -1,4 +1,4 @@
-"""TRL's GRPO and RLOO Trainers as sites."""
+"""TRL's Trainers with rollouts as sites."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import gossamer as gm
 from gossamer.integrations import GossamerCallback
 from harnesses import rollout_site
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
-from harnesses.rollout_site import GROUP, RATE, make_trainer, notes_in, save_model
+from harnesses.rollout_site import GROUP, RATE, make_distiller, make_trainer, notes_in, save_model
 from harnesses.tiers import scheduled
 
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # the libraries' advice
@@ -30,7 +30,15 @@ def folder(tmp_path):
     return tmp_path
 
 
-def together(folder, fails_at=(None, None), watch_vllm=None, global_batch=None, **options):
+def together(
+    folder,
+    fails_at=(None, None),
+    watch_vllm=None,
+    global_batch=None,
+    *,
+    make=make_trainer,
+    **options,
+):
     """Train a site in a thread for each of `fails_at`, which is one of its batches or None."""
 
     def train(worker):
@@ -42,7 +50,7 @@ def together(folder, fails_at=(None, None), watch_vllm=None, global_batch=None, 
 
         callback = GossamerCallback(gm.join(address, worker=worker, folder=folder / "run"))
         with building:  # Accelerate's state is global
-            made = make_trainer(folder, worker, callbacks=[callback], on_batch=on_batch, **options)
+            made = make(folder, worker, callbacks=[callback], on_batch=on_batch, **options)
         if watch_vllm:  # the Trainer looks as with vLLM, but still generates by itself
             made.args.use_vllm, made._last_loaded_step = True, -1
         built.wait()
@@ -108,6 +116,27 @@ def test_an_epoch_rolls_out_each_prompt_once(folder, kind, iterations, per_gener
 def test_a_rebuilt_trainer_class_has_its_prompts_divided(folder, options):
     together(folder, prompts=8, is_rebuilt=True, **options)
     assert groups_used(folder, 1) == dict.fromkeys(range(8), 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("Distillation", {}),
+        *scheduled(
+            ("Distillation", {"is_stream": True, "max_steps": 2}),
+            ("SDFT", {"num_generations": 1}),
+            ("GOLD", {"lmbda": 1.0}),
+        ),
+    ],
+)
+def test_distillation_trains_each_prompt_once_in_the_programs_steps(folder, kind, options):
+    sizes = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 4}
+    trainers = together(
+        folder, global_batch="keep", make=make_distiller, kind=kind, **sizes | options
+    )
+    prompts = [prompt for trainer in trainers for batch in trainer.trained for prompt in batch]
+    assert sorted(prompts) == list(range(16))
+    assert [trainer.state.global_step for trainer in trainers] == [2, 2]
 
 
 def step_losses(notes, accumulate):
