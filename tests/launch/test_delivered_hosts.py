@@ -143,6 +143,33 @@ def test_setup_needs_neither_pip_nor_ensurepip(site: Path, monkeypatch: pytest.M
     assert subprocess.check_output(words, env=variables, cwd=site) == b"helps\n"
 
 
+def test_only_what_was_lent_is_taken_back(tmp_path: Path) -> None:
+    packages = host_packages.packages_of(tmp_path)
+    put(tmp_path, {"bin/torchrun": "own"})
+    put(packages, {"torchdata-1.dist-info/METADATA": "Name: torchdata"})
+    host_packages.lend_to(tmp_path)
+    assert not host_packages.mixes_pytorches(tmp_path)
+    put(packages, {"torch-1.dist-info/METADATA": "Name: torch"})
+    assert host_packages.mixes_pytorches(tmp_path)
+    host_packages.stop_lending_to(tmp_path)
+    assert not list(packages.glob("*.pth"))
+    programs = [path.name for path in tmp_path.glob("bin/*")]
+    assert [name for name in programs if not name.startswith("pip")] == ["torchrun"]
+
+
+@pytest.mark.scheduled
+@pytest.mark.parametrize("then", ["python -c 'import torch'", "true"])
+def test_an_own_pytorch_ends_the_use_of_the_hosts_packages(then: str, site: Path) -> None:
+    # The host has pytest and pluggy. This PyTorch fails beside the former, and needs the latter.
+    source = "import importlib.util, pluggy; assert not importlib.util.find_spec('pytest')"
+    put_wheel(site / "code", "torch", "1", source)
+    put_wheel(site / "code", "pluggy", "1", "print('own')")
+    variables = set_up(site, f"mkdir clone && pip install -f . torch==1 pluggy && {then}", {})
+    words = ["python", "-c", "import gossamer, torch"]
+    assert subprocess.check_output(words, env=variables, cwd=site) == b"own\n"
+    assert not Path(variables["VIRTUAL_ENV"], "bin/pytest").exists()
+
+
 UV = shutil.which("uv")
 
 

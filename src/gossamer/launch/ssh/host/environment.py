@@ -34,6 +34,7 @@ from gossamer.launch.ssh.host.folders import (
 _LINK = "environment"
 _READY = "import-roots.json"  # written last
 _LAST_LINES = 8
+_REPEATED = "repeated without the host's packages, as the environment has its own PyTorch"
 
 
 class Setup(TypedDict):
@@ -184,20 +185,44 @@ def _build(environment: Path, site: Path, setup: Setup, wheels: Path) -> None:
         if not _can_import(python, "pip", variables):
             run("--setup: installing pip", python, *_pip_installer(python, wheels, variables))
 
+    def install(step: str) -> None:
+        provide_pip()
+        wheel_file = wheels / setup["wheel_name"]
+        pip = [python, "-Pm", "pip", "install"]
+        # The command may need Gossamer, and its versions of Gossamer's requirements come first.
+        only_itself = ["--no-deps", "--no-index", "--no-compile"]
+        run("--setup: installing Gossamer", *pip, *only_itself, str(wheel_file))
+        run(step, shutil.which("bash") or "sh", "-c", setup["command"])
+        provide_pip()  # `uv sync` may have removed it, and Gossamer
+        run("--setup: installing Gossamer's requirements", *pip, f"{wheel_file}[cluster]")
+
     venv = ["-m", "venv", "--without-pip", str(environment)]
     run("--setup: `python -m venv`", sys.executable, *venv)
     host_packages.lend_to(environment)
-    provide_pip()
-    wheel_file = wheels / setup["wheel_name"]
-    pip = [python, "-Pm", "pip", "install"]
-    # The command may need Gossamer, and its versions of Gossamer's requirements come first.
-    only_itself = ["--no-deps", "--no-index", "--no-compile"]
-    run("--setup: installing Gossamer", *pip, *only_itself, str(wheel_file))
-    shell = shutil.which("bash") or "sh"
-    run(f"--setup {shlex.quote(setup['command'])}", shell, "-c", setup["command"])
-    provide_pip()  # `uv sync` may have removed it, and Gossamer
-    run("--setup: installing Gossamer's requirements", *pip, f"{wheel_file}[cluster]")
+    paths_before = set((site / CODE).rglob("*"))
+    option = f"--setup {shlex.quote(setup['command'])}"
+    try:
+        install(option)
+    except OSError:
+        if not host_packages.mixes_pytorches(environment):  # which may be the cause
+            raise
+    if host_packages.mixes_pytorches(environment):
+        # pip has skipped what the host has, so the command must run again.
+        host_packages.stop_lending_to(environment)
+        _remove_new_paths(site / CODE, paths_before)
+        with log.open("a") as output:
+            print(f"--setup: {_REPEATED}", file=output)
+        install(f"{option} ({_REPEATED})")
     write_private(environment / _READY, json.dumps(_import_roots(environment, site)))
+
+
+def _remove_new_paths(code: Path, before: set[Path]) -> None:
+    """Remove what a command has added to the copy, over which its `git clone` would fail."""
+    for path in sorted(set(code.rglob("*")) - before):
+        if path.is_dir() and not path.is_symlink():
+            remove_tree(path)
+        else:
+            path.unlink(missing_ok=True)
 
 
 def _can_import(python: str, module: str, variables: dict[str, str]) -> bool:

@@ -8,9 +8,10 @@ import shlex
 import site
 import sys
 import sysconfig
-from importlib.metadata import PackageNotFoundError, entry_points, version
+from importlib.metadata import PackageNotFoundError, distributions, entry_points, version
 from pathlib import Path
 
+_PATHS_FILE = "zz-host-packages.pth"  # read last
 # To a shell this starts the environment's Python; to Python it is a string.
 _HEAD = """#!/bin/sh
 '''exec' "$(dirname -- "$0")/python" "$0" "$@"
@@ -47,12 +48,29 @@ def packages_of(environment: Path) -> Path:
 def lend_to(environment: Path) -> None:
     """Let an environment import the host's packages after its own, and run their programs."""
     lines = [f"import site; site.addsitedir({folder!a})\n" for folder in _site_folders()]
-    (packages_of(environment) / "zz-host-packages.pth").write_text("".join(lines))  # read last
+    (packages_of(environment) / _PATHS_FILE).write_text("".join(lines))
     for name, text in _programs().items():
         path = environment / "bin" / name
         if not path.exists():
             path.write_text(text, "utf-8", "surrogateescape")
             path.chmod(0o755)
+
+
+def mixes_pytorches(environment: Path) -> bool:
+    """Return whether an environment has its own PyTorch, and sees packages made for the host's."""
+    packages = packages_of(environment)
+    has_own = any(distributions(name="torch", path=[str(packages)]))
+    return has_own and (packages / _PATHS_FILE).exists() and version_of("torch") is not None
+
+
+def stop_lending_to(environment: Path) -> None:
+    """Undo `lend_to`. The scripts of pip stay, so that `pip` never means the host's."""
+    (packages_of(environment) / _PATHS_FILE).unlink()
+    for name, text in _programs().items():
+        path = environment / "bin" / name
+        is_lent = path.is_file() and path.read_bytes() == text.encode("utf-8", "surrogateescape")
+        if is_lent and name.rstrip("0123456789.") != "pip":
+            path.unlink()
 
 
 def _site_folders() -> list[str]:
