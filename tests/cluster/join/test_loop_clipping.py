@@ -48,6 +48,30 @@ def test_a_parameter_without_a_gradient_keeps_its_place():
     assert float(experts[1].grad) == pytest.approx(8 / math.hypot(3, 4))
 
 
+@pytest.fixture
+def accelerator():
+    reset = pytest.importorskip("accelerate.state").AcceleratorState._reset_state
+    reset(reset_partial_state=True)
+    yield pytest.importorskip("accelerate").Accelerator(cpu=True)
+    reset(reset_partial_state=True)
+
+
+def test_accelerate_clips_idle_experts_by_the_mean_of_the_last_gradients(accelerator):
+    *experts, critic = (nn.Parameter(torch.ones(1)) for _ in range(4))
+    optimizers = torch.optim.SGD(experts), torch.optim.SGD([critic])
+    steps = torch.tensor([[6.0, 0, 8], [0, 2, 8], [0, 0, 4], [3, 5, 7], [9, 0, 0]])
+    with closing(LoopClipping([*experts, critic], 2, optimizers)):
+        for step, gradients in enumerate(steps):
+            for expert, gradient in zip(experts, gradients, strict=True):
+                expert.grad = gradient[None].clone() if gradient else None
+            accelerator.clip_grad_norm_(experts, 1.0)
+            norm = steps[: step + 1][-2:].mean(0).norm()
+            found = torch.cat([expert.grad for expert in experts if expert.grad is not None])
+            torch.testing.assert_close(found, gradients[gradients != 0] / norm)
+            optimizers[0].zero_grad()
+            assert clipped(critic, 50.0) == 1
+
+
 @pytest.mark.parametrize(
     ("kind", "loss", "factor"),
     [

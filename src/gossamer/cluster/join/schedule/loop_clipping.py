@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 from torch.cuda import is_current_stream_capturing
 from torch.nn.utils import clip_grad
+from torch.optim import Optimizer
 
 from gossamer.training.dtensors import gathered, local_part, summed_over
 from gossamer.training.whole_batch import RecentParts, sketch_of, whole_norm
@@ -30,10 +31,20 @@ _open: list[LoopClipping] = []
 
 
 class LoopClipping:
-    """Clips some parameters' gradients as parts of a whole batch's, until `close` is called."""
+    """Clips some parameters' gradients as parts of a whole batch's, until `close` is called.
 
-    def __init__(self, parameters: Iterable[Tensor], batch_divisor: float) -> None:
+    Args:
+        optimizers: those that train the parameters; without any, one is taken to train all.
+    """
+
+    def __init__(
+        self,
+        parameters: Iterable[Tensor],
+        batch_divisor: float,
+        optimizers: Iterable[Optimizer] = (),
+    ) -> None:
         self.parameters = {parameter: index for index, parameter in enumerate(parameters)}
+        self._by_optimizer = list(map(_parameters_of, optimizers)) or [set(self.parameters)]
         # By the first parameter of a call, as a program may clip each network or layer by itself.
         self._recent: dict[int, RecentParts] = defaultdict(lambda: RecentParts(batch_divisor))
         with _lock:
@@ -62,6 +73,7 @@ class LoopClipping:
     @torch.no_grad()
     def norm_of_batch(self, parameters: Sequence[Tensor], norm: Tensor) -> Tensor:
         """Return the whole batch's norm, from this site's; equal on ranks that share gradients."""
+        parameters = self._with_idle(parameters)
         plain_norm = gathered(norm)
         sketch = sketch_of(list(map(_local_gradient, parameters)), plain_norm.device)
         meshes = [sharded.device_mesh for sharded in parameters if hasattr(sharded, "device_mesh")]
@@ -72,6 +84,26 @@ class LoopClipping:
         first = next(self.parameters[own] for own in parameters if own in self.parameters)
         recent = self._recent[first]
         return whole_norm(recent, plain_norm.reshape(()), sketch).to(norm.dtype)
+
+    def _with_idle(self, parameters: Sequence[Tensor]) -> list[Tensor]:
+        """Return a call's parameters in the model's order, with those that it lacks as idle.
+
+        Accelerate passes only parameters that have a gradient, but sketches are comparable only
+        for the same ones. So a call with all of an optimizer's gradients has all its parameters.
+        """
+        found = dict.fromkeys(parameters)
+        for trained in self._by_optimizer:
+            if trained.isdisjoint(parameters):
+                continue
+            if all(own in found or own.grad is None for own in trained):
+                known = trained.intersection(self.parameters)
+                found.update(dict.fromkeys(own for own in known if own.requires_grad))
+        return sorted(found, key=lambda own: self.parameters.get(own, math.inf))
+
+
+def _parameters_of(optimizer: Optimizer) -> set[Tensor]:
+    groups = getattr(optimizer, "param_groups", ())  # a wrapper may have none
+    return {parameter for group in groups for parameter in group["params"]}
 
 
 def _local_gradient(parameter: Tensor) -> Tensor:

@@ -59,7 +59,8 @@ class LoopScaling:
         self._plan = plan
         self._batch_note = batch_note
         self._counts = counts
-        self._steps = ScaledSteps(() if optimizer is None else optimizer.stepping())
+        self._optimizers = () if optimizer is None else optimizer.stepping()
+        self._steps = ScaledSteps(self._optimizers)
         has_reason = plan.steps is not None or plan.batch_divisor > 1
         self._may_scale = optimizer is not None and has_reason
         self._active_sites: float | None = None  # None: no learning-rate scaling
@@ -102,7 +103,9 @@ class LoopScaling:
     def _begin(self, state: WorkerState) -> None:
         self._has_begun = True
         if self._is_divided:
-            self._clipping = LoopClipping(self._model.parameters(), float(self._plan.batch_divisor))
+            self._clipping = LoopClipping(
+                self._model.parameters(), float(self._plan.batch_divisor), self._optimizers
+            )
         if self._active_sites is not None:
             self._find_safe_rates()
             self._steps.scaling = self._scaling(None)
