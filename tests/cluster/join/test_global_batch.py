@@ -567,6 +567,22 @@ def test_a_loop_steps_with_the_inner_share_of_its_learner(tmp_path, monkeypatch)
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("kind", [torch.tensor, pytest.param(int, marks=pytest.mark.scheduled)])
+def test_steps_without_tokens_are_not_divided_by_zero(tmp_path, kind):
+    def fit(site, _):
+        run = site.run
+        run.use(site, optimizer=torch.optim.SGD(site.parameters(), 0.1))
+        run.accumulation(2)
+        with run:
+            while not run.over:
+                site.steps.append([float(run.mean_count(kind(count))) for count in (0, 1, 0, 0)])
+                run.step(1.0)
+
+    steps = together(tmp_path, fit, [Site(2), Site(2)], global_batch="keep", rounds=1)
+    assert steps[0] == [1, 0.5, 0.5, 1]
+
+
+@pytest.mark.extended
 def test_a_resumed_loop_counts_and_clips_with_the_steps_before_it(tmp_path):
     def fit(site, _, size):
         run = site.run

@@ -101,13 +101,15 @@ class Run(ABC):
 
         If the sites divide the batch by d, it is the mean count of this site's last d steps, so
         that a token of a short step counts as much as in the whole batch. Otherwise it is `count`.
+        A mean of 0 becomes 1, as the loss is then 0 here, and other sites may have tokens.
         Call it once in each step; a tensor may hold several counts, and is not read.
         """
         if self._inputs.counts is None or self.over:  # a later phase has whole batches
             return count
         if isinstance(count, Tensor):
-            return self._inputs.counts.mean_with(count.detach().reshape(-1)).view(count.shape)
-        return float(self._inputs.counts.mean_with(torch.tensor([count], device="cpu")))
+            means = self._inputs.counts.mean_with(count.detach().reshape(-1)).view(count.shape)
+            return means.masked_fill(means == 0, 1)
+        return float(self._inputs.counts.mean_with(torch.tensor([count], device="cpu"))) or 1.0
 
     @overload
     def prepare(self, loader: Iterable[Any], *, shard: bool | None = None) -> PreparedLoader: ...
