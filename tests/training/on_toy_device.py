@@ -41,6 +41,7 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.transport.copier import Copier, Copy
+from gossamer.codec.factors import encode_factors, factor_bytes
 from gossamer.codec.partial import PartialFormat
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
@@ -983,6 +984,11 @@ def test_frozen_parameters_need_no_wait_each() -> None:
 
 
 def test_a_learner_computes_factors_on_its_device() -> None:
+    class WithoutSolver(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, function, types, args=(), kwargs=None):
+            assert not function.__name__.startswith("linalg_") or args[0].is_cpu
+            return function(*args, **kwargs or {})
+
     (part,) = equal_fragments(ParameterLayout.of(nn.Linear(90, 70)), 1)
 
     def merge(anchor: Tensor, weights: Tensor) -> Tensor:
@@ -994,3 +1000,9 @@ def test_a_learner_computes_factors_on_its_device() -> None:
     vectors = torch.randn(2, part.numel)
     vectors[:, ::3] = 0  # for a mask
     assert torch.equal(merge(*vectors.to("toy")), merge(*vectors))
+    with WithoutSolver():
+        encode_factors(
+            torch.randn(70, 90).to("toy"),
+            2,
+            torch.empty(factor_bytes(70, 90, 2), dtype=torch.uint8, device="toy"),
+        )

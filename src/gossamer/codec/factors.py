@@ -7,6 +7,9 @@ Each direction has a scale from 0 to 255, times one power of two for the matrix.
 small integers, which gives the same bits in any order, on any device, and with TF32 or bf16 inputs.
 The bits of encoding may differ between machines.
 
+The small decompositions run on the host. On a GPU they would start cuSOLVER in mid-training, when
+there may be no memory for it.
+
 Layout: the exponent, the scales, then each direction's left and right levels, five to a byte.
 """
 
@@ -52,9 +55,9 @@ def encode_factors(matrix: Tensor, rank: int, out: Tensor, free: Tensor | None =
     if free is not None:
         matrix = matrix * free
     left = _levels(_leading_directions(matrix, rank))
-    gram = left @ left.T
+    gram = (left @ left.T).cpu()
     gram.diagonal().add_(_RIDGE)
-    fitted = torch.linalg.inv_ex(gram).inverse @ (left @ matrix)
+    fitted = torch.linalg.inv_ex(gram).inverse.to(matrix.device) @ (left @ matrix)
     right = _levels(fitted)
     scales = (fitted * right).sum(1) / right.abs().sum(1).clamp_(min=1)
     if free is not None:
@@ -97,8 +100,8 @@ def _leading_directions(matrix: Tensor, rank: int) -> Tensor:
 
 
 def _orthonormal_rows(columns: Tensor) -> Tensor:
-    basis: Tensor = torch.linalg.qr(columns).Q
-    return basis.T
+    basis: Tensor = torch.linalg.qr(columns.cpu()).Q
+    return basis.T.to(columns.device)
 
 
 def _levels(directions: Tensor) -> Tensor:
