@@ -119,6 +119,14 @@ def test_a_slow_first_round_does_not_hide_slow_links() -> None:
     assert result.ledger.total(kind="final") == pytest.approx(FINAL_BYTES, rel=0.05)
 
 
+@pytest.mark.parametrize("speeds", [(1, 0.5, 0.8), (0.25, 1, 1)])
+def test_the_slowest_workers_round_sizes_the_slices(speeds: tuple[float, ...]) -> None:
+    timing = Timing(step_time=1.0, parameters=PARAMETERS, speeds=speeds)
+    result = run(preset(), "200Mbit/s", task=PureNoise(10**6), timing=timing, numerics="none")
+    link_bytes = ROUND_S / min(speeds) * 200e6 / 8
+    assert result.ledger.total(round_index=5, sender=0) == pytest.approx(0.9 * link_bytes, rel=0.05)
+
+
 def test_slices_follow_the_time_that_a_round_has_both_ways() -> None:
     slow = Faults(slow=[SlowPhase(worker=0, start=60, duration=200, factor=3)])
     given = {"task": PureNoise(10**6), "numerics": "none", "rounds": 13}
