@@ -6,6 +6,7 @@ result = gm.simulate(method=gm.FactoredGossip(inner_steps=20), task=gm.TextTask(
 
 from __future__ import annotations
 
+import atexit
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ except ImportError:
         "Gossamer needs Linux; on Windows run `wsl --install`, and install Gossamer inside WSL"
     ) from None
 
+from gossamer.cluster.outcome import report_uncaught_refusal
 from gossamer.migrations.modules import keep_old_paths
 from gossamer.utils import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
 from gossamer.utils.exit_codes import note_exit_codes
@@ -82,6 +84,7 @@ if TYPE_CHECKING:
 __version__ = "0.10.0"
 
 note_exit_codes()
+atexit.register(report_uncaught_refusal)
 keep_old_paths()
 
 __all__ = [

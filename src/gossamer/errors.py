@@ -2,6 +2,10 @@
 
 GossamerError
 ├── ConfigError (ValueError)      the user's mistake, found before a run (exit 2)
+│   ├── ProgramChanged            a finished run refuses another program
+│   ├── NotOwner                  a URL belongs to another run
+│   │   └── CoordinatorReplaced   or to a later coordinator of this one
+│   ├── ForeignPeer               a server lacks this run's keys (cluster.net.tls_diagnosis)
 │   └── JoinRefused               a coordinator refuses a process (cluster.coordinator.client)
 ├── CheckpointError               a checkpoint is missing, damaged or of another run
 │   └── UnknownVersion            a file that another release wrote; also a ConfigError
@@ -19,6 +23,7 @@ GossamerError
 │   │       ├── ResultsDiffer     workers were about to adopt different results of it
 │   │       └── ResultVetoed      one worker alone has voted against the result
 │   └── OutOfSync                 the others have continued without this worker, which must rejoin
+│       └── Reopening             it rejoins to train left examples (membership.resuming)
 ├── SimulationError               the simulator found something that must not happen
 │   ├── Deadlock                  every task waits and no timer is left
 │   ├── DataRace                  a payload was written to while it was on its way
@@ -26,17 +31,18 @@ GossamerError
 ├── RunFailed                     the run cannot continue (exit 3)
 │   ├── OtherRun                  the coordinator holds another run (cluster.coordinator.client)
 │   ├── UpdatesRejected           a worker leaves, as its updates are outliers again and again
+│   ├── Spoilt                    it has ended, but its model is not to be trusted
+│   ├── Undelivered               it has finished, but its sound model has stayed at the sites
 │   └── TooLate                   it has ended without this process, which holds no result
 ├── LaterRun                      a site has to join a later run (launch.later_runs)
 └── Interrupted                   stopped by the user; a checkpoint exists (exit 130)
+    └── Restarting                stopped for a rollback or new settings, and started again
 """
 
 from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable
-
-SPOILT = "the run has ended, but its result is spoilt"  # begins the text of such a `RunFailed`
 
 
 class GossamerError(Exception):
@@ -45,6 +51,18 @@ class GossamerError(Exception):
 
 class ConfigError(GossamerError, ValueError):
     """An invalid setting; the message has the value, the allowed values and a remedy."""
+
+
+class ProgramChanged(ConfigError):
+    """The run has finished with another program than the one that asks to join it."""
+
+
+class NotOwner(ConfigError):
+    """A URL belongs to another run, or to a later coordinator."""
+
+
+class CoordinatorReplaced(NotOwner):
+    """Another coordinator has taken over this one's run and URL."""
 
 
 class CheckpointError(GossamerError):
@@ -190,6 +208,14 @@ class UpdatesRejected(RunFailed):
     """A worker leaves the run, as the update guard has dropped too many of its updates."""
 
 
+class Spoilt(RunFailed):
+    """The run has ended, but its model is not to be trusted."""
+
+
+class Undelivered(RunFailed):
+    """The run has finished with a sound model, which has stayed at the sites."""
+
+
 class TooLate(RunFailed):
     """The run has ended without this process, which therefore has no result."""
 
@@ -200,17 +226,26 @@ class Interrupted(GossamerError):
     verdict_lines: tuple[str, ...] = ()  # on a simulation, up to the stop
 
 
+class Restarting(Interrupted):
+    """The run stops for a rollback or new settings, and `gossamer start` starts it again."""
+
+
 def check(condition: bool, message: str) -> None:
     """Raise `InvariantViolated` unless `condition` holds (unlike `assert`, also under `-O`)."""
     if not condition:
         raise InvariantViolated(message)
 
 
+def close_name(given: str, allowed: Iterable[str]) -> str | None:
+    """Return the allowed name of which `given` may be a misspelling, if any."""
+    return next(iter(difflib.get_close_matches(given, allowed, n=1, cutoff=0.6)), None)
+
+
 def nearest(given: str, allowed: Iterable[str]) -> str:
     """Return a hint like `did you mean 'diloco'?`, or the allowed names where none is near."""
     names = sorted(allowed)
-    close = difflib.get_close_matches(given, names, n=1, cutoff=0.6)
-    return f"did you mean {close[0]!r}?" if close else "allowed: " + ", ".join(names)
+    close = close_name(given, names)
+    return f"did you mean {close!r}?" if close else "allowed: " + ", ".join(names)
 
 
 def kind_of(error: GossamerError) -> str:

@@ -229,7 +229,10 @@ class SettingsChanged(TypedDict):
 
 
 class EndedEarly(TypedDict):
-    """A worker's decision to end the run for all before its last round."""
+    """A worker's decision to end the run for all before its last round.
+
+    `reason` is empty if nobody has asked for that, but the loops of all sites have ended.
+    """
 
     round: int
     worker: int
@@ -272,6 +275,7 @@ class Retired(TypedDict):
     worker: int
     machine: NotRequired[str]
     reason: str
+    is_drained: NotRequired[bool]
 
 
 class Resumed(TypedDict):
@@ -463,9 +467,6 @@ ENDINGS = ("end", "stopped", "failed")
 """The kinds with which a journal ends, unless its process was killed."""
 
 
-LOOPS_ENDED = "the loops of all sites have ended"
-
-
 def cause_of_end(who: str, reason: str) -> str:
-    """Return why a run ends early, for messages; any worker may report `LOOPS_ENDED`."""
-    return reason if reason == LOOPS_ENDED else f"{who} has asked: {reason}"
+    """Return why a run ends early, for messages; see `EndedEarly`."""
+    return f"{who} has asked: {reason}" if reason else "the loops of all sites have ended"

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.coordinator.store import peek_state
-from gossamer.cluster.outcome import NOT_ARRIVED
 from gossamer.measure.remedies import Facts, remedy_for
 from gossamer.membership import persistence
 from gossamer.membership.drain import drain
@@ -109,7 +108,9 @@ def test_status_reads_a_finished_run_from_its_folders(gossamer: Any) -> None:
     Path("site/site-1/worker-1.outcome").write_text("spoilt it diverged\n")
     outcome = gossamer("status", "site")
     assert outcome.code == 3 and "spoilt: it diverged" in outcome.error_line
-    Path("site/site-1/worker-1.outcome").write_text(f"spoilt {NOT_ARRIVED} the coordinator\n")
+    Path("site/site-1/worker-1.outcome").write_text(
+        "undelivered training has finished, but the model has not reached the coordinator\n"
+    )
     outcome = gossamer("status", "site")
     assert outcome.code == 3 and "spoilt" not in outcome.error_line
 

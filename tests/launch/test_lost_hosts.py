@@ -17,7 +17,6 @@ import pytest
 from gossamer import cli
 from gossamer.cluster.coordinator.collector import not_delivered
 from gossamer.cluster.coordinator.store import Store
-from gossamer.cluster.outcome import LAUNCHED_VARIABLE, failed_end
 from gossamer.commands import hosts_ending, launch_hosts
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.site_file import STORE_FILE, read_site_file
@@ -374,18 +373,6 @@ def test_a_model_that_was_not_delivered_comes_from_a_site(
     assert cli.run(["stop", "run"]) == 0
     assert (RUN / "worker-000/model/model.safetensors").read_text() == "weights"
     assert written["is_finished"] == is_finished
-
-
-@pytest.mark.parametrize(("launched", "remedy"), [("", "gossamer export"), ("x", "the launcher")])
-def test_a_model_that_was_not_delivered_is_not_called_spoilt(
-    launched: str, remedy: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv(LAUNCHED_VARIABLE, launched)
-    line = str(failed_end(not_delivered("No space left")))
-    assert "No space left" in line
-    assert remedy in line
-    assert "spoilt" not in line
-    assert "spoilt: lost data" in str(failed_end("lost data"))
 
 
 @pytest.mark.parametrize("has_old_copy", [False, True])

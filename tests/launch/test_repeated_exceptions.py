@@ -38,8 +38,8 @@ def test_the_first_rank_to_fail_decides(error: str, lasts: bool) -> None:
     first, peer = traceback_of(error, "[rank1]: "), traceback_of("ValueError: gone", "[rank0]: ")
     mixed = [line for pair in zip(first, peer, strict=True) for line in pair]
     output = "\n".join([*mixed, *traceback_of("errors.ChildFailedError:")])
-    assert lasting_exception(output, f"rank 1: {error}") == "\n".join(traceback_of(error)) * lasts
-    assert not lasting_exception(output, "rank 2: killed by SIGKILL")
+    assert lasting_exception(output, error) == "\n".join(traceback_of(error)) * lasts
+    assert not lasting_exception(output, code=-9)
 
 
 def test_no_line_of_an_unfinished_traceback_is_lost() -> None:

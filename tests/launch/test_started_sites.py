@@ -256,7 +256,7 @@ def test_a_site_that_is_still_loading_ends_at_a_stop_or_drain(
     monkeypatch.setattr(site_session, "LINGER_S", 0.01)
     file = site_session.read_site_file(Path(SITE))
     prepared = site_session.prepared_of(file)
-    fields = {"worker": file.worker, "reason": site_session.DRAINED_AWAY}
+    fields = {"worker": file.worker, "is_drained": True}
     calm = Mock(prepared=prepared, workers=[], events=[Mock(fields=fields, age_s=1e6)])
     asked = Mock(prepared=prepared, workers=[], events=[Mock(fields=fields, age_s=0.0)])
     if request_ == "stop":

@@ -16,7 +16,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from gossamer.cluster.outcome import CHANGED, OUTCOME_VARIABLE, is_launched
+from gossamer.cluster.outcome import OUTCOME_VARIABLE, is_launched
 from gossamer.cluster.site_name import site_name
 from gossamer.membership.protocol import FILES_COMPARED, ProgramFingerprint
 from gossamer.printing import printable
@@ -112,8 +112,8 @@ def changes_since(
 def changed_message(changes: str) -> str:
     """Return the refusal of a changed program by a finished run."""
     return (
-        f"{CHANGED} (changed: {changes}). To train this one, begin a new run with {NEW_RUN}; "
-        f"`gossamer export` writes the finished run's model"
+        f"the run has finished, with another program (changed: {changes}). To train this one, "
+        f"begin a new run with {NEW_RUN}; `gossamer export` writes the finished run's model"
     )
 
 

@@ -104,7 +104,7 @@ def _fetch_finished(folder: Path, monitor: Monitor) -> None:
 def _has_crashed_after_run(site: Node) -> bool:
     """Return whether a program has failed after its training, unless for its host's full disk."""
     with suppress(RunFailed):  # the run outlives a lost host too
-        has_failed = site.state() in FAILED and site.call(processes.outcome) == "finished"
+        has_failed = site.state() in FAILED and results.ending_of(site) == "finished"
         return has_failed and not site.call_host(holdings.is_disk_full)
     return False
 

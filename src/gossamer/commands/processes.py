@@ -20,7 +20,7 @@ import typer
 
 from gossamer.cluster.outcome import (
     RESTARTS,
-    failed_end,
+    Outcome,
     is_launched,
     is_supervised,
     report_outcome,
@@ -34,7 +34,14 @@ from gossamer.commands.options import (
     SetOption,
     print_json,
 )
-from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
+from gossamer.errors import (
+    ConfigError,
+    CoordinatorReplaced,
+    Interrupted,
+    Restarting,
+    RunFailed,
+    TooLate,
+)
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.notices import NoticeRecord, hides_details, notify, show_detail
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
@@ -312,15 +319,26 @@ async def _until_signal(serving: Callable[..., Awaitable[Status]]) -> Status:
     """Serve until the run ends or a signal comes, and tell `gossamer start` of the former."""
     stop = asyncio.Event()
     with signals_call(stop.set, aborts=not is_supervised(), terminate=stop.set):
-        status = await serving(stop=stop, awaits_leaving=True)
+        try:
+            status = await serving(stop=stop, awaits_leaving=True)
+        except CoordinatorReplaced as error:  # the exit code tells of any other refusal
+            report_outcome(*Outcome.of(error))
+            raise
     if status.prepared is not None and status.prepared.stop == "restart":
-        report_outcome("stopped", RESTARTS)
-        raise Interrupted(RESTARTS)
+        report_outcome("stopped", RESTARTS, "restart")
+        raise Restarting(RESTARTS)
     if status.phase == "ended":
-        report_outcome("spoilt" if status.failure else "finished", status.failure)
+        report_outcome(*_outcome_of(status))
     elif not stop.is_set():
         report_outcome("stopped")
     return status
+
+
+def _outcome_of(status: Status) -> Outcome:
+    """Return the outcome of a run that has ended."""
+    if not status.failure:
+        return Outcome("finished")
+    return Outcome("undelivered" if status.is_undelivered else "spoilt", status.failure)
 
 
 def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
@@ -339,7 +357,7 @@ def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
         advice = "" if is_launched() else f"; the same command{but} continues the run from {store}"
         raise Interrupted(f"stopped{advice}")
     if status.failure:
-        raise failed_end(status.failure)
+        raise _outcome_of(status).error()
     if is_launched():
         return
     new = "--new-run" if is_supervised() else "another --store, or --begin-again"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from gossamer.cluster.outcome import failed_end
+from gossamer.cluster.outcome import Outcome
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
@@ -176,7 +176,9 @@ def _print_if_finished(run: str, *, json: bool) -> bool:
             printable(f"{name}the run has finished{rounds}{goodput} (read from {end.source})")
         )
     if end.failure:
-        raise failed_end(printable(end.failure))
+        raise Outcome(
+            "undelivered" if end.is_undelivered else "spoilt", printable(end.failure)
+        ).error()
     return True
 
 

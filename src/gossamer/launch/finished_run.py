@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 from gossamer.cluster.coordinator.bucket import read_state
 from gossamer.cluster.coordinator.programs import Programs
 from gossamer.cluster.coordinator.store import is_store, peek_state
-from gossamer.cluster.outcome import Outcome, read_run_end
+from gossamer.cluster.outcome import FAILED_ENDS, Outcome, read_run_end
 from gossamer.cluster.program_fingerprint import (
     changed_message,
     changes_since,
@@ -25,7 +25,7 @@ from gossamer.cluster.program_fingerprint import (
 )
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.errors import ConfigError, RunFailed
+from gossamer.errors import ConfigError, ProgramChanged, RunFailed
 from gossamer.launch.later_runs import LaterRun, latest, run_folder, stamp_in
 from gossamer.launch.site_file import (
     STORE_FILE,
@@ -58,6 +58,7 @@ class FinishedRun(NamedTuple):
     goodput: float | None = None
     phase: str = "ended"
     name: str | None = None
+    is_undelivered: bool = False
 
 
 def finished_run(run: str) -> FinishedRun | None:
@@ -106,7 +107,7 @@ def check_unchanged(site: SitePrograms) -> None:
         known = earlier.get(site.file.worker, earlier[min(earlier)])
         program = with_files_of(of_command(site.options.work, Path.cwd()), known)
         if changes := changes_since(earlier, site.file.worker, program):
-            raise ConfigError(changed_message(changes))
+            raise ProgramChanged(changed_message(changes))
 
 
 def late_outcome(failure: str) -> Outcome:
@@ -202,7 +203,8 @@ def _of_site(folder: Path) -> FinishedRun | None:
     if attempts := list(folder.glob(f"*/{WORKER_GLOB}.outcome")):
         if not (outcome := read_run_end(max(attempts, key=lambda path: path.stat().st_mtime))):
             return None
-        found = FinishedRun(str(folder), outcome.message if outcome.ending == "spoilt" else "")
+        failure = outcome.message if outcome.ending in FAILED_ENDS else ""
+        found = FinishedRun(str(folder), failure, is_undelivered=outcome.ending == "undelivered")
     for worker in (folder, *sorted(folder.glob(WORKER_GLOB))):
         with suppress(OSError, ValueError, KeyError, TypeError):  # missing, or not a worker's
             summary = json.loads((worker / SUMMARY).read_bytes())

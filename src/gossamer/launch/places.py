@@ -17,7 +17,7 @@ from pathlib import Path
 from gossamer.cluster.coordinator.client import Client, JoinRefused
 from gossamer.cluster.coordinator.place_leases import LEASE_S, RENEW_S
 from gossamer.cluster.net.revocations import REVOKED
-from gossamer.cluster.outcome import Outcome, read_run_end
+from gossamer.cluster.outcome import FAILED_ENDS, Outcome, read_run_end
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.finished_run import check_unchanged, late_outcome, recorded_outcome
 from gossamer.launch.later_runs import LaterRun
@@ -215,9 +215,9 @@ class Tenant:
         workers = (next(iter(self._site_at(place).by_name().values())) for place in former)
         recorded = (read_run_end(worker.outcome) for worker in workers)
         ends = [end for end in recorded if end]
-        failure = next((end.message for end in ends if end.ending == "spoilt"), "")
+        failures = (end for end in ends if end.ending in FAILED_ENDS)
         site = self._site_at(next(iter(former), 0))
-        seen = late_outcome(failure) if ends else None
+        seen = next(failures, late_outcome("")) if ends else None
         return recorded_outcome(site, seen, looks)
 
 

@@ -21,11 +21,10 @@ from gossamer.cluster.storage.abandoned import (
     read_rollbacks,
     write_rollbacks,
 )
-from gossamer.cluster.storage.owner import NotOwner
 from gossamer.cluster.storage.results import abandon_results
 from gossamer.cluster.storage.selection import read_label, worker_folders_of
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.errors import ConfigError
+from gossamer.errors import ConfigError, NotOwner
 from gossamer.membership import persistence
 from gossamer.membership.lineage import last_generation, series_of
 from gossamer.membership.protocol import RollbackReply, RollbackRequest

@@ -14,12 +14,13 @@ from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.addresses import reachable
 from gossamer.cluster.net.certs import describe_peer
+from gossamer.cluster.outcome import Outcome
 from gossamer.cluster.progress_lines import position_of, showing_progress
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.totals import RunClock
 from gossamer.deployment import credentials_of
-from gossamer.errors import SPOILT, ConfigError, GossamerError, Interrupted, RunFailed
+from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed, Spoilt
 from gossamer.launch.programs import Program
 from gossamer.launch.resources import Resources
 from gossamer.launch.supervisor import DEATH_LINES, StartedProcess, Supervisor, describe_exit
@@ -154,7 +155,7 @@ class Session(ABC):
         finally:
             await self._coordinator.close(0.2)
         if failure := summary["failure"]:
-            raise RunFailed(f"{SPOILT}: {failure}")
+            raise Outcome("spoilt", failure).error()
         if self._late_failure:
             raise RunFailed(self._late_failure)
         return summary
@@ -206,19 +207,18 @@ class Session(ABC):
             other.phase in ("running", "finished") for other in others
         )
         match process.outcome:
-            case ("refused", message) if continues and peer_id in self._workers:
+            case Outcome("refused", message) if continues and peer_id in self._workers:
                 self._supervisor.release(peer_id)
                 notify("process_died", f"{name} is refused, and is not restarted: {message}")
-            case ("finished", _) if code and not self._is_stopped:
-                self._note_late_failure(peer_id, code, process.last_words())
+            case Outcome("finished", message, reason) if code and not self._is_stopped:
+                how = f"then failed ({describe_exit(code)}): {process.last_words()}"
+                if reason == "refused_later":
+                    how = f"was then refused: {message}"
+                self._note_late_failure(peer_id, how)
         return False
 
-    def _note_late_failure(self, peer_id: int, code: int, last_words: str) -> None:
+    def _note_late_failure(self, peer_id: int, how: str) -> None:
         """Tell of a failure after the run. A program's fails the launch, as it would fail alone."""
-        _, _, refusal = last_words.partition(f"{ConfigError.__module__}.ConfigError: ")
-        how = f"then failed ({describe_exit(code)}): {last_words}"
-        if refusal:
-            how = f"was then refused: {refusal}"
         text = f"{self._name(peer_id)} has finished the run, and {how}"
         is_program = self._runs_programs and peer_id in self._workers
         if is_program and not self._late_failure:
@@ -426,6 +426,6 @@ def follow(
         raise
     except GossamerError as error:
         error.add_note(f"files: {folder}")
-        if not str(error).startswith(SPOILT):  # such a run has no rounds left, and names its remedy
+        if not isinstance(error, Spoilt):  # such a run has no rounds left, and names its remedy
             error.add_note(resume_advice("continue from the newest checkpoints with"))
         raise

@@ -24,6 +24,7 @@ from gossamer.cluster.net.certs import (
     worker_name,
 )
 from gossamer.cluster.net.revocations import REVOKED
+from gossamer.cluster.net.tls_diagnosis import ForeignPeer
 from gossamer.errors import ConfigError, UnknownVersion
 from gossamer.launch.later_runs import run_folder, stamp_in
 from gossamer.recipe.overrides import apply_overrides
@@ -164,9 +165,7 @@ def explaining_refusal(path: Path, address: str) -> Iterator[None]:
             f"{path} was revoked; use the file that `gossamer prepare --revoke` has written in its "
             f"place"
         ) from None
-    except ConfigError as error:
-        if "certificate" not in str(error) or "expired" in str(error):
-            raise
+    except ForeignPeer as error:
         raise ConfigError(
             f"{path} is of the run {read_site_file(path).run}, and the coordinator at {address} of "
             f"another; use files of one `gossamer prepare` ({error})"

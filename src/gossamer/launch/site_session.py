@@ -2,7 +2,7 @@
 
 The *main* process is the worker or the coordinator; the others are syncers. A process is restarted
 unless it has left an outcome (`cluster.outcome`), or has ended with exit code 0 or 2. For a
-rollback or a change of settings each process ends with the message `RESTARTS`, and is started again
+rollback or a change of settings each process ends with the reason "restart", and is started again
 with the settings of the next coordinator.
 
 A worker that has not joined hears nothing, so the session watches the run for it: the coordinator,
@@ -30,19 +30,17 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
 from gossamer.cluster.outcome import (
-    CHANGED,
-    REPLACED,
-    RESTARTS,
+    FAILED_ENDS,
     Outcome,
     clear_outcome,
-    failed_end,
+    has_met_other_run,
     read_run_end,
     report_outcome,
     resuming_command,
 )
 from gossamer.cluster.program_fingerprint import JOB_IDS, of_command, record_outputs, record_program
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.errors import ConfigError, Interrupted, RunFailed
+from gossamer.errors import ConfigError, CoordinatorReplaced, Interrupted, ProgramChanged, RunFailed
 from gossamer.launch.finished_run import (
     NEW_RUN_LOOKS,
     at_url,
@@ -70,7 +68,6 @@ from gossamer.launch.supervisor import (
     Supervisor,
     describe_exit,
 )
-from gossamer.membership.drain import DRAINED_AWAY
 from gossamer.membership.protocol import ProgramFingerprint, Status
 from gossamer.notices import details_to, notify
 from gossamer.printing import printable
@@ -87,7 +84,6 @@ LINGER_S = 10.0  # in which syncers end by themselves after `gossamer stop`; not
 GRACE_S = 120.0  # for saving, unless a user or a scheduler has asked, who can cut it short
 _CONTINUES = f"{resuming_command()} continues the run"
 _JOB = "new-run.txt"  # in a later run's folder and bucket: the job whose --new-run is under way
-_OTHER_RUN = "the coordinator holds run"  # in the output of a process of an earlier run
 
 
 def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]:
@@ -115,8 +111,8 @@ def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]
         except LaterRun as later:
             stamp = later.stamp
             notify("new_run", f"joining the new run {run_name(file.run, stamp)}", severity="info")
-    if outcome.ending == "spoilt":
-        raise failed_end(outcome.message)
+    if outcome.ending in FAILED_ENDS:
+        raise outcome.error()
     return site, outcome
 
 
@@ -221,7 +217,6 @@ class SiteSession:
         self._loads = asyncio.Event()  # the worker has died or was started, and has yet to join
         self._before: Status | None = None  # the status at that start
         self._recipe: ProgramFingerprint | None = None  # a program records its own as it joins
-        self._meets_other_run = asyncio.Event()
         self._is_by_user = False  # the interruption: Ctrl-C, and not a scheduler's SIGTERM
         self._is_interrupted = self._is_ending = self._syncer_has_ended = False
 
@@ -253,7 +248,7 @@ class SiteSession:
         record_outputs(self._site.options.words, self._program(MAIN).outcome, began_s)
         if self._outcome or self._is_by_user:
             _note_job(self._site, b"")
-        end = earlier if CHANGED in str(self._failure) else self._missed_end
+        end = earlier if isinstance(self._failure, ProgramChanged) else self._missed_end
         if end and (path := self._program(MAIN).outcome):  # for the next start, and for `status`
             clear_outcome(path)
             report_outcome(*end, to=path)
@@ -282,7 +277,7 @@ class SiteSession:
         supervisor.stop_restarting()
         self._is_ending = True
         if self._outcome is not None and supervisor.alive:
-            is_needed = self._outcome.ending in ("finished", "spoilt") and not self._missed_end
+            is_needed = self._outcome.ending in ("finished", *FAILED_ENDS) and not self._missed_end
             if is_needed and not self._is_coordinator:
                 notify(
                     "waits_for_syncer",
@@ -292,7 +287,8 @@ class SiteSession:
             timeout_s = math.inf if is_needed else LINGER_S
             await self._until(lambda: self._is_interrupted or not supervisor.alive, timeout_s)
         syncers = set(supervisor.workers) - {MAIN}
-        if REPLACED in str(self._failure):  # their last upload would replace their successors'
+        if isinstance(self._failure, CoordinatorReplaced):
+            # Their last upload would replace their successors'.
             supervisor.end(syncers, at_once=True)
         # A worker needs its syncer until it has saved, and syncers take leave of the coordinator.
         for group in (syncers, {MAIN}) if self._is_coordinator else ({MAIN}, syncers):
@@ -311,7 +307,7 @@ class SiteSession:
             text = "this site's worker has ended; its syncer stays while other sites train"
             notify("waits_for_syncer", text, severity="info")
             await self._until(is_over)
-        if not self._syncer_has_ended and (self._is_interrupted or ending != "spoilt"):
+        if not self._syncer_has_ended and (self._is_interrupted or ending not in FAILED_ENDS):
             notify(
                 "syncer_leaves",
                 f"without this site's syncer a part of the model is not merged. If the run goes "
@@ -421,10 +417,10 @@ class SiteSession:
         """Return whether a process has ended for a rollback or a change of settings."""
         site, is_refused = self._site, outcome.ending == "refused"
         if self._is_coordinator and number == MAIN:
-            if outcome.message == RESTARTS:
+            if outcome.reason == "restart":
                 self._former = site.file if site.file != self._wanted else None
                 site.file = self._wanted
-            elif is_refused and self._former is not None and REPLACED not in outcome.message:
+            elif is_refused and self._former is not None and outcome.reason != "replaced":
                 notify(
                     "setting_unused",
                     f"the run keeps its former settings; correct those in {self._path} with "
@@ -437,9 +433,9 @@ class SiteSession:
             status = await self._status_if_there()
             prepared = status.prepared if status else None
             return prepared is not None and prepared.fingerprint != self._started_with[number]
-        elif outcome == ("finished", RESTARTS):
+        elif outcome.ending == "finished" and outcome.reason == "restart":
             return (await self._status()).phase != "ended"
-        return outcome.message == RESTARTS
+        return outcome.reason == "restart"
 
     def _judge(
         self, number: int, child: StartedProcess, code: int, outcome: Outcome | None
@@ -456,11 +452,9 @@ class SiteSession:
         failure: Exception | None = None
         match outcome:
             case Outcome("refused", message):
-                failure = ConfigError(f"{name}: {message}")
-            case Outcome("spoilt", message):
-                failure = failed_end(message)
-            case Outcome("stranded", message):
-                failure = RunFailed(message)
+                failure = outcome._replace(message=f"{name}: {message}").error()
+            case Outcome("spoilt" | "undelivered" | "stranded"):
+                failure = outcome.error()
             case Outcome("finished") if code and not was_asked:
                 failure = RunFailed(
                     f"{name} has finished the run and written its results, and then failed "
@@ -484,8 +478,6 @@ class SiteSession:
     def _on_event(self, number: int, kind: str, fields: dict[str, Any]) -> None:
         name = self._names[number]
         if kind == "says":
-            if _OTHER_RUN in fields["line"]:
-                self._meets_other_run.set()
             if number in self._held:
                 self._show(number, self._held.pop(number))
             is_program = number == MAIN and self._site.options.words  # it may run on after an error
@@ -569,10 +561,12 @@ class SiteSession:
 
     async def _watch_run(self) -> None:
         """Look for a later run whenever a process that trains meets another coordinator."""
-        while await self._meets_other_run.wait():
-            self._meets_other_run.clear()
-            with suppress(RunFailed):  # the worker reports a coordinator that it cannot reach
-                await self._status_if_there()
+        paths = [program.outcome for program in self._site.by_name().values() if program.outcome]
+        while not self._is_coordinator:
+            await asyncio.sleep(2 * POLL_S)
+            if any(map(has_met_other_run, paths)):
+                with suppress(RunFailed):  # the worker reports a coordinator that it cannot reach
+                    await self._status_if_there()
 
     async def _watch_loading(self) -> None:
         """End a worker that has not joined when it is stopped or drained, or the run ends."""
@@ -593,7 +587,7 @@ class SiteSession:
                 old = {row.incarnation for row in before.workers if row.worker == worker}
                 has_joined = any(row.incarnation not in {0, *old} for row in rows)
                 is_drained = any(
-                    str(event.fields.get("reason")).startswith(DRAINED_AWAY)
+                    event.fields.get("is_drained")
                     for event in status.events
                     if event.fields.get("worker") == worker and event.age_s < now() - began_s
                 )

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import json
 import os
-import re
 import signal
 import tempfile
 import time
@@ -49,7 +48,6 @@ DEATH_LINES = {
 }
 _IF_KILLED = " (if nobody killed the process, memory may have run out)"
 _CURSOR_UP = b"\x1b[A"
-_REFUSAL = re.compile(r"\bgossamer\.[\w.]*(?:ConfigError|JoinRefused): (.*)")  # ends a traceback
 
 EventSink = Callable[[int, str, dict[str, Any]], None]  # peer id, kind, fields
 Programs = Callable[[int], Program]  # by peer id: the workers come first, then the syncers
@@ -275,8 +273,7 @@ def refusal_of(code: int, last_words: str) -> Outcome | None:
     """Return the outcome of a process that was refused before it could write one."""
     if code == REFUSED:
         return Outcome("refused", last_words.removeprefix("error: "))
-    found = _REFUSAL.search(last_words) if code > 0 else None
-    return Outcome("refused", found[1]) if found else None
+    return None
 
 
 def describe_exit(code: int) -> str:
@@ -380,7 +377,10 @@ class Child:
         program = self._program
         reports_rounds = isinstance(program, SiteProgram) and program.environment.coordinator
         if code == 1 and not self.outcome and (reports_rounds or is_young):
-            traceback = lasting_exception(self._tail.decode(errors="replace"), self.last_words())
+            output = self._tail.decode(errors="replace")
+            rank = failed_rank(until_first_failure(output.strip()))
+            _, first_code, first_error = rank or ("", code, self.last_words())
+            traceback = lasting_exception(output, first_error, first_code)
             self._emit("raised", {"traceback": traceback, "round": reached})
         return code
 

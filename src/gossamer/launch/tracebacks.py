@@ -23,18 +23,19 @@ _TRANSIENT = re.compile(
 _LINES_MAX = 400  # of a traceback and the output after it
 
 
-def lasting_exception(output: str, last_words: str) -> str:
+def lasting_exception(output: str, first_error: str = "", code: int = 1) -> str:
     """Return the traceback that has ended a program, unless hardware or a network may be at fault.
 
-    `last_words` tell the rank that has failed first from those that have lost their peer.
+    `first_error` and the exit `code` are of the rank that has failed first; the others have only
+    lost their peer.
     """
     by_rank: dict[str, str] = {}
     for prefix, text in map(_split, output.splitlines()[-_LINES_MAX:]):
         by_rank[prefix] = f"{by_rank.get(prefix, '')}{text}\n"
     found = [match for text in by_rank.values() for match in _TRACEBACK.finditer(text)]
     found = [match for match in found if not _OF_LAUNCHER.search(match[1])]
-    last = max(reversed(found), key=lambda match: match[1] in last_words, default=None)
-    if last is None or re.search(r"killed by|exit code (?!1\b)", last_words):
+    last = max(reversed(found), key=lambda match: match[1] in first_error, default=None)
+    if last is None or code != 1:
         return ""
     is_transient = _TRANSIENT.search(last[1]) and not _OF_CODE.match(last[1])
     return "" if is_transient else re.sub(r"0x[0-9a-f]{6,}", "0x...", last[0])

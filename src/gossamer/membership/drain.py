@@ -34,7 +34,7 @@ def drain(membership: Membership, worker: int | None, now_s: float = 0.0) -> int
     for record in workers_of(membership.seats):
         if record.worker == worker and is_away(record, membership.plan):
             if not record.retired:
-                membership.retire(record, DRAINED_AWAY)
+                membership.retire(record, DRAINED_AWAY, is_drained=True)
             return max(0, membership.log.newest_started)
     workers = [record for record in workers_of(membership.seats) if record.alive or worker is None]
     if worker is not None:

@@ -22,6 +22,7 @@ from gossamer.membership.resuming import SavedRounds
 from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import status_of, verdict_on
+from gossamer.migrations.endings import current_early_end
 
 _ASKS_AGAIN = "the coordinator has lost its file, and asks for its checkpoints again"
 
@@ -93,7 +94,7 @@ def load(
         plan, saved["run_id"], history=saved["history"], base=saved.get("base", 0), now_s=now_s
     )
     if "early_end" in saved:
-        membership.set_early_end(EarlyEnd(**saved["early_end"]))
+        membership.set_early_end(EarlyEnd(**current_early_end(saved["early_end"])))
     membership.phase = saved["phase"]
     membership.revision = saved["revision"] + 1
     membership.generation = saved["generation"]

@@ -94,7 +94,9 @@ RunPhase = Literal["gathering", "running", "ended"]
 Start = Literal["wait", "seed", "checkpoint", "donor", "learners", "over"]
 Pace = Literal["short_last_round", "long_last_round", "asynchronous"]
 TroubleKind = Literal["lost", "silent", "stalled", "cut off", "waiting"]
-LeaveCause = Literal["finished", "drained", "stopped", "error", "non_finite", "out_of_sync"]
+LeaveCause = Literal[
+    "finished", "drained", "stopped", "error", "non_finite", "out_of_sync", "reopening"
+]
 
 
 class Message(BaseModel):
@@ -500,7 +502,7 @@ class EarlyEnd(Message):
     """A worker's request to end the run; see `membership.early_end`."""
 
     worker: Index
-    reason: Text
+    reason: Text  # empty if nobody has asked, but all loops have ended
     round: Counter | None = None  # the rounds that the run ends with; None: not decided yet
 
 
@@ -1052,6 +1054,7 @@ class Status(Message):
     held_out: HeldOutLoss | None = None  # the newest
     best_score: Text = ""  # metric and value, if the run's model is a Trainer's best checkpoint
     failure: Text = ""  # why the run's result is spoilt; empty if it is not
+    is_undelivered: bool = False  # that failure is only of the model's way to the coordinator
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
     goodput: float | None = None  # of all sites; None: nobody has trained

@@ -16,8 +16,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from gossamer.errors import OutOfSync
 from gossamer.membership.lineage import Labels, last_generation, restrict, series_of
-from gossamer.membership.protocol import Rollback
+from gossamer.membership.protocol import LeaveCause, Rollback
 from gossamer.membership.records import MemberRecord, Offer, rounds_to_resume_from, workers_of
 from gossamer.membership.spec import RunSpec
 
@@ -84,9 +85,18 @@ class ResumePoint(NamedTuple):
     generation: int
 
 
+class Reopening(OutOfSync):
+    """Raised to join again, so that the last round is reopened for a lost site's examples."""
+
+
+def cause_of_rejoining(error: OutOfSync) -> LeaveCause:
+    """Return the cause with which a process leaves before it joins again."""
+    return "reopening" if isinstance(error, Reopening) else "out_of_sync"
+
+
 def lost_before_reopening(workers: Sequence[MemberRecord]) -> set[int]:
     """Return the workers whose examples the others have gone back for, and need not await."""
-    reopening = {record.worker for record in workers if record.reason == REOPENS}
+    reopening = {record.worker for record in workers if record.cause == "reopening"}
     if not reopening:
         return set()
     return {record.worker for record in workers if not record.alive} - reopening

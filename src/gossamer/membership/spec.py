@@ -134,6 +134,8 @@ class RunSpec:
 
 SUPERSEDED, UNDECIDED = "superseded", "undecided"  # refusals of a result, see `check_result`
 STOPPING = "stopping"  # the refusal of a site that has yet to join a run that is being stopped
+RESTARTING = "restarting"  # the same, if the run is then started again
+PROGRAM_CHANGED = "program_changed"  # the refusal of another program by a finished run
 
 
 class EventRefused(Exception):

@@ -429,7 +429,7 @@ class Membership:
             self._lose(self.seats[peer_id], cause, reason, now_s)
             self._advance(now_s)
 
-    def retire(self, record: MemberRecord, reason: str) -> None:
+    def retire(self, record: MemberRecord, reason: str, *, is_drained: bool = False) -> None:
         """Stop counting on a worker that is away, and on the checkpoints that it has."""
         record.retired = True
         record.retires_at_s = None
@@ -438,7 +438,8 @@ class Membership:
         if saved > max(self.saved.by_worker.values(), default=0) and self.phase == "gathering":
             reason += f"; the run no longer waits for its checkpoint of round {saved}"
         retire_syncers(self.seats, self.plan)
-        self._events.append(("retired", {"worker": record.worker, "reason": reason}))
+        fields = {"worker": record.worker, "reason": reason, "is_drained": is_drained}
+        self._events.append(("retired", fields))
         self.revision += 1
 
     def set_early_end(self, end: EarlyEnd | None) -> None:

@@ -435,7 +435,7 @@ class RunState:
 
     def report_loss(self, loss: dict[str, Any]) -> None:
         """Report a worker that is gone, as lost unless it was drained or rejoins."""
-        if loss["cause"] not in ("out_of_sync", *LEFT_IN_ORDER):
+        if loss["cause"] not in ("out_of_sync", "reopening", *LEFT_IN_ORDER):
             self.lost.append(loss)
         self.emit("lost", loss)
 

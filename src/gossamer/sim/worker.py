@@ -25,6 +25,7 @@ from gossamer.membership.protocol import (
     WatchRequest,
 )
 from gossamer.membership.records import Offer
+from gossamer.membership.resuming import cause_of_rejoining
 from gossamer.membership.views import view_of
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.data_balance import DatasetSize, activity_with_work
@@ -193,7 +194,9 @@ class SimWorker(Worker):
 
     async def _leave(self, error: OutOfSync) -> None:
         with suppress(OutOfSync):
-            await self._coordinator.ask(self.peer_id, self.leaves("out_of_sync", str(error)))
+            await self._coordinator.ask(
+                self.peer_id, self.leaves(cause_of_rejoining(error), str(error))
+            )
 
     def leaves(self, cause: LeaveCause, reason: str) -> Callable[[float], None]:
         """Return the membership event with which this process leaves."""

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 from torch import Tensor, nn
 
-from gossamer.errors import ConfigError, nearest
+from gossamer.errors import ConfigError, close_name, nearest
 from gossamer.migrations.tasks import tell_of_all_files, tell_of_revision
 from gossamer.notices import notify
 from gossamer.tasks.data.answers import ExampleEncoder
@@ -396,9 +396,8 @@ def find_model(model: str | Path) -> Path:
     """Return a folder with weights, or a `config.json`; downloads models of the hub."""
     if Path(model).exists():
         return Path(model)
-    hint = nearest(str(model), SHAPES)
-    if "/" not in str(model) and hint.startswith("did you mean"):
-        raise ConfigError(f"unknown model {str(model)!r}; {hint}")
+    if "/" not in str(model) and close_name(str(model), SHAPES):
+        raise ConfigError(f"unknown model {str(model)!r}; {nearest(str(model), SHAPES)}")
     return _from_hub(str(model), _HUB_FILES)
 
 

@@ -19,7 +19,7 @@ from gossamer.cluster.coordinator import collector
 from gossamer.cluster.coordinator.collector import MODELS, ModelCollector, SiteHello, models_channel
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE, failed_end, read_outcome
+from gossamer.cluster.outcome import LAUNCHED_VARIABLE, OUTCOME_VARIABLE, read_outcome
 from gossamer.cluster.process.delivery import ModelDelivery
 from gossamer.cluster.process.run_end import Results
 from gossamer.cluster.settings import CoordinatorSettings
@@ -123,7 +123,7 @@ def test_a_model_that_stays_at_the_sites_is_announced(
     assert ("was not delivered" in caplog.text) == collects
 
 
-@pytest.mark.parametrize(("launcher", "ending"), [("", "spoilt"), ("launched", None)])
+@pytest.mark.parametrize(("launcher", "ending"), [("", "undelivered"), ("launched", None)])
 def test_a_full_disk_at_the_coordinator_does_not_raise_in_a_program(
     monkeypatch: pytest.MonkeyPatch, notices: Any, launcher: str, ending: str | None
 ) -> None:
@@ -140,8 +140,7 @@ def test_a_full_disk_at_the_coordinator_does_not_raise_in_a_program(
     asyncio.run(main())
     outcome = read_outcome(Path("outcome"))
     assert (outcome and outcome.ending) == ending
-    (text,) = notices.texts("model_stays_here")
-    assert "spoilt" not in str(failed_end(text))
+    assert len(notices.texts("model_stays_here")) == 1
 
 
 def test_a_model_that_stays_at_its_site_needs_no_coordinator() -> None:

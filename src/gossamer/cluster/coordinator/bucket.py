@@ -24,10 +24,10 @@ from typing import Any
 
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store
-from gossamer.cluster.storage.owner import Claim, NotOwner
+from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.state_copies import copies_folder
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.errors import CheckpointError, ConfigError, RunFailed
+from gossamer.errors import CheckpointError, ConfigError, NotOwner, RunFailed
 from gossamer.membership.lineage import Labels
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import STATE

@@ -33,7 +33,16 @@ from gossamer.cluster.net.keepalive import Keepalive, growing_timeout
 from gossamer.cluster.net.proxy import checked_proxy, exemption_of
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.tls_diagnosis import tls_fault
-from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate
+from gossamer.cluster.outcome import report_other_run
+from gossamer.errors import (
+    ConfigError,
+    Interrupted,
+    OutOfSync,
+    ProgramChanged,
+    Restarting,
+    RunFailed,
+    TooLate,
+)
 from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
@@ -91,7 +100,14 @@ from gossamer.membership.protocol import (
     decode,
     encode,
 )
-from gossamer.membership.spec import KEEPALIVE_S, STOPPING, SUPERSEDED, UNDECIDED
+from gossamer.membership.spec import (
+    KEEPALIVE_S,
+    PROGRAM_CHANGED,
+    RESTARTING,
+    STOPPING,
+    SUPERSEDED,
+    UNDECIDED,
+)
 from gossamer.membership.troubles import SILENT_S
 from gossamer.notices import notify
 from gossamer.order.messages import Answer, Claim
@@ -114,6 +130,12 @@ _TEMPORARY = frozenset(
         grpc.StatusCode.ABORTED,
     }
 )
+_ERRORS_BY_CODE = {
+    SUPERSEDED: TooLate,
+    STOPPING: Interrupted,
+    RESTARTING: Restarting,
+    PROGRAM_CHANGED: ProgramChanged,
+}
 _METRIC_POLL_S = 0.05
 _log = logging.getLogger(__name__)
 
@@ -570,7 +592,7 @@ class Client:
         finally:
             # If the coordinator loses its store now, the others tell it that this process takes
             # part. It would refuse to let it join again while a connection confirms that.
-            if cause == "out_of_sync":
+            if cause in ("out_of_sync", "reopening"):
                 self._follows.clear()
 
     async def drain(self, worker: int | None, *, restarts: bool = False) -> int:
@@ -705,10 +727,8 @@ class Client:
         if answer.code == "expelled":  # from the run that it holds
             self._note_connected()
             raise OutOfSync(answer.message)
-        if answer.code == SUPERSEDED:
-            raise TooLate(answer.message)
-        if answer.code == STOPPING:
-            raise Interrupted(answer.message)
+        if answer.code in _ERRORS_BY_CODE:
+            raise _ERRORS_BY_CODE[answer.code](answer.message)
         if answer.permanent:
             raise JoinRefused(answer.code, answer.message)
         if answer.code == "run":
@@ -732,7 +752,7 @@ class Client:
             self.address, self._credentials, self._call_timeout_s(), proxy=self.proxy
         )
         if fault is not None:
-            raise ConfigError(fault)
+            raise fault
         return text
 
     async def _pause(self, lost: str | None, failures: int) -> None:
@@ -767,6 +787,7 @@ class Client:
         if not self._other_run:
             then = "training continues where possible, while this process tries to reconnect"
             notify("other_run", f"{message} ({self.address}); {then}")
+            report_other_run()
         self._other_run = message
         self.connected = False
         if self._away_since_s is None:

@@ -26,7 +26,7 @@ from gossamer.cluster.coordinator.admission import certified_peer
 from gossamer.cluster.coordinator.restarts import Restart
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.net.channels import common_name_of, open_channel
-from gossamer.cluster.outcome import NOT_DELIVERED, is_launched
+from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.storage.mirror import SiteMirror, lack_of_room
 from gossamer.cluster.storage.model_files import FileRequest
 from gossamer.cluster.storage.revised_model import adopt_revised
@@ -366,9 +366,7 @@ def content_of(frame: bytes) -> bytes:
 
 def not_delivered(reason: object) -> str:
     """Return the line that both ends print if a run's model has stayed at the sites."""
+    remedy = "keep the sites' folders, and write it there with `gossamer export FOLDER`"
     if is_launched():
-        return f"{NOT_DELIVERED} ({reason}); the launcher fetches it from the sites"
-    return (
-        f"{NOT_DELIVERED} ({reason}); keep the sites' folders, and "
-        f"write it there with `gossamer export FOLDER`"
-    )
+        remedy = "the launcher fetches it from the sites"
+    return f"the model was not delivered to the coordinator ({reason}); {remedy}"

@@ -12,7 +12,7 @@ from gossamer.cluster.program_fingerprint import (
     differing_files,
 )
 from gossamer.membership.protocol import Declaration, ProgramFingerprint, Stage
-from gossamer.membership.spec import EventRefused
+from gossamer.membership.spec import PROGRAM_CHANGED, EventRefused
 from gossamer.notices import notify
 from gossamer.printing import with_machine
 
@@ -49,7 +49,7 @@ class Programs:
             )
             text = changed_message(changes) if is_finished else text
             notify("process_refused", f"worker {site.worker} is refused: {text}")
-            raise EventRefused("program", text, permanent=True)
+            raise EventRefused(PROGRAM_CHANGED if is_finished else "program", text, permanent=True)
         if not is_finished:
             self.by_site.pop(site.worker, None)
             self.by_site = dict([*self.by_site.items(), (site.worker, site.program)][-_SITES_KEPT:])

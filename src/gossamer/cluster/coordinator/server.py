@@ -83,9 +83,9 @@ from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
 from gossamer.cluster.storage.abandoned import beside_store, write_rollbacks
 from gossamer.cluster.storage.best_record import BestRecord
-from gossamer.cluster.storage.owner import Claim, NotOwner
+from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.state_copies import StateCopies
-from gossamer.errors import CheckpointError, ConfigError
+from gossamer.errors import CheckpointError, ConfigError, NotOwner
 from gossamer.events import Leaving, Restored
 from gossamer.measure.overshoot import overshoot_warning
 from gossamer.measure.site_shares import site_shares, summed_work
@@ -141,7 +141,7 @@ from gossamer.membership.protocol import (
     encode,
 )
 from gossamer.membership.rollback import decide, end_wait
-from gossamer.membership.spec import STOPPING, EventRefused, Ping
+from gossamer.membership.spec import RESTARTING, EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.troubles import TroubleWatch
 from gossamer.membership.views import Notes, note_of, status_of, view_of
@@ -886,7 +886,7 @@ class Coordinator:
     async def _declare(self, request: Declaration, context: Any) -> Declared:
         self._certified(context, request.worker)
         if self._restart.peers and request.stage != Stage.PROGRAM:  # else the join is refused
-            raise EventRefused(STOPPING, RESTARTS, permanent=True)
+            raise EventRefused(RESTARTING, RESTARTS, permanent=True)
         declarations = self._declarations
         agreement = declarations.answer(request, self.membership, self.settings)
         is_finished = request.program is not None and self._admit_program(request, agreement.rounds)
@@ -1419,8 +1419,9 @@ async def serve(
             for wait in waits:
                 wait.cancel()
         status = coordinator.status()
-        if models is not None and models.failure and status.phase == "ended":
-            return status.model_copy(update={"failure": status.failure or models.failure})
+        has_finished = status.phase == "ended" and not status.failure
+        if has_finished and models is not None and models.failure:
+            return status.model_copy(update={"failure": models.failure, "is_undelivered": True})
         return status
     finally:
         await coordinator.close()

@@ -15,7 +15,7 @@ from gossamer.cluster.join.loaders import PreparedLoader
 from gossamer.cluster.join.loaders.comparison import sample_or_warn
 from gossamer.cluster.join.options import Options, ask_coordinator
 from gossamer.cluster.join.ranks.site import Site, notify_of_site
-from gossamer.cluster.outcome import OUTCOME_VARIABLE, report_outcome
+from gossamer.cluster.outcome import OUTCOME_VARIABLE, Outcome, report_outcome
 from gossamer.cluster.program_fingerprint import of_this_process, record_program, recorded_program
 from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.remote import Home
@@ -82,7 +82,7 @@ def declare(declaration: Declaration, options: Options, site: Site) -> Declared:
         try:
             declared = await client.declare(declaration.model_copy(update=known))
         except Interrupted as stop:
-            report_outcome("stopped", str(stop))
+            report_outcome(*Outcome.of(stop))
             raise
         if program and not declared.is_finished:
             record_program(program, os.environ.get(OUTCOME_VARIABLE))

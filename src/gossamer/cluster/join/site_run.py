@@ -616,7 +616,7 @@ class SiteRun(Run):
             raise ConfigError("run.end_early is for a run under way, inside `with gm.join(...)`")
         self._has_asked_to_end = True
         if self._process is not None:
-            self.network.call(self._process.early_end.ask, str(reason))
+            self.network.call(self._process.early_end.ask, str(reason) or "early stopping")
 
     def _mean_of_sites(self, scheduler: int, step: int, value: float) -> float:
         """Return the sites' mean of a metric that the loop gives a scheduler on rank 0.

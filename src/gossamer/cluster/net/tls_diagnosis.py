@@ -16,16 +16,20 @@ from gossamer.cluster.net.proxy import connect_by_proxy
 from gossamer.errors import ConfigError
 
 
+class ForeignPeer(ConfigError):
+    """Raised if a server's certificates, if any, are not of this process's authority."""
+
+
 async def tls_fault(
     address: str,
     credentials: Credentials | None,
     timeout_s: float,
     peer: str = COORDINATOR,
     proxy: str | None = None,
-) -> str | None:
+) -> ConfigError | None:
     """Return what is wrong with the certificates or the proxy; None if nothing is found."""
     if credentials is not None and (cause := expired(credentials.ends)):
-        return cause
+        return ConfigError(cause)
     try:
         if await _greeted(address, credentials, timeout_s, peer, proxy):
             return _wants_tls(address) if credentials is None else None
@@ -33,23 +37,29 @@ async def tls_fault(
         if await _greeted(address, credentials, timeout_s, peer, proxy):
             return None
     except ConfigError as error:
-        return str(error)
+        return error
     except ssl.SSLCertVerificationError as error:
-        renew = "; renew it with `gossamer certs --extend`, and restart its process"
-        advice = renew if "expired" in error.verify_message else ""
-        return f"the certificate at {address} is not trusted: {error.verify_message}{advice}"
+        text = f"the certificate at {address} is not trusted: {error.verify_message}"
+        if "expired" not in error.verify_message:
+            return ForeignPeer(text)
+        return ConfigError(
+            f"{text}; renew it with `gossamer certs --extend`, and restart its process"
+        )
     except ssl.SSLError as error:
         reason = (error.reason or str(error)).lower().replace("_", " ")
         if credentials is None:  # asked for ours, so it speaks TLS
             return _wants_tls(address) if "certificate" in reason else None
         if "wrong version" in reason or "record layer" in reason:
-            return f"{address} does not speak TLS; start it with certificates, or join without"
-        return f"{address} refuses this certificate: {reason}"
+            return ForeignPeer(
+                f"{address} does not speak TLS; start it with certificates, or join without"
+            )
+        kind = ConfigError if "expired" in reason else ForeignPeer
+        return kind(f"{address} refuses this certificate: {reason}")
     except OSError:
         return None  # no server, or it has just ended
     if credentials is None:
         return _wants_tls(address)
-    return f"{address} refuses this certificate; was it issued by the same authority?"
+    return ForeignPeer(f"{address} refuses this certificate; was it issued by the same authority?")
 
 
 async def _greeted(
@@ -73,8 +83,8 @@ async def _greeted(
             writer.transport.abort()
 
 
-def _wants_tls(address: str) -> str:
-    return f"{address} speaks TLS only; name the folder with the certificates"
+def _wants_tls(address: str) -> ConfigError:
+    return ForeignPeer(f"{address} speaks TLS only; name the folder with the certificates")
 
 
 def _context(credentials: Credentials | None) -> ssl.SSLContext:

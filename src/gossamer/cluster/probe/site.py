@@ -284,7 +284,7 @@ class Probe:
         with contextlib.suppress(TimeoutError):
             fault = await tls_fault(leader, self._credentials, _DIAL_S, worker_name(0), self._proxy)
             if fault is not None:
-                raise ConfigError(fault)
+                raise fault
 
     async def _dial(self, leader: str) -> str:
         """Return "accepted", or why worker 0 cannot be dialled. Raises a proxy's `ConfigError`."""

@@ -25,7 +25,14 @@ from gossamer.cluster.job import StepEngine, Work, spec_of
 from gossamer.cluster.net.addresses import advertised, network_id, with_port_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
-from gossamer.cluster.outcome import RESTARTS, is_supervised, report_outcome, resuming_command
+from gossamer.cluster.outcome import (
+    RESTARTS,
+    Outcome,
+    is_supervised,
+    report_other_run,
+    report_outcome,
+    resuming_command,
+)
 from gossamer.cluster.process.continuing import method_in, task_in, with_defaults_of
 from gossamer.cluster.process.folder import ProcessFolder
 from gossamer.cluster.process.locality import is_unlimited
@@ -57,6 +64,7 @@ from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooL
 from gossamer.events import Lost, ProcessTotals
 from gossamer.membership.protocol import Effort, Entry, ProgressReport, Status, View
 from gossamer.membership.records import Offer
+from gossamer.membership.resuming import cause_of_rejoining
 from gossamer.membership.settings import FIRST_STEP_S
 from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.membership.views import Notes
@@ -236,6 +244,7 @@ class Process(Participant):
                         return await self._take_part_in_one_run()
                     except OtherRun as error:
                         notify("other_run", f"{error}; joining that one")
+                        report_other_run()
                         self._forget_run()
             finally:
                 self._thread.shutdown(wait=False)
@@ -247,23 +256,20 @@ class Process(Participant):
         """Tell the supervisor (`gossamer start`) of an exit that a restart would not fix."""
         try:
             yield
-        except TooLate as error:
-            report_outcome("late", str(error))
-            raise
-        except ConfigError as error:
-            report_outcome("refused", str(error))
+        except (TooLate, ConfigError) as error:
+            report_outcome(*Outcome.of(error))
             raise
         except Interrupted as error:
             if self._client.is_restarting:
-                report_outcome("stopped", RESTARTS)
+                report_outcome("stopped", RESTARTS, "restart")
             elif not self._saves_and_ends:  # torchrun also sends a signal when another rank dies
-                report_outcome("stopped", str(error))
+                report_outcome(*Outcome.of(error))
             raise
         except RunFailed as error:
             if self.summary is not None:
-                report_outcome("spoilt", str(error))
+                report_outcome(*Outcome.of(error))
             raise
-        report_outcome("finished", RESTARTS if self._client.is_restarting else "")
+        report_outcome("finished", reason="restart" if self._client.is_restarting else None)
 
     async def _take_part_in_one_run(self) -> dict[str, Any]:
         """Connect to the coordinator, work in its current run, and return this process's summary.
@@ -712,7 +718,7 @@ class Process(Participant):
 
     async def _leave(self, error: OutOfSync) -> None:
         with suppress(OutOfSync):
-            await self._client.leave("out_of_sync", str(error), timeout_s=math.inf)
+            await self._client.leave(cause_of_rejoining(error), str(error), timeout_s=math.inf)
 
     async def _watch(self) -> None:
         """Apply the coordinator's membership updates, and handle evictions, until cancelled."""

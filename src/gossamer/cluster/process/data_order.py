@@ -13,13 +13,12 @@ from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.run_end import finished_workers
 from gossamer.comm.context import MethodState
 from gossamer.comm.tasks import in_background
-from gossamer.errors import OutOfSync
 from gossamer.membership.protocol import (
     Entry,
     View,
 )
 from gossamer.membership.records import Offer
-from gossamer.membership.resuming import REOPENS
+from gossamer.membership.resuming import REOPENS, Reopening
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
@@ -104,5 +103,5 @@ class DataOrder:
         if can_go_back and await self.position.lacks_more_than(tolerated):
             self._may_go_back = False
             notify("last_round_reopened", REOPENS)
-            raise OutOfSync(REOPENS)
+            raise Reopening(REOPENS)
         return await self.position.check_coverage()

@@ -21,7 +21,7 @@ from gossamer.cluster.coordinator.collector import ANSWER, FAILURE, HELLO, RELEA
 from gossamer.cluster.net.channels import ProcessLink, cancellable
 from gossamer.cluster.outcome import is_launched, is_supervised, report_outcome
 from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
-from gossamer.errors import RunFailed
+from gossamer.errors import RunFailed, Undelivered
 from gossamer.notices import notify
 from gossamer.printing import printable
 
@@ -37,13 +37,13 @@ def report_undelivered(text: str) -> None:
 
     The program's own save is still to come, so it is `gossamer start` that fails afterwards. Under
     `launch --hosts` nothing fails, as the launcher fetches the model from a site. Raises
-    `RunFailed` in any other process, which has only its exit code to tell.
+    `Undelivered` in any other process, which has only its exit code to tell.
     """
     if not is_supervised():
-        raise RunFailed(text)
+        raise Undelivered(text)
     notify("model_stays_here", text)
     if not is_launched():
-        report_outcome("spoilt", text)
+        report_outcome("undelivered", text)
 
 
 class ModelDelivery:

@@ -16,7 +16,7 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.events import LOOPS_ENDED, cause_of_end
+from gossamer.events import cause_of_end
 from gossamer.membership.protocol import View
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
@@ -51,7 +51,7 @@ class EarlyEnding:
     def is_unasked(self) -> bool:
         """Return whether no site has called `end_early`, as far as this worker knows."""
         end = self._view().early_end
-        return not self.ends_all and (end is None or end.reason == LOOPS_ENDED)
+        return not self.ends_all and (end is None or not end.reason)
 
     def for_report(self) -> dict[str, Any]:
         """Return the fields about an early stop for this worker's `ProgressReport`."""
@@ -62,7 +62,7 @@ class EarlyEnding:
         }
 
     def ask(self, reason: str) -> None:
-        """Ask the coordinator to stop the run early for all workers."""
+        """Ask the coordinator to stop the run early for all workers; see `EarlyEnd.reason`."""
         if self._view().early_end is None:
             self._reason = reason
             self._progress.report_now.set()
@@ -121,7 +121,7 @@ class EarlyEnding:
         if not client.connected or (others_train and not self.ends_all):
             self.loop = "ended alone"
         else:
-            self.ask(self._reason or LOOPS_ENDED)
+            self.ask(self._reason or "")
 
     async def hold(self, client: Client, boundary: int) -> None:
         """Pause between two rounds while the coordinator decides at which round to stop early.

@@ -14,7 +14,6 @@ from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.collector import SiteHello
 from gossamer.cluster.job import Work
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.outcome import NOT_ARRIVED
 from gossamer.cluster.process.delivery import LateDelivery, ModelDelivery, report_undelivered
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.storage.remote import UrlCopy
@@ -120,7 +119,8 @@ class Results:
         if failure or (self._copies is not None and not is_copied):
             place = "the coordinator" if self._copies is None else self._copies.url
             report_undelivered(
-                f"{NOT_ARRIVED} {place}; keep {self._root}, from which `gossamer export` writes it"
+                f"training has finished, but the model has not reached {place}; keep "
+                f"{self._root}, from which `gossamer export` writes it"
             )
 
     def take_late_delivery(self) -> LateDelivery | None:

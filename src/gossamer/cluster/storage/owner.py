@@ -12,17 +12,12 @@ import uuid
 from pydantic import BaseModel, ValidationError
 
 from gossamer.cluster.net.certs import Credentials
-from gossamer.cluster.outcome import REPLACED
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.errors import CheckpointError, ConfigError
+from gossamer.errors import CheckpointError, CoordinatorReplaced, NotOwner
 from gossamer.utils.checkpoint_folders import check_version
 
 SCHEMA_VERSION = 1
 OWNER = "owner.json"
-
-
-class NotOwner(ConfigError):
-    """Raised for a URL that belongs to another run, or to a later coordinator."""
 
 
 class _Owner(BaseModel):
@@ -46,7 +41,10 @@ class Claim:
         if owner is None or owner == self._own:
             return owner is not None
         if self._is_written:
-            raise NotOwner(f"{REPLACED} at {remote.shown}; this one writes no more, and ends")
+            raise CoordinatorReplaced(
+                f"another coordinator has taken over the run at {remote.shown}; this one writes "
+                f"no more, and ends"
+            )
         if owner.run not in (self._own.run, self._take_over):
             raise NotOwner(
                 f"{remote.shown} belongs to a run with other keys ({owner.run}); give another URL. "

@@ -256,7 +256,7 @@ class Monitor:
         self._show_output(node)
         if node is self._first and state == "failed" and results.has_finished([node]):
             return "finished"
-        is_stranded = state == "failed" and node.call(processes.outcome).startswith("stranded")
+        is_stranded = state == "failed" and results.ending_of(node) == "stranded"
         if (state != "killed" and not is_stranded) or not self._may_start():
             return state
         if is_stranded and self.states[self._first] != "running":

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from gossamer.cluster.outcome import NOT_DELIVERED
+from gossamer.cluster.outcome import Ending, Outcome
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import code_copy, processes, storage
@@ -29,6 +29,12 @@ FILES = "files"
 _POLL_S = 1.0
 
 
+def ending_of(node: Node) -> Ending | None:
+    """Return how a node's main process has ended; None if it has not, has crashed or restarts."""
+    outcome = Outcome.parse(node.call(processes.outcome))
+    return outcome.ending if outcome and outcome.reason != "restart" else None
+
+
 def has_finished(nodes: list[Node]) -> bool:
     """Return whether a run has finished: by its coordinator's word, or without that by all sites'.
 
@@ -37,16 +43,15 @@ def has_finished(nodes: list[Node]) -> bool:
     if nodes and nodes[0].index is None:
         state = nodes[0].state()
         if state == "failed":
-            return NOT_DELIVERED in nodes[0].call(processes.outcome)
+            return ending_of(nodes[0]) == "undelivered"
         return state == "finished"
-    outcomes = {site.call(processes.outcome) for site in nodes}
-    return {line for line in outcomes if not line.startswith("late")} == {"finished"}
+    return {ending_of(site) for site in nodes} - {"late"} == {"finished"}
 
 
 def await_finished_programs(sites: list[Node]) -> None:
     """Wait for the programs that have finished their training, as they may be saving."""
     for site in sites:
-        if site.call(processes.outcome) != "finished" or site.state() != "running":
+        if ending_of(site) != "finished" or site.state() != "running":
             continue
         notify("stopping", f"{site.label}: has finished; waiting for its program", severity="info")
         while site.state() == "running":
