@@ -43,7 +43,8 @@ class Summary(TypedDict):
     """A finished run's `summary.json`, which also has the fields of its last `measure`.
 
     `bytes_sent`, `train_time_s` and `blocked_time_s` are means over the workers. `missing` lists
-    the workers whose journals were not found complete.
+    the workers whose journals were not found complete. A figure that only those have leaves them
+    out, or is null if no journal was found.
     """
 
     schema_version: int

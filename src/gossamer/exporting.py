@@ -46,7 +46,6 @@ from gossamer.cluster.storage.selection import (
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.comm.state import below
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.launch.later_runs import RUN_NAME, warn_of_later_run
 from gossamer.migrations.outside_parameters import FOLDERS
 from gossamer.mixing.anchored_average import RECORD
 from gossamer.mixing.data_weights import shares_among
@@ -113,7 +112,6 @@ def export_run(
     if not folder.is_dir():
         raise ConfigError(f"no folder {str(folder)!r}; give the folder of a run")
     check_is_new(out)
-    warn_of_later_run(str(folder), (mark.parent.name for mark in folder.glob(f"*/{RUN_NAME}")))
     if (folder / DELIVERED).is_dir():  # of all sites, while those beside it may be only some
         folder = max((folder / DELIVERED, folder), key=newest_in)
     if which and folder.name == DELIVERED and (folder / str(which)).is_dir():

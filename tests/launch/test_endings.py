@@ -15,6 +15,7 @@ import torch
 from safetensors.torch import load_file
 from torch.testing import assert_close
 
+from gossamer.events import Summary
 from harnesses.command_line import folder, gossamer
 from harnesses.polling import wait_until
 from harnesses.ports import reserve_address
@@ -66,19 +67,19 @@ NONE: set[str] = set()
 # The exit code, words on the console, and results in the run's folder. A local recipe delivers
 # nothing, and has no program that could revise its model.
 TABLE = {
-    ("program", "finished"): (0, "the trained model is in", {"summary.json"}),
+    ("program", "finished"): (0, "the trained model is in", ALL),
     ("program", "stopped"): (130, "launch --resume run", NONE),
     ("program", "failed"): (3, "a typo", NONE),
-    ("program", "undelivered"): (0, "that the program gave to `gm.join`", {"summary.json"}),
-    ("program", "revised"): (0, "after its loop", {"summary.json"}),
-    ("recipe", "finished"): (0, "the trained model is in", {"summary.json"}),
+    ("program", "undelivered"): (0, "that the program gave to `gm.join`", ALL - {"model"}),
+    ("program", "revised"): (0, "after its loop", ALL),
+    ("recipe", "finished"): (0, "the trained model is in", ALL),
     ("recipe", "stopped"): (130, "launch --resume run", NONE),
-    ("recipe", "failed"): (3, "the run has diverged", {"summary.json"}),
-    ("files", "finished"): (0, "the run has finished", {"summary.json"}),
+    ("recipe", "failed"): (3, "the run has diverged", ALL),
+    ("files", "finished"): (0, "the run has finished", ALL),
     ("files", "stopped"): (130, "the same command continues", NONE),
     ("files", "failed"): (3, "a typo", NONE),
-    ("files", "undelivered"): (3, "keep the sites' folders", {"summary.json"}),
-    ("files", "revised"): (0, "after its loop", {"summary.json"}),
+    ("files", "undelivered"): (3, "keep the sites' folders", ALL - {"model"}),
+    ("files", "revised"): (0, "after its loop", ALL),
     ("hosts", "finished"): (0, "the trained model is in", ALL),
     ("hosts", "stopped"): (130, "launch --resume run", {"model", "report.html"}),
     ("hosts", "failed"): (3, "a typo", NONE),
@@ -167,6 +168,13 @@ def check_summary(way: str, ending: str) -> None:
     summary = json.loads((RUN / "summary.json").read_text())
     assert (summary["workers"], summary["rounds"]) == (2, ROUNDS)
     assert bool(summary["failure"]) == ((way, ending) == ("files", "undelivered"))
+    fields = Summary.__annotations__
+    assert {name for name in fields if "NotRequired" not in str(fields[name])} <= summary.keys()
+    assert (summary["method"], summary["inner_steps"], summary["lost"]) == ("diloco", STEPS, [])
+    assert summary["samples"] == 2 * ROUNDS * STEPS * (16 if way == "recipe" else 5)
+    if ending != "undelivered":
+        assert summary["bytes_sent_total"] == sum(summary["bytes_by_kind"].values()) > 0
+        assert summary["train_time_s"] > 0
 
 
 def check_model(gossamer: Any, way: str, ending: str) -> None:
@@ -176,6 +184,8 @@ def check_model(gossamer: Any, way: str, ending: str) -> None:
     model = load_file("export/model.safetensors")
     if (RUN / "model").exists():
         assert_close(load_file(RUN / "model/model.safetensors"), model, rtol=0, atol=0)
+        # An export may replace the launcher's model, but not another export.
+        assert [gossamer("export", RUN, "--out=run/model").code for _ in range(2)] == [0, 2]
     if ending == "revised":
         assert model["weight"].tolist() == [[7, 7, 7]]
     elif way != "recipe":

@@ -94,7 +94,7 @@ def test_routine_lines_go_to_the_logs_unless_verbose(tmp_path: Path, *, verbose:
     opening, method = "60 steps for each of 2 sites", "method: decoupled_diloco:"
     assert (console.count(opening), console.count(method)) == (1 + verbose, verbose)
     assert opening in (tmp_path / "run/worker-001/log.txt").read_text()
-    assert "the trained model is in run/worker-000/model" in console
+    assert "the trained model is in run/model" in console
     assert console.count("trained: 120 of 120 planned examples") == 1
     if not verbose:
         assert method in (tmp_path / "run/log.txt").read_text()

@@ -377,18 +377,21 @@ def test_a_model_that_was_not_delivered_comes_from_a_site(
 
 @pytest.mark.parametrize("has_old_copy", [False, True])
 def test_a_finished_run_without_its_last_figures_says_why_it_has_no_verdict(
-    has_old_copy: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    has_old_copy: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     if has_old_copy:
         run = Membership(RunSpec(2, 9, SharedSettings()), "0" * 32, now_s=0.0)
         identity = {"workers": 2, "rounds": 9, "syncers": 0}
         with closing(Store(tmp_path / STORE_FILE)) as store:
             store.save(1, {"identity": identity, "membership": dump(run)})
-    hosts_ending._give_verdict(tmp_path, is_finished=False)
-    assert not capsys.readouterr().err
-    hosts_ending._give_verdict(tmp_path, is_finished=True)
-    assert "no verdict and no summary.json" in capsys.readouterr().err
-    assert not (tmp_path / "summary.json").exists()
+    HostsRecord(directory=tmp_path, hosts=[], indices=[]).write(tmp_path)
+    monkeypatch.setattr(hosts_ending, "_export_model", lambda _, out, **__: out.mkdir())
+    hosts_ending._write_results(tmp_path, is_finished=True, has_files=False)
+    assert "no verdict" in capsys.readouterr().err
+    assert json.loads((tmp_path / "summary.json").read_text())["goodput"] is None
 
 
 @pytest.mark.usefixtures("hosts")

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from safetensors.torch import load_file
 
-from gossamer import __version__, cli, exporting
+from gossamer import __version__, cli
 from gossamer.commands import hosts_ending
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.ssh import login, monitor, startup, supplies, transfer, working_folder
@@ -612,9 +612,7 @@ def test_a_program_that_fails_after_its_training_keeps_its_files(
     for node, code in zip(nodes, "033", strict=True):
         left = {"console.log": "typo\n", "exit": code, "code/scores": "0.9", "copied.json": "[]"}
         put(tmp_path / "gossamer-runs/a/b" / node.name, left | {"run/other": ""})
-    exported = SimpleNamespace(note=None, selection=SimpleNamespace(is_final=True))
-    monkeypatch.setattr(exporting, "export_run", lambda _, out: out.mkdir() or exported)
-    monkeypatch.setattr(hosts_ending, "write_page", lambda _: None)
+    monkeypatch.setattr("gossamer.launch.results.export_newest", lambda _, out, **__: out.mkdir())
     nodes[0].record.write(tmp_path)
     with pytest.raises(RunFailed, match="site-0: typo"):
         hosts_ending.follow(tmp_path, nodes, unstarted=[])

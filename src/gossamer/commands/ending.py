@@ -1,4 +1,4 @@
-"""The verdict at a run's end: on the console, and in the folder of a run between machines."""
+"""The lines on the console at a run's end: the verdict, and where the results are."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
-from gossamer.notices import notify
-from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
-from gossamer.utils.run_files import SUMMARY
 from gossamer.utils.shell import print_note, printable
 
 if TYPE_CHECKING:
+    from gossamer.launch.results import RunResults
     from gossamer.membership.protocol import Status
 
 
@@ -31,17 +29,17 @@ def note_verdict(status: Status) -> None:
         print_note("\n".join(status.verdict.lines()))
 
 
-def write_status_summary(folder: Path, status: Status) -> None:
-    """Write the `summary.json` of a finished run, as far as its coordinator knows it."""
-    summary = {
-        "schema_version": SCHEMA_VERSION,
-        "world": "cluster",
-        "workers": status.num_workers,
-        "rounds": status.num_rounds,
-        "failure": status.failure or None,
-        **status.model_dump(mode="json", include={"run_id", "goodput", "verdict"}),
-    }
-    try:
-        write_atomically(folder / SUMMARY, to_json(summary, indent=2) + "\n")
-    except OSError as error:  # which must not cost the run its model
-        notify("summary_incomplete", f"cannot write {folder / SUMMARY}: {error}")
+def note_results(
+    results: RunResults, what: str = "the trained model", files: Path | None = None
+) -> None:
+    """Print where a run's report, its model and its program's `files` are."""
+    if results.report is not None:
+        print_note(f"open the report in a browser: {results.report.resolve().as_uri()}")
+    if results.model is None:
+        return
+    line = f"{what} is in {results.model}"
+    if files is not None:
+        line += f", and the program's own files in {files}"
+    if results.note:
+        line += f"; {results.note}"
+    print_note(line)

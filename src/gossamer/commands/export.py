@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -13,6 +14,7 @@ from gossamer.commands.processes import ProxyOption, require_cluster_extra
 from gossamer.commands.status import through_ssh
 from gossamer.errors import ConfigError
 from gossamer.utils.files import SCHEMA_VERSION, refuse_url
+from gossamer.utils.run_files import MODEL
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -68,6 +70,8 @@ def export(
         gossamer export s3://bucket/run --out model
     """
     from gossamer.exporting import export_run
+    from gossamer.launch.later_runs import RUN_NAME, warn_of_later_run
+    from gossamer.report.model_folder import has_launchers_model, replacing_model
 
     if best and round_number is not None:
         raise ConfigError("--best and --round both choose the round; give one of them")
@@ -86,9 +90,13 @@ def export(
         fetch = (
             partial(export_url, folder) if is_url else partial(export_prepared, path, proxy=proxy)
         )
-        exported = fetch(out, recipe, which=which)
     else:
-        exported = export_run(path, out, recipe, which)
+        warn_of_later_run(str(path), (mark.parent.name for mark in path.glob(f"*/{RUN_NAME}")))
+        fetch = partial(export_run, path)
+    # Scripts may export to RUN/model, which their launch has written by now.
+    replaces = out.name == MODEL and has_launchers_model(out.parent)
+    with replacing_model(out.parent) if replaces else nullcontext(out) as new:
+        exported = fetch(new, recipe, which=which)
     _print_export(exported, out, json=json)
 
 

@@ -1,16 +1,13 @@
 """The end of a run over SSH, by itself or by `gossamer stop`, and the fetching of its results."""
 
-import shutil
 import sys
-import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack, closing, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
 
-from gossamer.commands.ending import note_verdict, write_status_summary
+from gossamer.commands.ending import note_results, note_verdict
 from gossamer.commands.options import print_json
-from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import bill, fencing, results, startup
@@ -23,8 +20,9 @@ from gossamer.launch.ssh.monitor import Monitor
 from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.run_lock import lock_run
+from gossamer.membership.protocol import Status
 from gossamer.notices import notify
-from gossamer.utils.run_files import SUMMARY
+from gossamer.utils.run_files import MODEL, SUMMARY
 from gossamer.utils.shell import gossamer_command, print_note
 
 
@@ -66,7 +64,7 @@ def follow(
         with lock_run(folder):
             _wind_up(folder, _reached(monitor), was_stopped=True)
             if nodes[0] in _reached(monitor):
-                _give_verdict(folder, is_finished=False)
+                _report_unfinished(folder, _reached(monitor))
         error.add_note(_how_to_continue(folder))
         raise
     if change is None:
@@ -138,7 +136,7 @@ def stop_on_hosts(folder: Path, *, json: bool) -> None:
         _wind_up(folder, connected, was_stopped=True)
         has_model = _fetch_ended(folder, connected)
     if json:
-        model = str(folder / results.MODEL) if has_model else None
+        model = str(folder / MODEL) if has_model else None
         print_json({"round": last_round, "model": model})
 
 
@@ -185,58 +183,62 @@ def _wind_up(folder: Path, nodes: list[Node], *, was_stopped: bool) -> None:
         notify("download_failed", f"logs are missing in {folder}: {failure}")
 
 
+def _report_unfinished(folder: Path, nodes: list[Node]) -> None:
+    """Print the verdict on a run that has stopped or failed; fetch the results of a spoilt one."""
+    status = _fetched_status(folder)
+    if status is None:
+        return
+    if status.phase != "ended" or not status.failure:
+        note_verdict(status)
+        return
+    try:
+        if results.fetch_model(folder, nodes):
+            _write_results(folder, is_finished=False, has_files=False)
+    except (GossamerError, OSError) as error:  # which must not hide the run's own failure
+        notify("download_failed", f"the results are missing in {folder}: {error}")
+
+
 def _write_results(folder: Path, *, is_finished: bool, has_files: bool) -> None:
-    note = _export_model(folder, is_finished=is_finished)
+    from gossamer.launch.results import write_results  # only now, as these import PyTorch
+    from gossamer.launch.summary import summary_of
+
+    status = _fetched_status(folder)
+    has_ended = status is not None and status.phase == "ended"
+    if is_finished and not has_ended:
+        status = None
+        print_note("no verdict: only the first host has the run's last figures")
+    is_spoilt = has_ended and status is not None and bool(status.failure)
+    summary = summary_of(folder, status) if is_finished or is_spoilt else {}
+    export = partial(_export_model, folder, is_finished=is_finished)
+    written = write_results(folder, summary, export, needs_model=True)
     HostsRecord.update(folder, {"is_fetched": is_finished, "has_model_here": True})
-    _give_verdict(folder, is_finished=is_finished)
-    write_page(folder)
-    model = "the trained model" if is_finished else "the model so far"
-    line = f"{model} is in {folder / results.MODEL}"
-    if has_files:
-        line += f", and the program's own files in {folder / results.FILES}"
-    if note:
-        line += f"; {note}"
-    print_note(line)
+    if status is not None:
+        note_verdict(status)
+    what = "the trained model" if is_finished else "the model so far"
+    note_results(written, what, folder / results.FILES if has_files else None)
     purpose = "to free the hosts' disks"
     if not is_finished:
         purpose += ", after which the run cannot continue"
     print_note(f"{purpose}: {gossamer_command('clean', folder)}")
 
 
-def _give_verdict(folder: Path, *, is_finished: bool) -> None:
-    """Print the verdict in the coordinator's fetched store, and write a finished run's summary."""
+def _fetched_status(folder: Path) -> Status | None:
+    """Return the status in the copy of the coordinator's store, if there is one."""
     from gossamer.cluster.coordinator.store import peek_state
     from gossamer.membership.persistence import stored_status
 
     state = peek_state(folder / STORE_FILE)
-    status = None if state is None else stored_status(state, bill.read(folder))
-    if is_finished and (status is None or status.phase != "ended"):
-        print_note(f"no verdict and no {SUMMARY}: only the first host has the run's last figures")
-    elif status is not None:
-        note_verdict(status)
-        if is_finished:
-            write_status_summary(folder, status)
+    return None if state is None else stored_status(state, bill.read(folder))
 
 
-def _export_model(folder: Path, *, is_finished: bool) -> str | None:
-    """Write the fetched model in place of that of the run's former end; return any note on it."""
-    from gossamer.exporting import export_run  # only now, as it imports PyTorch
+def _export_model(folder: Path, out: Path, *, is_finished: bool) -> str | None:
+    """Export the fetched model; see `launch.results.Export`."""
+    from gossamer.launch.results import export_newest
 
     record = HostsRecord.read(folder)
-    with tempfile.TemporaryDirectory(dir=folder) as staging:
-        try:
-            exported = export_run(folder, Path(staging, results.MODEL))
-        except ConfigError:  # a site's own checkpoint has the recipe with its host's paths
-            if record.recipe is None:
-                raise
-            exported = export_run(
-                folder, Path(staging, results.MODEL), record.directory / record.recipe
-            )
-        if is_finished and not exported.selection.is_final:
-            raise RunFailed(
-                f"the run has finished, but the hosts that answer have only checkpoints; repeat "
-                f"this when the others answer, or take those: {gossamer_command('export', folder)}"
-            )
-        shutil.rmtree(folder / results.MODEL, ignore_errors=True)
-        Path(staging, results.MODEL).rename(folder / results.MODEL)
-    return exported.note
+    try:
+        return export_newest(folder, out, is_final=is_finished)
+    except ConfigError:  # a site's own checkpoint has the recipe with its host's paths
+        if record.recipe is None:
+            raise
+    return export_newest(folder, out, record.directory / record.recipe, is_final=is_finished)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from gossamer.commands.ending import print_verdict
+from gossamer.commands.ending import note_results, print_verdict
 from gossamer.commands.help import PROGRAM
 from gossamer.commands.options import (
     AttachOption,
@@ -35,12 +34,8 @@ from gossamer.recipe.runtime_support import unplayed
 from gossamer.utils.files import HOSTS_JSON, PROGRAM_JSON
 from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
 from gossamer.utils.run_files import (
-    LAST_MERGE,
     PROGRAM_MODEL,
-    REVISED,
-    SUMMARY,
     WORKER_GLOB,
-    worker_folder,
 )
 from gossamer.utils.shell import gossamer_command, print_note
 from gossamer.utils.units import format_bytes, format_workers
@@ -49,6 +44,7 @@ if TYPE_CHECKING:
     from gossamer.cluster.job import Job
     from gossamer.launch.recipe_session import LaunchPlan
     from gossamer.launch.resources import On
+    from gossamer.launch.results import RunResults
     from gossamer.recipe.loading import Recipe
 
 _PROCESS_BYTES = 150 * 10**6  # at least, of its own, once it has imported PyTorch
@@ -273,7 +269,6 @@ def _launch_program(
     metrics: str | None,
     verbose: bool,
 ) -> None:
-    from gossamer.cluster.storage.results import read_summary
     from gossamer.launch import program_session
     from gossamer.report.cluster_view import has_trouble, worker_table
     from gossamer.report.tables import stdout_console
@@ -283,7 +278,8 @@ def _launch_program(
         plan = program_session.stopped_run(resume, given, changes)
     else:
         plan = program_session.new_run(given, changes, out)
-    summary = program_session.run_program(plan, metrics, verbose=verbose)
+    results = program_session.run_program(plan, metrics, verbose=verbose)
+    summary = results.summary
     if json:
         print_json(summary)
     else:
@@ -291,23 +287,20 @@ def _launch_program(
             stdout_console().print(worker_table(summary["status"], {}), crop=False)
         print_verdict(summary)
     print_files(plan.folder)
-    finished = (row["worker"] for row in summary["status"]["workers"] if row["phase"] == "finished")
-    folders = (worker_folder(plan.folder, worker) for worker in finished)
-    # A worker without a summary came too late, and may hold the model of an earlier end.
-    holders = [folder for folder in folders if (folder / SUMMARY).exists()]
-    if revised := [folder for folder in holders if REVISED in read_summary(folder)]:
-        print_note(
-            f"the trained model is in {revised[0] / PROGRAM_MODEL}, with the weights that the "
-            f"program has set after its loop; the last merge is in {revised[0] / LAST_MERGE}"
-        )
+    note_results(results)
+    if results.model is None:
+        _print_other_model(plan.folder)
+
+
+def _print_other_model(folder: Path) -> None:
+    """Print how to get a program's model that is not in the run's `model/`."""
+    if any(folder.glob(f"{WORKER_GLOB}/{PROGRAM_MODEL}")):
+        print_note(f"write the trained model with: {gossamer_command('export', folder)}")
     else:
-        _print_model(folder / PROGRAM_MODEL for folder in holders)
-
-
-def _print_model(candidates: Iterable[Path]) -> None:
-    """Print where the trained model is; a program may have named a folder of its own."""
-    elsewhere = f"worker-NNN/{PROGRAM_MODEL} of the folder that the program gave to `gm.join`"
-    print_note(f"the trained model is in {next(filter(Path.exists, candidates), elsewhere)}")
+        print_note(
+            f"the trained model is in worker-NNN/{PROGRAM_MODEL} of the folder that the program "
+            f"gave to `gm.join`"
+        )
 
 
 def _plan(
@@ -340,7 +333,8 @@ def _launch_recipe(
             "this run ignores cluster.listen: on Ray each process takes a free port",
             severity="info",
         )
-    summary = _run(plan, on, gpus, metrics, verbose=verbose)
+    results = _run(plan, on, gpus, metrics, verbose=verbose)
+    summary = results.summary
     verdict = BestRecord.read(plan.folder.path, None).verdict
     kept = verdict.best.round if verdict and verdict.best else None
     if warning := overshoot_warning(plan.folder.events(), plan.recipe.method.identity(), kept):
@@ -353,7 +347,7 @@ def _launch_recipe(
         print_verdict(summary)
     print_files(plan.folder.path)
     check_learned(row)
-    _print_model([plan.folder.path / name for name in ("model", "model.safetensors", "")])
+    note_results(results)
 
 
 def _new(path: Path, changes: list[str], out: Path | None, on: On) -> LaunchPlan:
@@ -420,7 +414,7 @@ def _as_launched(recipe: Recipe) -> Recipe:
 
 def _run(
     plan: LaunchPlan, on: On, gpus: int | None, metrics: str | None, *, verbose: bool
-) -> dict[str, Any]:
+) -> RunResults:
     """Run a launch plan. Errors get notes: where the files are, and how to continue."""
     import torch
 

@@ -17,9 +17,9 @@ from gossamer.launch.ssh.host_watch import Change
 from gossamer.launch.ssh.login import LOCALHOST
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.results import MODEL
 from gossamer.launch.ssh.run_lock import lock_run
 from gossamer.notices import details_to, notify
+from gossamer.utils.run_files import MODEL
 from gossamer.utils.shell import gossamer_command, print_note
 
 OFFLINE_RETRY_S = 30.0

@@ -26,7 +26,7 @@ from gossamer.cluster.outcome import (
     report_outcome,
 )
 from gossamer.cluster.site_name import give_name
-from gossamer.commands.ending import note_verdict, write_status_summary
+from gossamer.commands.ending import note_verdict
 from gossamer.commands.options import (
     JsonOption,
     OptionalRecipeArgument,
@@ -266,8 +266,6 @@ def coordinator(
 
     serving = _serving(settings, loaded, certs, has_task=recipe is not None)
     status = asyncio.run(_until_signal(partial(serving, metrics=metrics, on_start=on_start)))
-    if has_run_folder and status.phase == "ended":
-        write_status_summary(store.parent, status)
     if json:
         print_json(status.model_dump(mode="json"))
     _report_end(status, store, begin_again=begin_again)

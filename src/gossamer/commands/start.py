@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gossamer.cluster.outcome import Outcome, is_launched
+from gossamer.cluster.outcome import FAILED_ENDS, Outcome, is_launched
 from gossamer.cluster.site_name import give_name
+from gossamer.commands.ending import note_results
 from gossamer.commands.help import PROGRAM
 from gossamer.commands.options import (
     AttachOption,
@@ -177,9 +178,19 @@ def start(
     )
     with redirect_stdout(sys.stderr if json else sys.stdout):
         site, outcome = start_site(file, options)
+    results = None
+    if site.file.worker is None and not is_launched():  # else its launcher writes them
+        from gossamer.launch.coordinator_results import write_beside_coordinator
+
+        results = write_beside_coordinator(site, outcome)
+    if outcome.ending in FAILED_ENDS:
+        raise outcome.error()
     if json:
         print_json({"run": site.name, "folder": str(site.folder), "outcome": outcome.ending})
-    if not is_launched():
+    if results is not None:
+        note_results(results)
+    has_model = results is not None and results.model is not None
+    if not is_launched() and not has_model:
         _print_end(file, site, outcome)
 
 

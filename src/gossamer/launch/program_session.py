@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,16 +20,16 @@ from gossamer.cluster.settings import check_given_rounds
 from gossamer.cluster.storage.folder_settings import configurations_in
 from gossamer.cluster.storage.results import read_summary
 from gossamer.deployment import coordinator_of
-from gossamer.errors import CheckpointError, ConfigError, RunFailed
+from gossamer.errors import ConfigError, RunFailed
 from gossamer.events import Failed
 from gossamer.launch.program_method import method_to_store
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.launch.programs import NOT_ATTACHED, Program, RecipeProgram, SiteProgram
 from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
 from gossamer.launch.resources import Needs, On, Resources, resources_of
+from gossamer.launch.results import RunResults, export_newest, write_results
 from gossamer.launch.rollback import set_results_aside
 from gossamer.launch.session import LAUNCH_LOG, Session, follow
-from gossamer.measure.pooled import measure_fields
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
 from gossamer.migrations.defaults import kept_defaults
@@ -36,8 +37,6 @@ from gossamer.notices import notify
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView
-from gossamer.report.journals import GatheredRun, journals_in, thinning_reader
-from gossamer.report.records import gathered_record
 from gossamer.report.run_folder import (
     RunFolder,
     claim_folder,
@@ -47,10 +46,17 @@ from gossamer.report.run_folder import (
 )
 from gossamer.settings import Settings
 from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete
-from gossamer.utils.files import PROGRAM_JSON, SCHEMA_VERSION, to_json, write_atomically
+from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
 from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
 from gossamer.utils.metrics_file import METRICS, MetricsFile
-from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB, syncer_folder, worker_folder
+from gossamer.utils.run_files import (
+    PROGRAM_MODEL,
+    SUMMARY,
+    SYNCER_GLOB,
+    WORKER_GLOB,
+    syncer_folder,
+    worker_folder,
+)
 from gossamer.utils.units import format_workers
 
 PATIENCE_S = 10.0  # after the last round, until the programs that still run are named
@@ -208,8 +214,8 @@ def _write_settings(folder: Path, asked: LaunchedProgram) -> None:
 
 def run_program(
     plan: ProgramPlan, metrics: str | None = None, *, verbose: bool = False
-) -> dict[str, Any]:
-    """Run and return the summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
+) -> RunResults:
+    """Run, and write the results. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
     asked = plan.asked
     folder = plan.folder
     recipe, _ = asked.resolved()
@@ -409,19 +415,6 @@ class ProgramSession(Session):
     def _on_rounds(self, events: list[dict[str, Any]], taking_part: Sequence[int]) -> None:
         """Record nothing, as the programs' journals have the rounds."""
 
-    def _folded(self) -> dict[str, Any]:
-        """Return the run's figures as a report has them; from the status if it cannot be read."""
-        try:
-            journals = journals_in(self._plan.folder, thinning_reader([self._plan.folder]))
-        except (OSError, CheckpointError) as error:
-            notify("summary_incomplete", f"the summary has only the coordinator's figures: {error}")
-            journals = []
-        own = [j for j in journals if j.start.get("run_id") == self._coordinator.membership.run_id]
-        if any(journal.role != "syncer" for journal in own):
-            return dict(gathered_record(GatheredRun(own)).row)
-        about = {key: self._about[key] for key in ("method", "inner_steps", "seed")}
-        return self._fold.row() | about | {"missing": list(self._workers)}
-
     async def _finish(self) -> dict[str, Any]:
         status = self._coordinator.status()
         if not self._finished:
@@ -435,36 +428,22 @@ class ProgramSession(Session):
             reason = f"the programs have ended before the run: {why}"
             self._record("failed", dict(Failed(reason=reason)))
             raise RunFailed(reason)
-        figures = self._folded()
-        if missing := ", ".join(map(str, figures["missing"])):
+        finished = [row for row in _workers(status) if row.worker in self._finished]
+        rounds = max(row.rounds_completed for row in finished)
+        if not status.failure and rounds == self._plan.earlier.get("rounds"):
+            return {"failure": self._plan.earlier.get("failure")}
+        return {}
+
+    def _write_results(self, summary: dict[str, Any]) -> RunResults:
+        folder = self._plan.folder
+        if missing := ", ".join(map(str, summary["missing"])):
             notify(
                 "summary_incomplete",
-                f"the summary lacks samples and times of worker {missing}: "
-                f"no complete journal in {self._plan.folder}",
+                f"the summary lacks the times of worker {missing}: no complete journal in {folder}",
             )
-        rows = _workers(status)
-        of_table = ("label", "rounds_done", "last_train_loss")
-        held_out = measure_fields(status.held_out.model_dump()) if status.held_out else {}
-        weighting = {"data_weights": list(status.data_weights)} if status.data_weights else {}
-        summary = {
-            "schema_version": SCHEMA_VERSION,
-            **{key: value for key, value in figures.items() if key not in of_table},
-            **held_out,
-            "rounds": max(row.rounds_completed for row in rows if row.worker in self._finished),
-            **status.model_dump(mode="json", include={"goodput", "verdict"}),
-            **weighting,
-            "retries": max(figures["retries"], *(row.retries for row in rows)),
-            "failed_exchanges": max(
-                figures["failed_exchanges"], sum(row.failed_exchanges for row in rows)
-            ),
-            "lost": self._losses,
-            "failure": status.failure or None,
-            "status": status.model_dump(mode="json"),
-        }
-        if not status.failure and summary["rounds"] == self._plan.earlier.get("rounds"):
-            summary["failure"] = self._plan.earlier.get("failure")
-        write_atomically(self._plan.folder / SUMMARY, to_json(summary, indent=2) + "\n")
-        return summary
+        # A program may have given `gm.join` a folder of its own.
+        has_model = any(folder.glob(f"{WORKER_GLOB}/{PROGRAM_MODEL}"))
+        return write_results(folder, summary, partial(export_newest, folder) if has_model else None)
 
 
 def _workers(status: Status) -> list[WorkerStatus]:

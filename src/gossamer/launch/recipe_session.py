@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import torch
 
 from gossamer.cluster.changes import step_offset
-from gossamer.cluster.export import Vectors, has_own_rule, read_average, read_vectors
+from gossamer.cluster.export import Vectors, has_own_rule, read_average, read_vectors, save_model
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.selection import Selection, read_label, select_models
@@ -20,6 +20,7 @@ from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.launch.programs import Program, RecipeProgram
 from gossamer.launch.resources import Resources
+from gossamer.launch.results import RunResults, write_results
 from gossamer.launch.session import Session
 from gossamer.measure.replicas import averaged_state, is_measured_first, measure_replicas, sha256_of
 from gossamer.membership.lineage import restrict, series_of
@@ -35,7 +36,6 @@ from gossamer.training.devices import current_device, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
 from gossamer.utils.checkpoint_folders import complete
-from gossamer.utils.files import SCHEMA_VERSION
 from gossamer.utils.run_files import (
     FINAL,
     SUMMARY,
@@ -92,6 +92,7 @@ class RecipeSession(Session):
         self._num_rounds = recipe.train.rounds
         self._measurer = Measurer(plan)
         self._measuring: list[asyncio.Task[None]] = []
+        self._averaged: dict[str, torch.Tensor] = {}  # the final model
         plan.folder.track(recipe)
         self._saves_at_stop = plan.job.checkpoint_every not in (None, 1)
         if self._saves_at_stop:
@@ -188,7 +189,7 @@ class RecipeSession(Session):
         return selection
 
     async def _finish(self) -> dict[str, Any]:
-        """Evaluate the workers' final models, write the results, and return the summary."""
+        """Evaluate the workers' final models, write their vectors, and return their figures."""
         plan = self._plan
         self._measurer.workers_have_ended = True
         await asyncio.gather(*self._measuring)
@@ -206,37 +207,32 @@ class RecipeSession(Session):
         self._record_measurement(
             {"round": self._num_rounds, "time_s": totals["time_s"], **measured}
         )
-        summary: dict[str, Any] = {
-            "schema_version": SCHEMA_VERSION,
-            "method": plan.recipe.method.name,
-            "world": "cluster",
-            "workers": len(self._workers),
+        self._averaged = self._measurer.with_engine(
+            lambda own: averaged_state(own, vectors, models.weights, model)
+        )
+        plan.folder.write_parameters(plan.recipe, rows, self._averaged)
+        plan.folder.note_chat(engine.task)
+        self._measurer.close()
+        return {
             "rounds": self._num_rounds,
-            "inner_steps": plan.recipe.method.inner_steps,
             "parameters": engine.layout.numel,
             "unit": engine.unit,
-            "tokens": totals["samples"] if engine.unit == "tokens" else None,
             "train_loss": rounds[-1]["train_loss"] if rounds else None,
             "worker_eval_losses": None,
             **measured,
             **totals,
-            **self._coordinator.status().model_dump(mode="json", include={"goodput", "verdict"}),
-            **({"data_weights": list(own)} if (own := self._coordinator.data_weights) else {}),
-            "lost": self._losses,
-            "failure": self._coordinator.status().failure or None,
-            "seed": plan.recipe.seed,
             "trace_hash": None,  # time is real: no two runs have the same trace
             "parameters_sha256": sha256_of(rows),
         }
+
+    def _write_results(self, summary: dict[str, Any]) -> RunResults:
+        engine = self._measurer.engine
+
+        def export(out: Path) -> None:
+            save_model(out, engine.model, self._averaged, engine.task)
+
         self._record("end", {"summary": summary})
-        averaged = self._measurer.with_engine(
-            lambda own: averaged_state(own, vectors, models.weights, model)
-        )
-        plan.folder.write_parameters(plan.recipe, rows, averaged)
-        plan.folder.export_model(engine.task, averaged)
-        plan.folder.write_summary(summary)
-        self._measurer.close()
-        return summary
+        return write_results(self._plan.folder.path, summary, export, needs_model=True)
 
 
 class Measurer:
@@ -283,7 +279,7 @@ class Measurer:
             with current_device(device):
                 if self._engine is None or self._engine.device != device:
                     self._engine = None
-                    _check_room(self._job, device)
+                    check_room(self._job, device)
                     if note is not None:
                         notify("evaluation_device", note, severity="info")
                     self._engine = self._job.build_evaluator()
@@ -361,7 +357,7 @@ class Measurer:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
 
-def _check_room(job: Job, device: torch.device) -> None:
+def check_room(job: Job, device: torch.device) -> None:
     """Raise `ConfigError` unless the device has room for the model and a vector to evaluate."""
     with torch.device("meta"):
         layout = ParameterLayout.of(job.task.build())

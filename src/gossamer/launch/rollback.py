@@ -33,10 +33,17 @@ from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import complete
-from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, syncer_folder, worker_folder
+from gossamer.utils.run_files import (
+    MODEL,
+    REPORT,
+    SUMMARY,
+    SYNCER_GLOB,
+    syncer_folder,
+    worker_folder,
+)
 from gossamer.utils.urls import scrubbed, without_secrets
 
-_RESULTS = ("model", "model.json", "model.safetensors", "workers.safetensors", SUMMARY)
+_RESULTS = (MODEL, REPORT, "model.json", "model.safetensors", "workers.safetensors", SUMMARY)
 
 
 def roll_back(

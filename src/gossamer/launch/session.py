@@ -23,6 +23,8 @@ from gossamer.deployment import credentials_of
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed, Spoilt
 from gossamer.launch.programs import Program
 from gossamer.launch.resources import Resources
+from gossamer.launch.results import RunResults
+from gossamer.launch.summary import summary_of
 from gossamer.launch.supervisor import DEATH_LINES, StartedProcess, Supervisor, describe_exit
 from gossamer.membership.persistence import take_accounts
 from gossamer.membership.views import note_of
@@ -107,12 +109,16 @@ class Session(ABC):
 
     @abstractmethod
     async def _finish(self) -> dict[str, Any]:
-        """Write the results, and return the summary."""
+        """Return the figures that only this launcher has. Raises `RunFailed` without a result."""
+
+    @abstractmethod
+    def _write_results(self, summary: dict[str, Any]) -> RunResults:
+        """Call `write_results` with this kind of run's model."""
 
     # ------------------------------------------------------------------------------------ the run
 
-    async def run(self, metrics: str | None = None) -> dict[str, Any]:
-        """Run and return the summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
+    async def run(self, metrics: str | None = None) -> RunResults:
+        """Run, and write the results. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
         credentials = credentials_of(self._resources.certificates, "coordinator")
         self._coordinator = Coordinator(
             self._settings, credentials=credentials, listener=self._on_coordinator_event
@@ -149,16 +155,20 @@ class Session(ABC):
                 self._record_stop()
                 self._say_verdict()
                 raise Interrupted("the run was stopped")
-            summary = await self._finish()  # its evaluations belong in the history
-            if summary["failure"] or self._late_failure:
+            figures = await self._finish()  # its evaluations belong in the history
+            status = self._coordinator.status()
+            failure = figures.get("failure") or status.failure
+            if failure or self._late_failure:
                 self._say_verdict()
         finally:
             await self._coordinator.close(0.2)
-        if failure := summary["failure"]:
+        summary = summary_of(self._settings.store.parent, status, figures | {"lost": self._losses})
+        results = self._write_results(summary)
+        if failure:
             raise Outcome("spoilt", failure).error()
         if self._late_failure:
             raise RunFailed(self._late_failure)
-        return summary
+        return results
 
     async def _supervise(self) -> None:
         running = asyncio.create_task(self._supervisor.run())
@@ -400,8 +410,8 @@ def follow(
     metrics: str | None = None,
     *,
     verbose: bool = False,
-) -> dict[str, Any]:
-    """Run a session with its files in `folder`, and return its summary.
+) -> RunResults:
+    """Run a session with its files in `folder`, and return its results.
 
     Errors get notes: where the files are, and how to continue. `metrics` is as in `serve`.
     """
@@ -412,7 +422,7 @@ def follow(
             return f"no checkpoint was saved in {folder}; a new run needs a new folder"
         return f"{words}: {gossamer_command('launch', '--resume', folder)}"
 
-    async def work(entered: Resources, view: ClusterView) -> dict[str, Any]:
+    async def work(entered: Resources, view: ClusterView) -> RunResults:
         return await session_of(entered, view).run(metrics)  # created inside its event loop
 
     log = None if verbose else folder / LAUNCH_LOG

@@ -87,7 +87,7 @@ _JOB = "new-run.txt"  # in a later run's folder and bucket: the job whose --new-
 
 
 def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]:
-    """Run a site file's processes until the run has finished.
+    """Run a site file's processes until the run has ended, perhaps with one of `FAILED_ENDS`.
 
     Raises `ConfigError` if one is refused, `RunFailed` if one keeps failing, and `Interrupted`.
     """
@@ -111,8 +111,6 @@ def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]
         except LaterRun as later:
             stamp = later.stamp
             notify("new_run", f"joining the new run {run_name(file.run, stamp)}", severity="info")
-    if outcome.ending in FAILED_ENDS:
-        raise outcome.error()
     return site, outcome
 
 
@@ -254,6 +252,8 @@ class SiteSession:
             report_outcome(*end, to=path)
         if self._missed_end is not None:
             return self._missed_end
+        if self._is_coordinator and self._outcome and self._outcome.ending in FAILED_ENDS:
+            return self._outcome  # such a run has results too
         if self._failure and not (self._is_interrupted and isinstance(self._failure, LaterRun)):
             raise self._failure
         if self._outcome is None or self._outcome.ending == "stopped":

@@ -8,7 +8,8 @@ summary.json        the figures of the finished run
 checkpoints/        from which a stopped run resumes (of a cluster run: worker-NNN/round-NNNNNN/)
 workers.safetensors the parameters of each worker at the end, [M, P]
 model.safetensors   the averaged model, or its adapters; model.json says how to build it
-model/              the same as transformers or peft loads it, of tasks that can write it so
+model/              the same as transformers or peft loads it, of tasks that can write it so;
+                    a launched run always has it
 """
 
 from __future__ import annotations
@@ -283,7 +284,11 @@ class RunFolder:
             return
         with written_atomically(self.exported) as temporary:
             task.export(averaged, temporary)
-        if isinstance(task, FineTunes) and task.is_chat:  # `sample` cannot ask the data
+        self.note_chat(task)
+
+    def note_chat(self, task: Task) -> None:
+        """Record whether the model was trained on chats, as `sample` cannot ask the data."""
+        if isinstance(task, FineTunes) and task.is_chat:
             about = read_json_object(self.path / "model.json") | {"chat": True}
             write_atomically(self.path / "model.json", to_json(about, indent=2) + "\n")
 

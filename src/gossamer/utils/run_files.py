@@ -1,6 +1,7 @@
 """The names of the files and folders in a run's folder.
 
 RUN/summary.json                    the figures of the finished run
+RUN/model/, RUN/report.html         its model and its page; see `gossamer.launch.results`
 RUN/checkpoints/round-NNNNNN/       a checkpoint of a simulated run
 RUN/worker-NNN/round-NNNNNN/        a checkpoint of a worker in a cluster
 RUN/worker-NNN/final.safetensors    the worker's model after the last round
@@ -24,6 +25,9 @@ from pathlib import Path
 from typing import Final
 
 SUMMARY = "summary.json"
+MODEL = "model"
+MODEL_LISTING = ".model-files.json"  # tells the `model/` that a launcher wrote from a user's
+REPORT = "report.html"
 FINAL = "final.safetensors"
 TAPE = "tape.jsonl"
 # A model's subfolders, and prefixes.

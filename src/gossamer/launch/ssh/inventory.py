@@ -11,9 +11,9 @@ from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
 from gossamer.launch.ssh.host.processes import FAILED, State
 from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.results import MODEL
 from gossamer.notices import notify
 from gossamer.utils.files import HOSTS_JSON
+from gossamer.utils.run_files import MODEL
 from gossamer.utils.shell import gossamer_command
 
 _DEPTH_MAX = 3  # of a run's folder below the working folder

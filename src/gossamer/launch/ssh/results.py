@@ -24,7 +24,6 @@ from gossamer.utils.run_files import (
     worker_name,
 )
 
-MODEL = "model"
 FILES = "files"
 _POLL_S = 1.0
 

@@ -1,0 +1,103 @@
+"""The results in a launched run's folder: `model/`, `summary.json` and `report.html`.
+
+From a run's last step to `model/`:
+
+1. Each worker writes its result into `worker-NNN/` (`cluster.process.ending`).
+2. Between machines, the coordinator copies those to its `delivered/`
+   (`cluster.coordinator.collector`). A launcher over SSH fetches them (`launch.ssh.models`).
+3. `cluster.storage.selection` chooses the files that are the run's model.
+4. `write_results` exports them, as `gossamer export` would.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from gossamer.errors import ConfigError, GossamerError, RunFailed
+from gossamer.exporting import export_run
+from gossamer.notices import notify
+from gossamer.report.followed import read_runs
+from gossamer.report.model_folder import has_launchers_model, mark_as_launchers, replacing_model
+from gossamer.report.page import Page
+from gossamer.report.records import whole_runs
+from gossamer.report.run_folder import RunFolder
+from gossamer.utils.files import write_atomically
+from gossamer.utils.run_files import MODEL, REPORT
+from gossamer.utils.shell import gossamer_command
+
+Export = Callable[[Path], str | None]
+"""Writes a run's model to a new folder, and returns any note on it for the user."""
+
+
+@dataclass(frozen=True)
+class RunResults:
+    """What `write_results` has written; `note` is about the model."""
+
+    summary: dict[str, Any]
+    model: Path | None
+    note: str | None
+    report: Path | None
+
+
+def write_results(
+    folder: Path, summary: dict[str, Any], export: Export | None, *, needs_model: bool = False
+) -> RunResults:
+    """Write a run's model, its summary and its report. Raises `OSError` if the disk is full.
+
+    Args:
+        summary: see `launch.summary`; empty for a run that has not ended.
+        export: None if the model is not on this machine.
+        needs_model: always replace `model/`, and raise if that fails. Otherwise a failure is only
+            a warning, as the workers' folders here have the model too.
+    """
+    model = note = None
+    if export is not None:
+        try:
+            if not needs_model:
+                _check_replaceable(folder)
+            with replacing_model(folder) as new:
+                note = export(new)
+            mark_as_launchers(folder)
+            model = folder / MODEL
+        except (GossamerError, OSError) as error:
+            if needs_model:
+                raise
+            notify("model_not_written", f"{folder / MODEL} is not written: {error}")
+    if model is None and has_launchers_model(folder):
+        notify("model_outdated", f"{folder / MODEL} is from an earlier end of this run")
+    if summary:  # after the model, as it marks the run as finished
+        RunFolder(folder).write_summary(summary)
+    return RunResults(summary, model, note, _write_report(folder))
+
+
+def export_newest(
+    source: Path, out: Path, recipe: Path | None = None, *, is_final: bool = True
+) -> str | None:
+    """Export the newest model in a folder, which with `is_final` must not be a checkpoint."""
+    exported = export_run(source, out, recipe)
+    if is_final and not exported.selection.is_final:
+        raise RunFailed(
+            f"the run has finished, but only checkpoints have reached {source}; repeat this when "
+            f"all sites answer, or take those: {gossamer_command('export', source)}"
+        )
+    return exported.note
+
+
+def _check_replaceable(folder: Path) -> None:
+    """Raise `ConfigError` if `model` is the user's: a program may save there too."""
+    if (folder / MODEL).exists() and not has_launchers_model(folder):
+        raise ConfigError("it holds other files, which are kept")
+
+
+def _write_report(folder: Path) -> Path | None:
+    try:
+        records, histories = read_runs([folder])
+        page = Page(f"Gossamer: {folder.resolve().name}", whole_runs(records), histories=histories)
+        write_atomically(folder / REPORT, page.html())
+    except (GossamerError, OSError) as error:  # such as without Bokeh
+        notify("report_not_written", f"no {REPORT}: {error}", severity="info")
+        return None
+    return folder / REPORT
