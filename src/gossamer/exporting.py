@@ -37,10 +37,11 @@ from gossamer.cluster.storage.pretrained import complete_from
 from gossamer.cluster.storage.selection import (
     Selection,
     Which,
-    newest_in,
+    newest_folder,
     read_label,
     result_in,
     select_models,
+    select_newest,
     worker_folders_of,
 )
 from gossamer.cluster.storage.tensor_file import write_tensors
@@ -112,8 +113,10 @@ def export_run(
     if not folder.is_dir():
         raise ConfigError(f"no folder {str(folder)!r}; give the folder of a run")
     check_is_new(out)
-    if (folder / DELIVERED).is_dir():  # of all sites, while those beside it may be only some
-        folder = max((folder / DELIVERED, folder), key=newest_in)
+    newest = newest_folder(folder)
+    if which is None and worker_folders_of(newest):
+        return export_selected(select_newest(folder), out, recipe)
+    folder = newest
     if which and folder.name == DELIVERED and (folder / str(which)).is_dir():
         folder /= str(which)
     if worker_folders_of(folder):

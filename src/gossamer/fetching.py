@@ -25,7 +25,7 @@ from gossamer.cluster.storage.abandoned import ROLLBACKS
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.cluster.storage.mirror import BucketMirror, SiteMirror
 from gossamer.cluster.storage.model_files import FileRequest
-from gossamer.cluster.storage.selection import Selection, Which, newest_in
+from gossamer.cluster.storage.selection import Selection, Which, newest_folder, newest_in
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.exporting import Exported, export_run, export_selected
@@ -68,7 +68,7 @@ def export_prepared(
         selection = None
         if file.name == COORDINATOR:
             selection, why = asyncio.run(_ask_sites(path, file, folder, proxy, which))
-        newest = max((home / DELIVERED, home), key=newest_in)
+        newest = newest_folder(home)
         # Sites that wait for the run to resume may have old checkpoints.
         if selection and (not why or newest_in(folder) >= newest_in(newest)):
             newest = folder

@@ -14,6 +14,8 @@ import psutil
 
 from gossamer import __version__
 from gossamer.launch.ssh.host import folders
+from gossamer.utils.checkpoint_folders import seal
+from gossamer.utils.run_files import round_name
 from harnesses.polling import wait_until
 from harnesses.ssh_hosts import put
 
@@ -76,6 +78,14 @@ class FolderHosts:
             if cwd == folder or (below and cwd.is_relative_to(folder)):
                 with suppress(psutil.NoSuchProcess):
                     process.kill()
+
+
+def put_checkpoint(worker: Path, rounds: int) -> Path:
+    """Write a sealed checkpoint without real weights, of the run "id"; return its folder."""
+    checkpoint = worker / round_name(rounds)
+    put(checkpoint, {"worker.safetensors": "weights"})
+    seal(checkpoint, {"schema_version": 1, "run_id": "id"})
+    return checkpoint
 
 
 def _is_up(mark: Path) -> bool:

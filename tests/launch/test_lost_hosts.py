@@ -31,7 +31,7 @@ from gossamer.membership.persistence import dump
 from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from harnesses import lost_hosts
-from harnesses.folder_hosts import FolderHosts
+from harnesses.folder_hosts import FolderHosts, put_checkpoint
 from harnesses.notices import Notices
 from harnesses.polling import wait_until
 from harnesses.processes import SHORT_DEADLINE_S
@@ -210,7 +210,7 @@ def test_status_and_stop_use_the_hosts_that_answer(
     hosts: FolderHosts, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     record = launch(hosts, "a,b")
-    put(hosts.run_on("b"), {"site-1/run/worker-001/round-000007/state.json": "{}"})
+    put_checkpoint(hosts.run_on("b") / "site-1/run/worker-001", 7)
     hosts.hide("a")
     put(hosts.root, {"a/cut": ""})
     assert cli.run(["status", "run", "--json"]) == 0
@@ -364,7 +364,7 @@ def test_a_model_that_was_not_delivered_comes_from_a_site(
     hosts.close()
     left = {"coordinator/exit": "3", "site-0/exit": "0"}
     left["coordinator/run/coordinator/coordinator.outcome"] = f"\nspoilt {failure}\n"
-    left["coordinator/run/delivered/worker-000/round-000009/state.json"] = "{}"
+    put_checkpoint(hosts.run_on("a") / "coordinator/run/delivered/worker-000", 9)
     left["site-0/run/worker-000/summary.json"] = '{"rounds_completed": 9}'
     left["site-0/run/worker-000/model/model.safetensors"] = "weights"
     put(hosts.run_on("a"), left)

@@ -14,14 +14,16 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from safetensors.torch import load_file
 
 from gossamer import __version__, cli
+from gossamer.cluster.storage.abandoned import write_rollbacks
 from gossamer.commands import hosts_ending
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.ssh import login, monitor, startup, supplies, transfer, working_folder
+from gossamer.launch.ssh import login, models, monitor, startup, supplies, transfer, working_folder
 from gossamer.launch.ssh.address import split_given
 from gossamer.launch.ssh.host import code_copy, folders, ports, processes
 from gossamer.launch.ssh.host.processes import State
@@ -31,7 +33,9 @@ from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.working_folder import files_to_copy
+from gossamer.membership.protocol import Rollback
 from gossamer.report.run_folder import claim_folder
+from harnesses.folder_hosts import put_checkpoint
 from harnesses.polling import wait_until
 from harnesses.ssh_hosts import ACTIVATE, SshHosts, missing, put, ssh_hosts
 
@@ -365,6 +369,17 @@ def test_a_coordinator_may_outlast_the_sites_only_of_a_finished_run(
     assert first.now == end
 
 
+def test_a_leftover_that_hangs_is_killed_and_then_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("SAVING_S", "KILLED_S"):
+        monkeypatch.setattr(startup, name, 0)
+    node = Mock(host="gpu", state=Mock(side_effect=["running", "running", "stopped"]))
+    startup._end_leftover(node)
+    node.call.assert_called_with(processes.kill)
+    node.state = Mock(return_value="running")
+    with pytest.raises(RunFailed, match="reboot gpu"):
+        startup._end_leftover(node)
+
+
 def test_a_vacant_site_is_drained_until_another_has_stepped() -> None:
     def status(*, has_stepped: bool) -> object:
         return {"members": [0, 1], "workers": [{"role": "worker", "has_stepped": has_stepped}]}
@@ -586,6 +601,33 @@ def test_a_run_that_rewrites_a_file_leaves_that_of_the_run_before(
     first, second = sorted(tmp_path.glob("gossamer-runs/a/*/site-0/code/losses.csv"))
     second.write_text("0.5")
     assert first.read_text() == "none"
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+@pytest.mark.parametrize("fault", ["damage", "rollback"])
+def test_a_bad_checkpoint_hides_no_sound_one(nodes: list[Node], tmp_path: Path, fault: str) -> None:
+    hosts = tmp_path / "gossamer-runs/a/b"
+    put(hosts, {"coordinator/console.log": ""})
+    sites = [hosts / f"site-{index}/run/worker-00{index}" for index in range(2)]
+    for site in sites:
+        put_checkpoint(site, 2)
+        put_checkpoint(site, 3)
+    for worker in (*sites, hosts / "coordinator/run/delivered/worker-000"):
+        newest = put_checkpoint(worker, 4)
+        if fault == "damage":
+            (newest / "worker.safetensors").write_text("torn")
+    if fault == "rollback":
+        back = Rollback(
+            generation=1, from_round=4, to_round=3, workers=(0, 1), skip_data=False, skipped_steps=0
+        )
+        write_rollbacks(hosts / "coordinator/run/coordinator.sqlite.rollbacks.json", "id", [back])
+        assert models.newest_round(nodes) == 3
+    here = tmp_path / "here"
+    here.mkdir()
+    assert models.fetch_model(here, nodes)
+    fetched = sorted(str(path.relative_to(here)) for path in here.rglob("round-*"))
+    assert fetched == ["worker-000/round-000003", "worker-001/round-000003"]
 
 
 @pytest.mark.extended

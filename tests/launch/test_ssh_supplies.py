@@ -22,9 +22,9 @@ from gossamer.launch.ssh import (
     gpu_use,
     growth,
     login,
+    models,
     node,
     own_wheel,
-    results,
     startup,
     supplies,
     transfer,
@@ -46,6 +46,7 @@ from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.working_folder import files_to_copy, import_roots
+from harnesses.folder_hosts import put_checkpoint
 from harnesses.notices import Notices
 from harnesses.ssh_hosts import put, put_wheel
 
@@ -640,12 +641,14 @@ def test_stop_fetches_a_sites_round_only_if_it_is_newer_than_the_delivered_one(
     delivered: int | None, fetched: list[int], supply: Supply, work: Path
 ) -> None:
     nodes = supply("a")
-    assert not results.fetch_model(work, nodes)
-    saved = [f"site-0/run/worker-000/round-{number:06}/state.json" for number in (8, 9)]
+    assert not models.fetch_model(work, nodes)
+    there = folders.root() / "project/a"
+    for number in (8, 9):
+        put_checkpoint(there / "site-0/run/worker-000", number)
     if delivered:  # at an earlier stop, or at this one
-        saved.append(f"coordinator/run/delivered/worker-000/round-{delivered:06}/state.json")
-    put(folders.root() / "project/a", dict.fromkeys([*saved, "coordinator/console.log"], "{}"))
-    assert results.fetch_model(work, nodes)
+        put_checkpoint(there / "coordinator/run/delivered/worker-000", delivered)
+    put(there, {"coordinator/console.log": ""})
+    assert models.fetch_model(work, nodes)
     assert [int(path.name[-6:]) for path in work.glob("worker-000/round-*")] == fetched
 
 

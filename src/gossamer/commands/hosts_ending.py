@@ -86,7 +86,7 @@ def _fetch_finished(folder: Path, monitor: Monitor) -> None:
     finished = [site for site in nodes[1:] if monitor.states[site] == "finished"]
     failed = [site for site in nodes[1:] if monitor.states[site] in FAILED]
     try:
-        results.fetch_model(folder, nodes)
+        _fetch_model(folder, nodes)
         has_files = results.fetch_outputs(folder, finished or failed)
     except GossamerError as error:
         error.add_note(_how_to_continue(folder))
@@ -160,7 +160,7 @@ def _stop(first: Node, nodes: list[Node]) -> int | None:
 
 def _fetch_ended(folder: Path, nodes: list[Node]) -> bool:
     """Fetch the model and the files that an ended run has left; return whether it has a model."""
-    if not results.fetch_model(folder, nodes):
+    if not _fetch_model(folder, nodes):
         print_note(f"the run in {folder} has ended before it saved a model")
         return False
     nodes = [node for node in nodes if node.is_connected]
@@ -170,6 +170,12 @@ def _fetch_ended(folder: Path, nodes: list[Node]) -> bool:
     if not is_finished:
         print_note(_how_to_continue(folder))
     return True
+
+
+def _fetch_model(folder: Path, nodes: list[Node]) -> bool:
+    from gossamer.launch.ssh.models import fetch_model  # only now, as it imports PyTorch
+
+    return fetch_model(folder, nodes)
 
 
 def _wind_up(folder: Path, nodes: list[Node], *, was_stopped: bool) -> None:
@@ -192,7 +198,7 @@ def _report_unfinished(folder: Path, nodes: list[Node]) -> None:
         note_verdict(status)
         return
     try:
-        if results.fetch_model(folder, nodes):
+        if _fetch_model(folder, nodes):
             _write_results(folder, is_finished=False, has_files=False)
     except (GossamerError, OSError) as error:  # which must not hide the run's own failure
         notify("download_failed", f"the results are missing in {folder}: {error}")

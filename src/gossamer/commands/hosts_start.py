@@ -193,7 +193,7 @@ def _is_move(census: Census, record: HostsRecord) -> bool:
 def _may_have_trained(census: Census) -> bool:
     if census.connected != census.nodes:
         return True
-    return any(node.call(storage.newest_model) for node in census.nodes)
+    return any(node.call(storage.model_labels) for node in census.nodes)
 
 
 def _lacks_syncer(census: Census) -> bool:

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from safetensors.torch import load, save
 from torch import Tensor
 
-from gossamer.cluster.storage.selection import newest_in, result_in, select_models
+from gossamer.cluster.storage.selection import newest_folder, result_in, select_models
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.recipe.loading import (
     Recipe,
@@ -61,7 +61,7 @@ from gossamer.utils.files import (
     write_atomically,
 )
 from gossamer.utils.metrics_file import METRICS, MetricsFile, check_version
-from gossamer.utils.run_files import DELIVERED, PROGRAM_MODEL, SUMMARY, WORKER_GLOB, round_of
+from gossamer.utils.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, round_of
 from gossamer.utils.shell import gossamer_command
 from gossamer.utils.stored_tensors import StoredTensors
 
@@ -352,7 +352,7 @@ class RunFolder:
     def _program_model(self) -> Path | None:
         """Return the folder of the model, if programs have trained it and finished."""
         run = self.path.parent if self.path.match(WORKER_GLOB) else self.path
-        run = max((run / DELIVERED, run), key=newest_in)
+        run = newest_folder(run)
         if result_in(run) != PROGRAM_MODEL:
             return None
         selection = select_models(run, result=PROGRAM_MODEL)

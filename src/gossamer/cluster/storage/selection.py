@@ -17,13 +17,14 @@ best checkpoint and a revised model.
 
 Folders also keep what the run has left behind: results of workers that took no part in its later
 rounds, checkpoints from before it went back, and averages that the others have repeated. Only this
-module decides which files count, for exports and for the launcher's final model.
+module decides which files count, in a folder, in a bucket and on SSH hosts.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -40,6 +41,7 @@ from gossamer.mixing.data_weights import shares_among
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
 from gossamer.utils.run_files import (
+    DELIVERED,
     FINAL,
     LAST_MERGE,
     PROGRAM_MODEL,
@@ -51,6 +53,10 @@ from gossamer.utils.run_files import (
 
 Which = int | Literal["best"] | None
 """The round to export; None: the newest."""
+
+
+class NoModel(ConfigError):
+    """Raised if a folder has no whole model that still counts."""
 
 
 @dataclass(frozen=True)
@@ -104,6 +110,7 @@ class Selection:
     is_named: bool = False
     best: BestRound | None = None
     is_revised: bool = False
+    generation: int | None = None
 
     def used_line(self) -> str:
         """Return which round and workers are used, in words."""
@@ -149,8 +156,39 @@ def newest_in(run: Path) -> tuple[int, ...]:
     folders = worker_folders_of(run).items()
     result = result_in(run)
     models = (model for worker, own in folders for model in _saved_in(own, worker, result))
-    keys = ((m.generation or 0, m.rounds or 0, m.is_final, m.is_revised) for m in models)
-    return max(keys, default=())
+    return max(map(_recency, models), default=())
+
+
+def _recency(model: SavedModel | Selection) -> tuple[int, ...]:
+    return model.generation or 0, model.rounds or 0, model.is_final, model.is_revised
+
+
+def newest_folder(run: Path) -> Path:
+    """Return a run's `delivered/` or its own folder, whichever has the newer labels.
+
+    The former wins a tie: it has all sites' models, and the folders beside it may be only some.
+    """
+    return max((run / DELIVERED, run), key=newest_in) if (run / DELIVERED).is_dir() else run
+
+
+def select_newest(run: Path, *, is_valid: Callable[[SavedModel], bool] | None = None) -> Selection:
+    """Return the newest whole model in a run's folder or its `delivered/`; see `select_models`."""
+    first = newest_folder(run)
+    other = run / DELIVERED if first == run else run
+
+    def select(folder: Path) -> Selection:
+        return select_models(folder, result=result_in(folder), is_valid=is_valid)
+
+    if not (other_labels := newest_in(other)):
+        return select(first)
+    try:
+        selection = select(first)
+    except NoModel:  # its models are damaged, or a rollback has abandoned them
+        return select(other)
+    if _recency(selection) < other_labels:
+        with suppress(NoModel):
+            return max(selection, select(other), key=_recency)
+    return selection
 
 
 def select_models(
@@ -173,7 +211,7 @@ def select_models(
         is_valid: fetches and checks a chosen model, if the folders have only its label.
         which: another round than the newest.
 
-    Raises `ConfigError` if there is no model, or if there are several runs.
+    Raises `NoModel`, or another `ConfigError` if there are several runs.
     """
     folders = worker_folders_of(run)
     is_valid = is_valid or _is_valid
@@ -217,19 +255,19 @@ def select_models(
                 notify("rolled_back", text, severity="info")
             weights = shares_among(chosen[0].data_weights or None, paths)
             rounds = max(chosen, key=lambda model: model.rounds or 0).rounds
-            is_final = chosen[0].is_final
-            is_revised = chosen[0].is_revised
-            return Selection(rounds, is_final, paths, left_out, weights, is_revised=is_revised)
+            first = chosen[0]
+            selection = Selection(rounds, first.is_final, paths, left_out, weights)
+            return replace(selection, is_revised=first.is_revised, generation=first.generation)
         verified.update(chosen)
         models = [model for model in models if model not in damaged]
     if abandoned:
-        raise ConfigError(
+        raise NoModel(
             f"the run went back to round {back[-1].to_round}, as {record} records, and {run} has "
             f"no model of that round or from afterwards; use the folder of worker "
             f"{back[-1].workers[0]}"
         )
     no_result = "" if result is None else f"no worker-NNN/{result}, and "
-    raise ConfigError(
+    raise NoModel(
         f"{run} has {no_result}no checkpoint of a worker; if the workers ran on "
         f"other machines, copy their folders to it"
     )
@@ -335,10 +373,13 @@ def _saved_in(folder: Path, worker: int, result: str | None) -> list[SavedModel]
 
 
 def _is_valid(model: SavedModel) -> bool:
-    """Return whether a checkpoint matches its checksums, and warn if not. Results have none."""
+    return model.is_final or is_whole(model.path.parent)  # results have no checksums
+
+
+def is_whole(checkpoint: Path) -> bool:
+    """Return whether a checkpoint matches its checksums, and warn if not."""
     try:
-        if not model.is_final:
-            read_sealed(model.path.parent)
+        read_sealed(checkpoint)
     except CheckpointError as error:
         notify("checkpoint_damaged", f"{error}; this checkpoint is left out")
         return False

@@ -12,12 +12,11 @@ from gossamer.cluster.net.addresses import split_address
 from gossamer.errors import RunFailed
 from gossamer.launch.site_file import COORDINATOR_FILE, read_site_file
 from gossamer.launch.ssh.census import Census
-from gossamer.launch.ssh.host import storage
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.host_watch import is_coordinator_reached
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.results import fetch_model, fetch_records, has_finished
+from gossamer.launch.ssh.results import fetch_records, has_finished
 from gossamer.notices import notify
 from gossamer.utils.shell import gossamer_command
 
@@ -82,6 +81,8 @@ def reach(folder: Path, *, with_model: bool) -> Path:
     if not is_running:
         first.close()
         if with_model:
+            from gossamer.launch.ssh.models import fetch_model  # only now, as it imports PyTorch
+
             with closing(answering_hosts(folder)) as census:
                 fetch_model(folder, census.connected)
         return folder
@@ -124,11 +125,12 @@ def status_of_hosts(folder: Path) -> HostsStatus:
 
 
 def _status_of(site: Node) -> SiteStatus:
+    from gossamer.launch.ssh.models import newest_round  # only now, as it imports PyTorch
+
     status = SiteStatus(worker=site.index, host=site.host, state="unreachable", saved_round=None)
     with suppress(RunFailed):
         status["state"] = site.state()
-        model = site.call(storage.newest_model)
-        status["saved_round"] = model["round"] if model else None
+        status["saved_round"] = newest_round([site])
     return status
 
 

@@ -1,4 +1,4 @@
-"""What a run over SSH leaves on its hosts, fetched into its folder: records, files, the model."""
+"""What a run over SSH leaves on its hosts, fetched into its folder: records and files."""
 
 import json
 import re
@@ -9,7 +9,7 @@ from pathlib import Path
 from gossamer.cluster.outcome import Ending, Outcome
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import transfer
-from gossamer.launch.ssh.host import code_copy, processes, storage
+from gossamer.launch.ssh.host import code_copy, processes
 from gossamer.launch.ssh.host.folders import CODE, LOG
 from gossamer.launch.ssh.login import ConnectionLost, LoginRefused
 from gossamer.launch.ssh.node import Node, persistently
@@ -18,10 +18,7 @@ from gossamer.notices import notify
 from gossamer.utils.run_files import (
     DELIVERED,
     DELIVERED_RECIPE,
-    ROUND_PREFIX,
     TAPE,
-    round_name,
-    worker_name,
 )
 
 FILES = "files"
@@ -74,48 +71,26 @@ def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None
         _localize_recipe_paths(folder, node.record)
 
 
-def fetch_model(folder: Path, nodes: list[Node]) -> bool:
-    """Copy the run's newest model here, from the coordinator or else from the sites that answer.
+class Sources:
+    """The nodes from which results are fetched, as long as their hosts answer."""
 
-    Returns whether any of these nodes has a model. Raises `RunFailed` if all of them fail.
-    """
-    delivered: list[tuple[int, ...]] = []
-    fetched: list[str] = []
+    def __init__(self, nodes: list[Node]) -> None:
+        self.nodes = nodes
+        self._lost: set[str] = set()
 
-    def fetch(node: Node) -> None:
-        model = node.call(storage.newest_model)
-        if model is None or any(storage.recency(model) <= known for known in delivered):
-            return
-        if node.index is None:
-            fetch_records(folder, node, with_model=True)
-            delivered.append(storage.recency(model))
-            return
-        flags = [f"--exclude=/{ROUND_PREFIX}*"]
-        if not model["is_final"]:
-            flags.insert(0, f"--include=/{round_name(model['round'])}/")
-        elif fetched:  # the sites' final models are mostly the same
-            flags += ["--checksum", f"--copy-dest=../{fetched[0]}"]
-        worker = worker_name(node.index)
-        transfer.fetch(node, f"run/{worker}", folder / worker, *flags)
-        fetched.append(worker)
-
-    _from_each(fetch, nodes)
-    return bool(delivered or fetched)
-
-
-def _from_each(fetch: Callable[[Node], None], nodes: list[Node]) -> None:
-    """Fetch from the nodes in turn, and warn of lost hosts. Raises `RunFailed` if all are lost."""
-    lost: set[str] = set()
-    for node in nodes:
-        if node.host in lost:
-            continue
+    def fetch(self, copy: Callable[[Node], None], node: Node) -> bool:
+        """Call `copy`; return False if the node's host is lost. Raises `RunFailed` if all are."""
+        if node.host in self._lost:
+            return False
         try:
-            persistently(fetch, node)
+            persistently(copy, node)
         except (ConnectionLost, LoginRefused) as error:
-            lost.add(node.host)
-            if all(each.host in lost for each in nodes):
+            self._lost.add(node.host)
+            if all(each.host in self._lost for each in self.nodes):
                 raise
             notify("download_failed", f"{error}. The results come from the other hosts")
+            return False
+        return True
 
 
 def _localize_recipe_paths(folder: Path, record: HostsRecord) -> None:
@@ -145,5 +120,7 @@ def fetch_outputs(folder: Path, sites: list[Node]) -> bool:
             transfer.fetch(site, CODE, folder / FILES, files=sorted(files))
         fetched.update(files)
 
-    _from_each(fetch, sites)
+    sources = Sources(sites)
+    for site in sites:
+        sources.fetch(fetch, site)
     return bool(fetched)

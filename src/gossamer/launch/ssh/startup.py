@@ -9,9 +9,12 @@ from pathlib import Path
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.ssh import address, fencing, gpu_use, supplies, transfer, tunnels
 from gossamer.launch.ssh.census import Census
-from gossamer.launch.ssh.host import code_copy, holdings, processes, storage
+from gossamer.launch.ssh.host import code_copy, holdings, processes
 from gossamer.launch.ssh.node import Node, failures_of, on_all, persistently
 from gossamer.notices import notify
+
+SAVING_S = 600.0  # for a leftover node, until it is killed
+KILLED_S = 30.0
 
 
 def check_hosts(nodes: list[Node]) -> None:
@@ -149,23 +152,38 @@ def _check_state_remains(nodes: list[Node], census: Census) -> None:
 
 
 def _tell_newest_round(survivors: list[Node]) -> None:
-    models = [node.call(storage.newest_model) for node in survivors]
-    newest = max(filter(None, models), key=storage.recency, default=None)
+    from gossamer.launch.ssh.models import newest_round  # only now, as it imports PyTorch
+
+    newest = newest_round(survivors)
     if newest is None:
         notify("no_checkpoint", "no host that answers has a checkpoint, so the run begins again")
     else:
-        text = f"the hosts that answer have checkpoints up to round {newest['round']}"
+        text = f"the hosts that answer have checkpoints up to round {newest}"
         notify("resuming", text, severity="info")
 
 
 def _end_leftover(node: Node) -> None:
-    """Let a node that has outlived a part of its run save and end."""
+    """Let a node that has outlived a part of its run save and end. Raises `RunFailed`."""
     if not node.is_connected or node.state() != "running":
         return
-    notify("stopping", f"{node.label}: waiting for it to save and end", severity="info")
+    text = f"{node.label}: waiting for it to save and end, for up to {SAVING_S:g} s"
+    notify("stopping", text, severity="info")
     node.call(processes.send_signal, signal.SIGTERM)
+    if _ends_within(node, SAVING_S):
+        return
+    notify("process_killed", f"{node.label}: is killed; the run resumes from what was saved before")
+    node.call(processes.kill)
+    if not _ends_within(node, KILLED_S):
+        raise RunFailed(f"{node.label}: does not end when it is killed; reboot {node.host}")
+
+
+def _ends_within(node: Node, timeout_s: float) -> bool:
+    due_s = time.monotonic() + timeout_s
     while node.state() == "running":
+        if time.monotonic() >= due_s:
+            return False
         time.sleep(0.2)
+    return True
 
 
 def _move(folder: Path, old: Node, new: Node) -> None:

@@ -1,6 +1,5 @@
 """What a project has on a host: its runs with their states and sizes, and their removal."""
 
-import json
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -23,6 +22,9 @@ _BLOCK_BYTES = 512
 # Below a node's folder; see `gossamer.utils.run_files`.
 _CHECKPOINTS = "run/worker-*/round-*[0-9]/state.json"
 _MODELS = (_CHECKPOINTS, "run/worker-*/summary.json", "run/delivered/worker-*")
+# Below a worker's folder:
+_LABELS = ("round-*[0-9]/state.json", "summary.json", "rollbacks.json")
+_RESULTS = ("model/*", "final.safetensors")
 
 
 class StoredRun(TypedDict):
@@ -40,15 +42,6 @@ class StoredProject(TypedDict):
     shared_bytes: dict[str, int]
 
 
-class SavedModel(TypedDict):
-    """A checkpoint or a final model; `is_revised`: its program has changed it after its loop."""
-
-    generation: int
-    round: int
-    is_final: bool
-    is_revised: bool
-
-
 def survey(project: str) -> StoredProject:
     """Return what this host has of a project."""
     runs = {}
@@ -63,31 +56,18 @@ def survey(project: str) -> StoredProject:
     return StoredProject(runs=runs, shared_bytes=shared)
 
 
-def newest_model(folder: Path) -> SavedModel | None:
-    """Return the newest model that a node has saved or was sent."""
-    models = []
-    for worker in (*folder.glob("run/worker-*"), *folder.glob("run/delivered/worker-*")):
-        for path in (*worker.glob("round-*[0-9]/state.json"), worker / "summary.json"):
-            with suppress(FileNotFoundError, ValueError, KeyError):  # replaced, or damaged
-                models.append(_model_labelled_by(path))
-    return max(models, key=recency, default=None)
-
-
-def recency(model: SavedModel) -> tuple[int, ...]:
-    """Return a key that is highest for a run's newest model."""
-    return model["generation"], model["round"], model["is_final"], model["is_revised"]
-
-
-def _model_labelled_by(path: Path) -> SavedModel:
-    label = json.loads(path.read_bytes())
-    is_final = path.name == "summary.json"
-    number = label["rounds_completed"] if is_final else path.parent.name.removeprefix("round-")
-    return SavedModel(
-        generation=label.get("generation") or 0,
-        round=int(number),
-        is_final=is_final,
-        is_revised=bool(label.get("revised")),
-    )
+def model_labels(folder: Path) -> dict[str, str]:
+    """Return the files that label a node's models, by their paths in its run; results are empty."""
+    run = folder / "run"
+    labels = [*run.glob("*.rollbacks.json"), *run.glob("syncer-*/rollbacks.json")]
+    texts = {}
+    for worker in (*run.glob("worker-*"), *run.glob("delivered/worker-*")):
+        labels += [path for pattern in _LABELS for path in worker.glob(pattern)]
+        texts.update({path: "" for pattern in _RESULTS for path in worker.glob(pattern)})
+    for path in labels:
+        with suppress(FileNotFoundError):  # a newer checkpoint has replaced it
+            texts[path] = path.read_text("utf-8", "replace")
+    return {path.relative_to(run).as_posix(): text for path, text in texts.items()}
 
 
 def remove_run(remote: str) -> None:

@@ -1,0 +1,98 @@
+"""The newest model on a run's hosts.
+
+The hosts send only the small files that label their models. `selection` chooses by a copy of
+those, as in any run's folder, and only the chosen models are fetched and checked.
+"""
+
+import tempfile
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from gossamer.cluster.storage.selection import SavedModel, is_whole, select_newest
+from gossamer.errors import ConfigError, RunFailed
+from gossamer.launch.ssh import transfer
+from gossamer.launch.ssh.host import storage
+from gossamer.launch.ssh.node import Node
+from gossamer.launch.ssh.results import Sources, fetch_records
+from gossamer.utils.checkpoint_folders import remove
+from gossamer.utils.run_files import DELIVERED, ROUND_PREFIX, WORKER_GLOB, worker_name
+
+
+def newest_round(nodes: list[Node]) -> int | None:
+    """Return the round of the newest model on these nodes, if any; checksums are not read."""
+    with tempfile.TemporaryDirectory() as labels:
+        for node in nodes:
+            _copy_labels(Path(labels), node)
+        with suppress(ConfigError):
+            return select_newest(Path(labels), is_valid=lambda _: True).rounds
+    return None
+
+
+def fetch_model(folder: Path, nodes: list[Node]) -> bool:
+    """Copy the run's newest whole model here, from the coordinator or the sites that answer.
+
+    Returns whether any of these nodes has a model. Raises `RunFailed` if none of those arrives.
+    """
+    sources = Sources(nodes)
+    with tempfile.TemporaryDirectory(prefix=".labels-", dir=folder) as staging:
+        labels = Path(staging)
+        for node in nodes:
+            sources.fetch(partial(_copy_labels, labels), node)
+        if not any(labels.rglob(WORKER_GLOB)):
+            return False
+        try:
+            select_newest(labels, is_valid=_Download(folder, labels, sources).fetch)
+        except ConfigError as error:
+            raise RunFailed(str(error).replace(staging, str(folder))) from None
+    return True
+
+
+def _copy_labels(labels: Path, node: Node) -> None:
+    for name, text in node.call(storage.model_labels).items():
+        path = labels / name
+        if not path.resolve().is_relative_to(labels.resolve()):
+            raise RunFailed(f"{node.label}: names a file outside its run's folder: {name!r}")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text, "utf-8")
+
+
+class _Download:
+    """Copies the models that are chosen in `labels` to the same places in `folder`."""
+
+    def __init__(self, folder: Path, labels: Path, sources: Sources) -> None:
+        self._folder = folder
+        self._labels = labels
+        self._sources = sources
+        self._nodes = {node.index: node for node in sources.nodes}
+        self._has_delivered = False
+        self._last_worker: str | None = None
+
+    def fetch(self, model: SavedModel) -> bool:
+        """Fetch a model, and return whether it has arrived whole."""
+        name = model.path.relative_to(self._labels)
+        is_delivered = name.is_relative_to(DELIVERED)
+        node = self._nodes.get(None if is_delivered else model.worker)
+        copy = self._copy_delivered if is_delivered else partial(self._copy_from_site, model)
+        if node is None or not self._sources.fetch(copy, node):
+            return False
+        checkpoint = self._folder / name.parent
+        if model.is_final or is_whole(checkpoint):
+            return True
+        remove(checkpoint)
+        return False
+
+    def _copy_delivered(self, coordinator: Node) -> None:
+        if not self._has_delivered:
+            fetch_records(self._folder, coordinator, with_model=True)
+        self._has_delivered = True
+
+    def _copy_from_site(self, model: SavedModel, site: Node) -> None:
+        flags = [f"--exclude=/{ROUND_PREFIX}*"]
+        if not model.is_final:
+            flags.insert(0, f"--include=/{model.path.parent.name}/")
+        elif self._last_worker:  # the sites' final models are mostly the same
+            flags += ["--checksum", f"--copy-dest=../{self._last_worker}"]
+        worker = worker_name(model.worker)
+        transfer.fetch(site, f"run/{worker}", self._folder / worker, *flags)
+        self._last_worker = worker
