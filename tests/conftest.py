@@ -256,6 +256,7 @@ def warm_python(monkeypatch: pytest.MonkeyPatch) -> Path:
     python = Path(warm.program())
     monkeypatch.setenv("PATH", os.pathsep.join([str(python.parent), os.environ["PATH"]]))
     monkeypatch.setattr(sys, "executable", str(python))
+    monkeypatch.setattr("gossamer.launch.results.Page", warm.page_without_figures())
     return python
 
 

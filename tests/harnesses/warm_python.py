@@ -9,6 +9,7 @@ for the test, for its processes and for those that they start. A program behaves
 its arguments, folder, environment, files, signals and exit code are its own, and `kill -9` kills
 it. Three things differ: `SIGSTOP` stops the stand-in alone; the modules that `_import_all` imports
 are there already, with what they read from the environment; and the hash seed is the server's.
+A launcher's `report.html` has no figures.
 
 One server serves a whole session, xdist's workers included. It imports when it is first asked.
 """
@@ -100,6 +101,15 @@ def spare_deepspeed_import() -> None:
     other.is_deepspeed_available = lambda: "deepspeed" in sys.modules
 
 
+def page_without_figures() -> type:
+    """Return a `Page` for launchers, at whose every end Bokeh would take two seconds."""
+    import bokeh.resources  # noqa: F401
+
+    from gossamer.report.page import Page
+
+    return type("PageWithoutFigures", (Page,), {"plots": ()})
+
+
 def _import_all() -> None:
     """Import what the program's processes do, and what torch does when it is first used."""
     if "gossamer.cli" in sys.modules:
@@ -123,6 +133,7 @@ def _import_all() -> None:
         if module.name not in left_out:
             importlib.import_module(module.name)
     spare_deepspeed_import()
+    gossamer.launch.results.Page = page_without_figures()
     torch.set_num_threads(1)
     engine = Job(DiLoCo(), TinyMLP(), Training(workers=1, rounds=1)).build_engine()
     engine.train(engine.new_replicas(1)[1][0], 1)

@@ -86,7 +86,7 @@ TABLE = {
     ("hosts", "undelivered"): (0, "the trained model is in", ALL),
     ("hosts", "revised"): (0, "after its loop", ALL),
 }
-IN_CI = [("program", "revised"), ("files", "undelivered")]
+IN_CI = [("recipe", "failed"), ("files", "revised")]
 
 
 def diloco(rounds: int) -> torch.Tensor:

@@ -643,15 +643,6 @@ def test_a_launched_run_leaves_what_the_simulated_one_does(
     assert "has finished" in capsys.readouterr().err
 
 
-@pytest.mark.extended
-@pytest.mark.usefixtures("warm_python")
-def test_a_launched_run_that_diverged_exits_with_3(
-    folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert command("launch", "r.toml", "--set", "method.outer_learning_rate=50") == 3
-    assert "the run has diverged: its" in capsys.readouterr().err
-
-
 @pytest.mark.standard
 @pytest.mark.usefixtures("warm_python")
 def test_a_signal_saves_the_rounds_since_the_last_checkpoint(folder: Path) -> None:

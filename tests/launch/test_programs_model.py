@@ -76,7 +76,7 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.parametrize("code", [0, *scheduled(5)])
+@pytest.mark.parametrize("code", scheduled(0, 5))
 def test_the_coordinator_gets_what_the_first_program_ends_with(
     gossamer: Any, machines: Machines, code: int
 ) -> None:
