@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import socket
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -131,6 +132,7 @@ class Proxy:
     url: str = ""
     cuts: int = 0
     passed_bytes: int = 0
+    bytes_by_target: Counter[str] = field(default_factory=Counter)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
@@ -145,15 +147,20 @@ class Proxy:
                     *split_address(self.leads_to.get(target, target))
                 )
                 writer.write(b"HTTP/1.0 200 Connection established\r\n\r\n")
-                await asyncio.gather(self._copy(reader, far[1]), self._copy(far[0], writer))
+                await asyncio.gather(
+                    self._copy(reader, far[1], target), self._copy(far[0], writer, target)
+                )
         writer.close()
 
-    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _copy(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, target: str = ""
+    ) -> None:
         passed = 0
         try:
             while data := await reader.read(1 << 16):
                 passed += len(data)
                 self.passed_bytes += len(data)
+                self.bytes_by_target[target] += len(data)
                 if self.cuts_after_bytes is not None and passed > self.cuts_after_bytes:
                     self.cuts += 1
                     break

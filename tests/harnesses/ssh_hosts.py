@@ -197,9 +197,11 @@ class SshHosts:
             os.chown(self.root / name, _TENANT_ID, _TENANT_ID)
 
     def break_tunnel(self, name: str) -> None:
-        """Kill the ssh of a host's tunnel."""
-        (pid,) = (pid for pid, line in self.processes(name).items() if line.startswith("ssh -F"))
-        os.kill(pid, signal.SIGKILL)
+        """Kill the ssh of both of a host's tunnels."""
+        pids = [pid for pid, line in self.processes(name).items() if line.startswith("ssh -F")]
+        assert len(pids) == 2
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
 
     def processes(self, name: str) -> dict[int, str]:
         """Return the command lines on a host, or on the "laptop", by process id."""

@@ -94,7 +94,16 @@ with gm.join(model=model, optimizer=optimizer) as run:
         optimizer.step()
         run.step(torch.ones(()))
 """
-LINKS = {"tunnel_speed": {"mbit": 200, "round_trip_s": 0.1}}
+UNSEEDED = """
+import time, torch, gossamer as gm
+
+torch.seed()
+model = torch.nn.Linear(1500, 1500)
+with gm.join(model=model) as run:
+    while run.step(torch.ones(())):
+        time.sleep(0.3)
+"""
+LINKS = {"tunnel_speed": {"mbit": 200, "round_trip_s": 0.1}, "slow_tunnel": {"mbit": 1}}
 LAUNCH = ("launch", "--hosts", ",".join(NAMES), *ACTIVATE)
 
 
@@ -449,11 +458,31 @@ def tunnel_speed(hosts: SshHosts) -> None:
     assert ratios["default"] >= 0.8
 
 
+def slow_tunnel(hosts: SshHosts) -> None:
+    """No site is lost while 9 MB of first weights fill a tunnel of 1 Mbit/s."""
+    (hosts.work / "train.py").write_text(UNSEEDED)
+    hosts.rent(Path(sys.executable).parent)
+    words = ["launch", "--hosts=gpu2,gpu3", "--tunnel", "--rounds=9999", *ACTIVATE]
+    launcher = hosts.gossamer(*words, "--", "python", "train.py")
+    for line in (
+        "has joined",
+        "worker 1 is fetching",
+        "worker 1 has finished fetching",
+        "· merge ",
+    ):
+        launcher.wait_for(line)
+    output = launcher.log.read_text()
+    for name in ("laptop", "gpu2", "gpu3"):
+        hosts.power_off(name)
+    print(output)
+    assert not re.search("lost|evicted|cannot reach|is down", output)
+
+
 def main() -> None:
     if reason := missing():
         sys.exit(reason)
     scenarios = [two_experiments, failures, lost_connections, commands, other_hosts]
-    scenarios += [bad_starts, recipe, side_by_side, rented, growth, tunnel_speed]
+    scenarios += [bad_starts, recipe, side_by_side, rented, growth, tunnel_speed, slow_tunnel]
     known = {scenario.__name__: scenario for scenario in scenarios}
     for name in sys.argv[1:] or known:
         root, began_s = Path(tempfile.mkdtemp(prefix="over-ssh-")), time.monotonic()

@@ -11,6 +11,6 @@ from gossamer.cluster.relay.detour import Detour
 async def test_a_connection_that_comes_just_before_the_end_is_closed() -> None:
     detour = Detour(Mock(), Mock(), Mock(), Mock())
     with socket.socket() as accepted:
-        await detour._accept(Mock(accept=lambda: (accepted, None)))
+        await detour._accept(Mock(accept=lambda: (accepted, None)), is_bulk=False)
         await detour.close()
         assert accepted.fileno() == -1

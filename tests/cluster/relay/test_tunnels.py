@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from gossamer.cluster.net.addresses import BULK_VARIABLE
 from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.relay.dialer import Dialer, Target
 from gossamer.cluster.relay.listener import PortListener
@@ -17,6 +18,7 @@ from gossamer.cluster.relay.pipes import Tasks
 from gossamer.cluster.relay.protocol import Server, ServerAway, TunnelSettings
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import CONTROL
 from gossamer.errors import LinkFailed
 from harnesses.notices import Notices
 from harnesses.ports import reserve_port
@@ -77,6 +79,28 @@ def test_only_pairs_of_which_neither_side_can_be_dialled_are_relayed(
             ]
             await sites.stop_relay()  # which the others do not need
             await asyncio.gather(exchange(ends[:2]), exchange(ends[::2]))
+
+    run(main())
+
+
+@pytest.mark.extended
+def test_payloads_take_the_second_ssh_tunnel_and_control_messages_the_first(
+    certs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bulk = "127.0.0.1:9"  # only a name, which the proxy resolves
+    monkeypatch.setenv(BULK_VARIABLE, bulk)
+
+    async def main() -> None:
+        async with relayed_sites(certs) as sites:
+            proxy = Proxy({sites.address, bulk}, leads_to={bulk: sites.address})
+            async with http_proxy(proxy):
+                ends = [await sites.add_closed(proxy=proxy.url) for _ in range(2)]
+                await ends[0].send(1, Tag("vote", 0), torch.ones(1), CONTROL).delivered()
+                assert not proxy.bytes_by_target[bulk]
+                for size in 50 * SMALL, LARGE:
+                    before = proxy.bytes_by_target[bulk]
+                    await arrives(*ends, size)
+                    assert proxy.bytes_by_target[bulk] - before > 2 * 4 * size  # up, and down
 
     run(main())
 

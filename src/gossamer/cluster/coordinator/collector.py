@@ -24,6 +24,7 @@ import grpc
 
 from gossamer.cluster.coordinator.admission import certified_peer
 from gossamer.cluster.coordinator.restarts import Restart
+from gossamer.cluster.net.addresses import bulk_address
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.net.channels import common_name_of, open_channel
 from gossamer.cluster.outcome import is_launched
@@ -91,6 +92,7 @@ def models_channel(
 ) -> grpc.aio.Channel:
     """Return a separate channel to the coordinator, so that no report waits behind a model."""
     sizes: dict[str, Any] = {"largest_bytes": MAX_MESSAGE_BYTES, "carries_payload": True}
+    address = bulk_address(address)
     return open_channel(address, COORDINATOR, credentials, KEEPALIVE_S, proxy=proxy, **sizes)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import os
 import socket
 from pathlib import Path
 from typing import Literal
@@ -12,6 +13,8 @@ from typing import Literal
 from gossamer.errors import ConfigError
 
 Answer = Literal["accepted", "refused", "silent"]
+
+BULK_VARIABLE = "GOSSAMER_COORDINATOR_BULK"  # see `bulk_address`
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -111,6 +114,15 @@ def with_port_of(bound: str, advertise: str | None) -> str | None:
     if advertise is None or not advertise.endswith(":0"):
         return advertise
     return join_address(split_address(advertise)[0], split_address(bound)[1])
+
+
+def bulk_address(coordinator: str) -> str:
+    """Return the address at which connections with large payloads reach the coordinator.
+
+    All connections in an SSH tunnel share one queue, in which a heartbeat would wait behind
+    megabytes. So a site of `launch --tunnel` has a second tunnel for these.
+    """
+    return os.environ.get(BULK_VARIABLE) or coordinator
 
 
 def network_id() -> str:

@@ -1,4 +1,4 @@
-"""A detour for gRPC channels, which dial by themselves: a local port that leads to a peer's."""
+"""A detour for gRPC channels, which dial by themselves: local ports that lead to a peer's."""
 
 from __future__ import annotations
 
@@ -17,16 +17,23 @@ from gossamer.cluster.relay.tunnels import Tunnels
 _HEAD_START_S = 0.25  # in which a near peer is connected, so that nothing is sought
 
 
+def _local_port() -> socket.socket:
+    server = socket.create_server(("127.0.0.1", 0))
+    server.setblocking(False)
+    return server
+
+
 @dataclass(eq=False)
 class Detour:
-    """The search for another path to a peer's gRPC server, and the local port for that path.
+    """The search for another path to a peer's gRPC server, and the local ports for that path.
 
     Args:
         is_connected: returns whether a direct channel is connected after all.
         on_open: called when `address` has been set; what it returns is awaited.
 
     Attributes:
-        address: the local port's, for channels to dial; None while they dial the peer.
+        address: the local port's, for the control channel; None while that dials the peer.
+        bulk_address: likewise, for the channel of payloads.
         failure: why the last search has found no path, unless it has only missed a relay.
         opened_at: the time at which a path was last found or opened.
     """
@@ -36,6 +43,7 @@ class Detour:
     is_connected: Callable[[], bool]
     on_open: Callable[[], Awaitable[None]]
     address: str | None = None
+    bulk_address: str | None = None
     failure: str | None = None
     opened_at: float = -math.inf
     _tasks: Tasks = field(default_factory=Tasks)
@@ -47,7 +55,7 @@ class Detour:
             self._task = self._tasks.start(self._seek())
 
     async def close(self) -> None:
-        """Close the local port."""
+        """Close the local ports."""
         await self._tasks.close()
 
     async def _seek(self) -> None:
@@ -67,21 +75,24 @@ class Detour:
 
     async def _serve(self) -> None:
         loop = asyncio.get_running_loop()
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            server.setblocking(False)
-            self.address = join_address(*server.getsockname())
+        with _local_port() as control, _local_port() as bulk:
+            self.address = join_address(*control.getsockname())
+            self.bulk_address = join_address(*bulk.getsockname())
             await self.on_open()
             # Not `sock_accept`, which logs a traceback if it is cancelled just as a caller comes.
             is_called = asyncio.Event()
-            loop.add_reader(server, is_called.set)
+            loop.add_reader(control, is_called.set)
+            loop.add_reader(bulk, is_called.set)
             try:
                 while await is_called.wait():
                     is_called.clear()
-                    await self._accept(server)
+                    await self._accept(control, is_bulk=False)
+                    await self._accept(bulk, is_bulk=True)
             finally:
-                loop.remove_reader(server)
+                loop.remove_reader(control)
+                loop.remove_reader(bulk)
 
-    async def _accept(self, server: socket.socket) -> None:
+    async def _accept(self, server: socket.socket, *, is_bulk: bool) -> None:
         try:
             local, _ = server.accept()
         except BlockingIOError:
@@ -90,12 +101,12 @@ class Detour:
             await asyncio.sleep(0.05)
         else:
             # A task that is cancelled before its first step cannot close the socket itself.
-            task = self._tasks.start(self._connect(local))
+            task = self._tasks.start(self._connect(local, is_bulk=is_bulk))
             task.add_done_callback(lambda done: local.close() if done.cancelled() else None)
 
-    async def _connect(self, local: socket.socket) -> None:
+    async def _connect(self, local: socket.socket, *, is_bulk: bool) -> None:
         try:
-            await self.tunnels.connect(self.target, local)
+            await self.tunnels.connect(self.target, local, is_bulk=is_bulk)
         except NoPath as error:
             self._note(error)
         else:

@@ -27,6 +27,7 @@ from gossamer.cluster.relay.protocol import (
     TUNNEL,
     Call,
     CallBackRequest,
+    ConnectRequest,
     Context,
     MemberPort,
     NoPath,
@@ -122,14 +123,14 @@ class Dialer:
         self.address = ""
         self.paths: dict[Target, Path] = {}
 
-    async def open(self, target: Target) -> tuple[Path, Pipe]:
+    async def open(self, target: Target, *, is_bulk: bool) -> tuple[Path, Pipe]:
         """Return a connection by the path that worked last, or by the best. Raises `NoPath`."""
         path = self.paths.get(target)
         if path is not None and path.relay in (None, *self._listener.relays):
             with contextlib.suppress(NoPath):
-                return path, await self._open_by(path, target, CONNECT_KEEPALIVES)
+                return path, await self._open_by(path, target, CONNECT_KEEPALIVES, is_bulk=is_bulk)
         path = await self.find(target)
-        return path, await self._open_by(path, target, CONNECT_KEEPALIVES)
+        return path, await self._open_by(path, target, CONNECT_KEEPALIVES, is_bulk=is_bulk)
 
     async def find(self, target: Target) -> Path:
         """Return the best path that works.
@@ -243,7 +244,9 @@ class Dialer:
             raise NoPath(f"{target.port.address}: {_cause_of(error)}") from None
         writer.transport.abort()
 
-    async def _open_by(self, path: Path, target: Target, keepalives: float) -> Pipe:
+    async def _open_by(
+        self, path: Path, target: Target, keepalives: float, *, is_bulk: bool = False
+    ) -> Pipe:
         """Open a connection within so many keepalives. Raises `NoPath`."""
         port = target.port
         settings = self._settings
@@ -255,7 +258,9 @@ class Dialer:
                     return await CalledPipe.to(target.server, f"/{TUNNEL}/Connect", port, settings)
                 if path.kind == "callback":
                     return await self._be_called_back(path.relay, port)
-                return await CalledPipe.to(path.relay, f"/{RELAY}/Connect", port, settings)
+                relay = settings.entrance(path.relay, is_bulk=is_bulk)
+                request = ConnectRequest(**dict(port), is_bulk=is_bulk)
+                return await CalledPipe.to(relay, f"/{RELAY}/Connect", request, settings)
         except NoPath:
             raise
         except (OSError, UnicodeError) as error:

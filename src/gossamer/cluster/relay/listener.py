@@ -152,7 +152,8 @@ class PortListener:
 
     async def _accept(self, call: Call, relay: Server, port: MemberPort) -> None:
         method = f"/{RELAY if call.at is None else TUNNEL}/Accept"
-        pipe = await CalledPipe.to(call.at or relay, method, call, self._settings)
+        server = call.at or self._settings.entrance(relay, is_bulk=call.is_bulk)
+        pipe = await CalledPipe.to(server, method, call, self._settings)
         try:
             local = await SocketPipe.to(self._local[port])
         except BaseException:

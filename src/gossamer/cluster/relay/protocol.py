@@ -23,7 +23,7 @@ import grpc
 from grpc import aio
 from pydantic import AfterValidator, Field, ValidationError
 
-from gossamer.cluster.net.addresses import is_loopback, split_address
+from gossamer.cluster.net.addresses import bulk_address, is_loopback, split_address
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.net.channels import caller_of, open_channel
 from gossamer.cluster.net.revocations import host_name
@@ -59,6 +59,17 @@ class MemberPort(Message):
     port_id: Short = ""  # of a data port
 
 
+class ConnectRequest(MemberPort):
+    """A request to a relay for a tunnel to a port."""
+
+    is_bulk: bool = False  # it will carry large payloads
+
+    @property
+    def port(self) -> MemberPort:
+        """The port that is asked for."""
+        return MemberPort(owner=self.owner, address=self.address, port_id=self.port_id)
+
+
 class Server(Message):
     """A gRPC server, and the name that TLS checks in its certificate."""
 
@@ -83,6 +94,7 @@ class Call(Message):
 
     ticket: Identity
     at: Server | None = None  # None: at the relay that asks
+    is_bulk: bool = False  # as in `ConnectRequest`
 
 
 class CallBackRequest(Message):
@@ -130,6 +142,12 @@ class TunnelSettings:
     def first_relay(self) -> Server:
         """Return the first relay."""
         return Server(address=self.relay, tls_name=self.relay_name)
+
+    def entrance(self, relay: Server, *, is_bulk: bool) -> Server:
+        """Return a relay with the address at which to open a tunnel; see `bulk_address`."""
+        if is_bulk and relay == self.first_relay:
+            return Server(address=bulk_address(self.relay), tls_name=relay.tls_name)
+        return relay
 
     def dump(self) -> dict[str, Any]:
         """Return the arguments as JSON, for the other ranks of a site; keys are never sent."""

@@ -27,6 +27,7 @@ from gossamer.cluster.relay.protocol import (
     RELAY,
     Call,
     CallBackRequest,
+    ConnectRequest,
     Context,
     MemberPort,
     Notice,
@@ -152,8 +153,10 @@ class RelayService:
                     del self._listeners[port]
 
     async def _connect(self, _: Any, context: Context) -> None:
-        port = await request_of(await context.read(), MemberPort, context)
-        async with self._calling(context, port, Call(ticket=uuid.uuid4().hex)) as ringing:
+        request = await request_of(await context.read(), ConnectRequest, context)
+        port = request.port
+        call = Call(ticket=uuid.uuid4().hex, is_bulk=request.is_bulk)
+        async with self._calling(context, port, call) as ringing:
             answer = ringing.answer
             await asyncio.wait([answer], timeout=self._answer_s)
             if not answer.done():

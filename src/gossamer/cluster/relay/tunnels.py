@@ -93,15 +93,15 @@ class Tunnels:
         with self._waiting_for_relay(target):
             return await self._dialer.find(target)
 
-    async def connect(self, target: Target, local: socket.socket) -> None:
-        """Join a local socket to a port, or close it.
+    async def connect(self, target: Target, local: socket.socket, *, is_bulk: bool = True) -> None:
+        """Join a local socket to a port, or close it; for `is_bulk` see `ConnectRequest`.
 
         Raises `NoPath`, and `ServerAway` for as long as a relay is to be waited for.
         """
         near = SocketPipe(local)
         try:
             with self._waiting_for_relay(target):
-                path, far = await self._dialer.open(target)
+                path, far = await self._dialer.open(target, is_bulk=is_bulk)
         except BaseException:  # a cancellation must close the socket too
             await near.close()
             raise

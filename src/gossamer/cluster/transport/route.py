@@ -126,7 +126,9 @@ class Route:
         if self._tunnels is not None and self._detour is None:
             target = Target.of_server(self.server)
             self._detour = Detour(self._tunnels, target, self._is_ready, self._leave_channels)
-        detour = None if self._detour is None else self._detour.address
+        detour = None
+        if self._detour is not None:
+            detour = self._detour.address if control else self._detour.bulk_address
         if control not in self._channels:
             if control:
                 self._connects_since = asyncio.get_running_loop().time()

@@ -79,10 +79,10 @@ def start(folder: Path, command: Command) -> int:
     words = ["sh", "-c", _KEEPER, str(folder), str(code), *_gossamer_of(folder), "start"]
     words += [str(folder / f"{folder.name}.json"), f"--out={folder / 'run'}"]
     if command["is_tunnelled"]:
-        tunnel_port = ports.reserve(ports.DEFAULT_PORTS)
-        if tunnel_port is None:
-            raise OSError(f"no port from {ports.DEFAULT_PORTS[0]} on is free for the tunnel")
-        words.append(f"--coordinator=127.0.0.1:{tunnel_port}")
+        control_port = _tunnel_port()
+        bulk_port = _tunnel_port()
+        words.append(f"--coordinator=127.0.0.1:{control_port}")
+        variables["GOSSAMER_COORDINATOR_BULK"] = f"127.0.0.1:{bulk_port}"
     words += command["words"]
     with ExitStack() as stack:
         # Only the keeper may hold them: the agent of a laptop that has vanished can stay for hours.
@@ -103,9 +103,16 @@ def start(folder: Path, command: Command) -> int:
         )
         (folder / _PID).write_text(str(keeper.pid))
     if command["is_tunnelled"]:
-        run_beside(folder, tunnel.__name__, str(tunnel_port))
+        run_beside(folder, tunnel.__name__, str(control_port), str(bulk_port))
     end_launch()
     return offset
+
+
+def _tunnel_port() -> int:
+    port = ports.reserve(ports.DEFAULT_PORTS)
+    if port is None:
+        raise OSError(f"no port from {ports.DEFAULT_PORTS[0]} on is free for the tunnel")
+    return port
 
 
 def run_beside(folder: Path, module: str, *arguments: str) -> None:

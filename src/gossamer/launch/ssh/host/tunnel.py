@@ -1,6 +1,7 @@
 """A site's tunnel: an `ssh` with the run's key, which forwards one port to the coordinator's.
 
-As a program, this module keeps a site's tunnel open until that site ends. It needs no launcher.
+As a program, this module keeps two such tunnels open until the site ends; it needs no launcher.
+One carries the large payloads, so that heartbeats and other small messages never wait behind them.
 """
 
 import json
@@ -18,7 +19,7 @@ from gossamer.launch.ssh.host.folders import LOCK, wait_for_lock, write_private
 
 IDLE_COMMAND = "idle"  # see `authorized_keys`
 RETRY_S = 2.0
-REFUSED_RETRY_S = 160.0  # five refused logins in ten minutes are a usual limit for a ban
+REFUSED_RETRY_S = 320.0  # of each tunnel: five refused logins in ten minutes often lead to a ban
 _REFUSALS = ("Permission denied", "authentication failures", "Host key verification failed")
 _TRIAL_S = 30.0
 _ROUTE = "tunnel.json"
@@ -101,7 +102,7 @@ def _last_line(output: bytes) -> str:
     return output.decode(errors="replace").strip().rpartition("\n")[2] or "ssh has ended"
 
 
-def _keep_open(folder: Path, local_port: int) -> None:
+def _keep_open(folder: Path, local_port: int, name: str) -> None:
     route = json.loads((folder / _ROUTE).read_bytes())
     words = _ssh(route, f"-L127.0.0.1:{local_port}:127.0.0.1:{route['port']}")
     # Without a session, as with -N, OpenSSH leaves Nagle's algorithm on, which delays each message
@@ -116,17 +117,18 @@ def _keep_open(folder: Path, local_port: int) -> None:
         said = _last_line(done.stderr)
         pause_s = REFUSED_RETRY_S if is_refusal(said) else RETRY_S
         if was_open or said != told:
-            line = f"the tunnel to the first host is down ({said}); trying every {pause_s:.0f} s"
+            line = f"the {name} to the first host is down ({said}); trying every {pause_s:.0f} s"
             print(f"warning: {line}", flush=True)
             told = said
         time.sleep(pause_s)
 
 
-def _main(folder: Path, local_port: int) -> None:
-    threading.Thread(target=_keep_open, args=[folder, local_port], daemon=True).start()
+def _main(folder: Path, control_port: int, bulk_port: int) -> None:
+    for port, name in (control_port, "tunnel"), (bulk_port, "second tunnel"):
+        threading.Thread(target=_keep_open, args=[folder, port, name], daemon=True).start()
     wait_for_lock(folder / LOCK).close()
     os.killpg(os.getpid(), signal.SIGKILL)  # this process leads a group of itself and its ssh
 
 
 if __name__ == "__main__":
-    _main(Path(sys.argv[1]), int(sys.argv[2]))
+    _main(Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3]))
