@@ -15,7 +15,8 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -31,6 +32,7 @@ from gossamer.cluster.storage.selection import (
     select_models,
 )
 from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.comm.transfers import Observer, Transfers
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import STATE, complete, read_sealed, remove, seal
@@ -47,7 +49,7 @@ _CONTENT = re.compile(
     rf"{_WORKER}/(final\.safetensors|(model|template|round-[0-9]{{6,16}})({_PART}){{1,8}})"
 )
 _BLOCKS_AHEAD = 16
-_TOLD_BYTES = 64 << 20  # a smaller file is fetched without a word
+_LABEL_BYTES_MAX = 64 << 20  # a label is read into memory
 _SPARE_BYTES = 64 << 20  # of the disk, for the coordinator's store
 
 
@@ -182,6 +184,10 @@ class SiteMirror(Mirror):
         self._listing = uuid.uuid4().hex
         self._by_digest: dict[str, Path] = {}
         self._is_closed = False
+        self._received_bytes = 0
+        self._transfers = Transfers(record=lambda name, value: None)
+        say = partial(notify, severity="info")
+        self._transfers.observer = Observer("this machine", say, lambda: (self._received_bytes, 0))
 
     async def fetch(self, which: Which = None) -> Selection:
         """Fetch labels and models in a thread. Raises as `fetch_models` does."""
@@ -221,13 +227,11 @@ class SiteMirror(Mirror):
             return
         if lack := lack_of_room(self.folder, size):
             raise OSError(f"{name} {lack}")
-        if size > _TOLD_BYTES:
-            if _LABEL.fullmatch(name):  # which is read into memory
-                raise CheckpointError(f"{name} is too large")
-            notify("fetching_model", f"fetching {name}, {format_bytes(size)}", severity="info")
+        if size > _LABEL_BYTES_MAX and _LABEL.fullmatch(name):
+            raise CheckpointError(f"{name} is too large")
         digest = hashlib.sha256()
         ahead = deque[Future[bytes]]()
-        with path.open("wb") as file:
+        with path.open("wb") as file, self._announced(name, size):
             for offset in range(0, size, BLOCK_BYTES):
                 ahead.append(self._send("read", name, offset))
                 is_last = offset + BLOCK_BYTES >= size
@@ -235,10 +239,30 @@ class SiteMirror(Mirror):
                     block = ahead.popleft().result()[:BLOCK_BYTES]
                     digest.update(block)
                     file.write(block)
+                    self._received_bytes += len(block)
         if digest.hexdigest() != expected:
             raise CheckpointError(f"{name} has arrived with a wrong checksum")
         if path.name != STATE:
             self._by_digest[expected] = path
+
+    @contextmanager
+    def _announced(self, name: str, size: int) -> Iterator[None]:
+        """Have the event loop follow a file that this thread fetches in the block."""
+        has_arrived = Future[bool]()
+        has_arrived.set_running_or_notify_cancel()  # so that the loop's end cannot cancel it
+
+        async def follow() -> None:
+            with self._transfers.announced(f"fetching {name}", size) as transfer:
+                if not await asyncio.wrap_future(has_arrived):
+                    transfer.abandon()
+
+        asyncio.run_coroutine_threadsafe(follow(), self._loop)
+        is_complete = False
+        try:
+            yield
+            is_complete = True
+        finally:
+            has_arrived.set_result(is_complete)
 
     def _check(self, checkpoint: Path) -> None:
         """Seal the model anew, as it is only a part of the checkpoint that its site has checked."""
