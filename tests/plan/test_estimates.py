@@ -365,3 +365,18 @@ def test_a_sweep_goes_in_equal_factors() -> None:
     for text in ("network.bandwidth=1..2", "inner_steps=9..3", "sites=1,2", "inner_steps"):
         with pytest.raises(ConfigError, match="--sweep"):
             parse_sweep(text)
+
+
+def test_whole_weights_count_where_they_leave_a_machine() -> None:
+    sites = [{"gpus": "8xH100", "host": host} for host in "abc"]
+    beside = question(sites=sites, coordinator_host="a")
+    apart = question(sites=sites, coordinator_host="hub")
+    model_s = 32 * beside.num_trained / 50e6
+    near = estimate(beside, "recommended").transfers
+    assert (near.syncer_s, near.delivery_s, near.num_bytes) == (0, 0, 0)
+    assert near.unseeded_s == pytest.approx(2 * model_s)
+    far = estimate(apart, "recommended").transfers
+    assert (far.syncer_s, far.delivery_s) == pytest.approx((model_s, model_s))
+    kept, delivered = (estimate(asked, "diloco") for asked in (beside, apart))
+    assert delivered.time_s - kept.time_s == pytest.approx(model_s)
+    assert 3 * (delivered.num_bytes - kept.num_bytes) == pytest.approx(4 * beside.num_trained)

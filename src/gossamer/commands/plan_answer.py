@@ -6,6 +6,7 @@ import math
 
 from rich.table import Table
 
+from gossamer.comm.transfers import QUIET_S
 from gossamer.commands.plan_network import site_name
 from gossamer.methods import AUTO_PRESETS, PRESETS, RECOMMENDED
 from gossamer.plan.decision import ALONE, Change, Decision, DroppedSite, faster_without_loss
@@ -308,6 +309,7 @@ def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
     memory = [_host_memory(site, rank_bytes) for site, rank_bytes in ranks]
     lines = [
         _rounds_line(shown),
+        *_transfer_lines(shown),
         *_traffic_lines(question, shown),
         _listed("Host memory, beyond your program's own", memory),
         *_checkpoint_lines(question, shown),
@@ -332,6 +334,27 @@ def _rounds_line(shown: RunEstimate) -> str:
     if shown.end_s > 0:
         line += f" The final model takes {format_duration(shown.end_s)} more."
     return line
+
+
+def _transfer_lines(shown: RunEstimate) -> list[str]:
+    transfers = shown.transfers
+    lines = []
+    if transfers.unseeded_s > QUIET_S:
+        lines.append(
+            f"Start: set one seed at all sites. Otherwise their random weights are sent, in up to "
+            f"{format_duration(transfers.unseeded_s)} more."
+        )
+    if transfers.syncer_s > QUIET_S:
+        lines.append(
+            f"The syncer's first weights take {format_duration(transfers.syncer_s)} of its link "
+            f"while the sites train; on a site's machine they would take none."
+        )
+    if transfers.delivery_s > QUIET_S:
+        lines.append(
+            f"Delivery: {format_duration(transfers.delivery_s)} of the time are for sending the "
+            f"model from the first site to the coordinator."
+        )
+    return lines
 
 
 def _traffic_lines(question: Question, shown: RunEstimate) -> list[str]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import permutations
 from statistics import fmean, harmonic_mean
@@ -45,6 +45,7 @@ from gossamer.plan.question import PlannedSite, Question
 from gossamer.plan.rank_costs import METHOD_PAUSE_FACTORS, StateBytes, exchange_s
 from gossamer.plan.scaling import Range
 from gossamer.plan.syncer import merge_cycle, num_fragments, resolved, wanted_interval
+from gossamer.plan.transfers import WeightTransfers, weight_transfers
 from gossamer.runtime.bottlenecks import PERIODS
 from gossamer.runtime.remedies import EACH_STEP, merges_fragments
 from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype, Timing
@@ -144,6 +145,7 @@ class RunEstimate:
             steps of a divided batch.
         merge_size: below 1, partial merges of this size come more often than `effective_steps`.
             No published loss covers them, so `loss_increase` is that of dense ones.
+        transfers: of whole weights. `time_s` includes the delivery, and `num_bytes` their bytes.
     """
 
     method: str
@@ -171,6 +173,7 @@ class RunEstimate:
     traffic_cost: float | None = None
     round_factor: int = 1
     merge_size: float = 1.0
+    transfers: WeightTransfers = field(default_factory=WeightTransfers)
 
     @property
     def token_factors(self) -> Range | None:
@@ -315,10 +318,7 @@ def estimate(
     name, question = settled(method, question)
     built = _plain_method(question, name)
     _check_suits(question, built)
-    syncers_with_links = 0 if built.spreads_syncers else built.num_syncers
-    network = question.links(syncers_with_links)
-    if change is not None:
-        network = change(network)
+    network = _network_of(question, built, change)
     with_codecs = planned_method(question, name)
     of_slices = _slices_cost(question, built, network)
     if merges_fragments(built):
@@ -340,7 +340,9 @@ def estimate(
     if saving.every:
         pause_s += copy_s / saving.every
     round_s = cost.time_s + simulated * pause_s
-    time_s = num_rounds * round_s * _failure_stretch(question, built) + cost.end_s
+    transfers = weight_transfers(question, built, network)
+    rounds_s = num_rounds * round_s * _failure_stretch(question, built)
+    time_s = rounds_s + cost.end_s + transfers.delivery_s
     steps = 1 if built.name in EACH_STEP else built.inner_steps
     effective_steps = steps * cost.rounds_per_merge
     size = question.model().num_parameters
@@ -351,8 +353,8 @@ def estimate(
         time_s=time_s,
         utilization=num_rounds * cost.train_s / time_s,
         goodput=cost.kept * num_rounds * cost.train_s / time_s,
-        num_bytes=num_bytes,
-        traffic_cost=_traffic_price(question, built, num_bytes),
+        num_bytes=num_bytes + transfers.num_bytes / question.num_sites,
+        traffic_cost=_traffic_price(question, built, num_bytes, transfers.num_bytes),
         cost=_price(question, question.sites, time_s),
         memory=sum(sizes.values()),
         fits=all(gpu_bytes(sizes) <= site.total_memory for site in question.sites),
@@ -371,7 +373,18 @@ def estimate(
         end_s=cost.end_s,
         round_factor=built.inner_steps // question.inner_steps,
         merge_size=cost.merge_size,
+        transfers=transfers,
     )
+
+
+def _network_of(
+    question: Question, method: Method, change: Callable[[Network], Network] | None
+) -> Network:
+    syncers_with_links = 0 if method.spreads_syncers else method.num_syncers
+    network = question.links(syncers_with_links)
+    if change is not None:
+        network = change(network)
+    return network
 
 
 def _check_suits(question: Question, method: Method) -> None:
@@ -487,7 +500,9 @@ def _price(question: Question, sites: tuple[PlannedSite, ...], time_s: float) ->
     return sum(known) * time_s / 3600
 
 
-def _traffic_price(question: Question, method: Method, site_bytes: float) -> float | None:
+def _traffic_price(
+    question: Question, method: Method, site_bytes: float, weights_bytes: float
+) -> float | None:
     """Return the fee for all sites' traffic; that between a syncer and its own site is free."""
     if question.fee is None:
         return None
@@ -495,7 +510,7 @@ def _traffic_price(question: Question, method: Method, site_bytes: float) -> flo
     paying = question.num_sites
     if has_one_syncer and question.syncer_site() is not None:
         paying -= 1
-    return question.fee * paying * site_bytes / 1e9
+    return question.fee * (paying * site_bytes + weights_bytes) / 1e9
 
 
 def _learners_cost(
