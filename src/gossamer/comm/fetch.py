@@ -196,7 +196,7 @@ async def serve_global(
         step = request.step
         p = request.part
         version = int(weights.versions[p]) if p < len(fragments) else LOST
-        if version == LOST:
+        if version == LOST or weights.is_pending(fragments[p]):
             return NoWeights(step=step, part=p, version=LOST)
         if version < request.min_version:
             num_bytes = weights.reply_bytes(fragments[p], request.held)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights
+from gossamer.comm.fetch import REPEAT_S, Fetcher
 from gossamer.comm.syncers.downlink import UPDATES, StepReceiver
 from gossamer.comm.syncers.learner import LearnerState
 from gossamer.comm.syncers.letters import LetterContext
@@ -71,8 +71,8 @@ class FinalUpdates:
         state = self._state
         if weights is None or weights.version <= state.versions[p := weights.part]:
             return
-        await self._ctx.compute(put_weights, state.anchor, self._merged[p].slices, weights)
-        state.versions[p] = weights.version
+        put = self._receiver.weights.put
+        await self._ctx.compute(put, self._merged[p], weights.payload, weights.version)
         self._note_version(weights.version)
 
     def _note_version(self, version: int) -> None:

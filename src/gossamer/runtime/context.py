@@ -38,6 +38,7 @@ from gossamer.comm.points import prepare_differences
 from gossamer.comm.rules import Rules
 from gossamer.comm.state import keep_private
 from gossamer.comm.syncers.letters import Letter, Mail
+from gossamer.comm.syncers.pending_weights import PendingWeights
 from gossamer.comm.syncers.update_log import UpdateLog
 from gossamer.comm.tags import DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
@@ -144,7 +145,7 @@ class WorkerContext(Outlet, Mail):
         measured_stall_s: likewise, the answer of `stall_s`.
         measured_rate: likewise, the answer of `link_rate`.
         fetching_workers: likewise, the answer of `fetching`.
-        update_log: see `gossamer.comm.syncers.letters.LetterContext`.
+        update_log, pending_weights: see `gossamer.comm.syncers.letters.LetterContext`.
         modelled_work: takes the time of `spend`; None: the work takes its own time, or none.
         is_replayable: false for a user's loop, whose tape needs no checksums.
         hands_on: returns whether the state at this boundary is saved, donated or the result.
@@ -239,6 +240,7 @@ class WorkerContext(Outlet, Mail):
         self._present_syncers = present_syncers
         self.encoding = Encoding()
         self.continues = False
+        self.pending_weights = PendingWeights()
         self.round_index = 0
         self.round_loss: float | None = None  # mean training loss since the boundary before
         self.round_activity: dict[str, Any] | None = None  # see `Activity.end_round`

@@ -1,32 +1,46 @@
-"""The syncer of programs cannot build their model, so it fetches layout and weights from a learner.
+"""A new syncer's fetch of the model's layout and first weights from the learners.
 
-A recipe's syncer does so too if the processes have built different initial weights.
+The syncer of programs cannot build their model. A recipe's syncer fetches too if the processes have
+built different initial weights. If the weights have to cross a link, the default method's syncer
+merges meanwhile (`gossamer.comm.syncers.pending_weights`).
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from gossamer.comm.checks import check_alike
 from gossamer.comm.context import MethodState
-from gossamer.comm.fetch import Fetcher, put_weights, serve
-from gossamer.comm.syncers.messages import M, Metadata
+from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve
+from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.messages import M, Metadata, NoWeights, Weights
+from gossamer.comm.syncers.pending_weights import PendingWeights
+from gossamer.comm.syncers.recovery import GlobalWeights, after_update
 from gossamer.comm.syncers.share import SyncerShare
+from gossamer.comm.syncers.syncer import SyncerState
+from gossamer.comm.syncers.update_log import Stamp
 from gossamer.comm.tasks import in_background
 from gossamer.comm.transfers import announced
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
-from gossamer.methods.base import Method
+from gossamer.methods.base import Method, state_of
+from gossamer.mixing.fragments import Fragment
 from gossamer.runtime.context import WorkerContext
-from gossamer.training.layout import ParameterLayout, Slot
+from gossamer.training.layout import ParameterLayout, Slot, cut_slices, length_of, scatter
 
 PIECE_VALUES = 1 << 24  # bounds the memory of a transfer; each piece costs a round trip
+_SMALL_PIECES = 16  # of a fragment, so that an answer waits behind about one of its own size
+_SMALL_PIECES_MAX = 1024  # of a model; a receiver keeps a bounded number of parts for each sender
+_SMALL_VALUES_LEAST = 4096
+_PURPOSE = "fetching its first weights"
 _DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 
 
@@ -63,6 +77,39 @@ def pieces_of(method: Method, layout: ParameterLayout) -> list[tuple[slice, ...]
     return [piece for share in distinct.values() for piece in share.pieces(PIECE_VALUES)]
 
 
+class _SmallPiece(NamedTuple):
+    """A piece that travels between merges: its `part` in a request, and its slices of the model."""
+
+    part: int
+    fragment: int
+    slices: tuple[slice, ...]
+
+
+def _small_pieces(ctx: WorkerContext, method: Method) -> list[_SmallPiece]:
+    """Return the small pieces of all fragments, which are numbered after the `pieces_of`."""
+    layout = ctx.replica.layout
+    fragments = method.lent_fragments(layout)
+    first = len(pieces_of(method, layout))
+    pieces: list[_SmallPiece] = []
+    for part in fragments:
+        fitting = int(part.numel * ctx.rules.size_scale / _SMALL_VALUES_LEAST)
+        count = max(1, min(_SMALL_PIECES, _SMALL_PIECES_MAX // len(fragments), fitting))
+        size = -(-part.numel // count)
+        for slices in filter(None, cut_slices(part.slices, [size] * count)):
+            pieces.append(_SmallPiece(first + len(pieces), part.index, slices))
+    return pieces
+
+
+def postponed_weights(
+    method: Method, layout: ParameterLayout, num_workers: int, index: int
+) -> PendingWeights:
+    """Return the fragments that syncer `index` can merge without weights: all its own, or none."""
+    if not method.logs_updates(num_workers) or method.encoding(MethodState()).is_exact:
+        return PendingWeights()
+    own = method.lent_fragments(layout)[index :: method.num_syncers]
+    return PendingWeights(part.index for part in own if part.numel)
+
+
 def serving_syncers(
     ctx: WorkerContext, method: Method, state: MethodState | None
 ) -> AbstractContextManager[None]:
@@ -72,11 +119,19 @@ def serving_syncers(
     def weights() -> Tensor:  # the anchor is what the learner has last had from the syncers
         return getattr(state, "anchor", replica.parameters)
 
+    small = {piece.part: piece for piece in _small_pieces(ctx, method)}
+
+    def version(part: int) -> int:
+        if part in small and isinstance(state, LearnerState):
+            return state.anchor_version(small[part].fragment)
+        return 0
+
     return in_background(
         serve(
             ctx.outside_method(),
             None if state is None else weights,
-            pieces_of(method, replica.layout),
+            pieces_of(method, replica.layout) + [piece.slices for piece in small.values()],
+            version=version,
             metadata=lambda: Metadata(step=0, payload=encode_layout(replica.layout)),
             to_syncers=True,
         )
@@ -103,13 +158,56 @@ class SyncerStart:
         share = method.syncer_share(layout, ctx.syncers.index(ctx.worker)) or whole
         local = (whole if len(vector) == layout.numel else share).local
         num_bytes = share.numel * vector.dtype.itemsize
-        with announced(ctx, "fetching its first weights", num_bytes) as transfer:
+        with announced(ctx, _PURPOSE, num_bytes) as transfer:
             for index, piece in enumerate(pieces_of(method, layout)):
                 if share.holds(piece):
                     weights = await self._ask(partial(Fetcher.fetch, fragment=index))
                     slices = [*filter(None, map(local, piece))]
                     await ctx.compute(put_weights, vector, slices, weights)
                     transfer.advance(weights.payload.nbytes)
+
+    async def fetch_pending(self, method: Method, state: MethodState) -> None:
+        """Fetch the context's `pending_weights` into the state of a syncer, which merges on."""
+        ctx = self._ctx
+        pending = ctx.pending_weights
+        if not pending:
+            return
+        state = state_of(SyncerState, state)
+        layout = ctx.replica.layout
+        fragments = [part for part in method.lent_fragments(layout) if part.index in pending]
+        share = method.syncer_share(layout, ctx.syncers.index(ctx.worker))
+        if share is not None and len(state.point) < layout.numel:
+            fragments = list(map(share.placed, fragments))
+        pieces = _small_pieces(ctx, method)
+        num_bytes = sum(part.numel for part in fragments) * state.point.dtype.itemsize
+        remedy = "it merges meanwhile, but no site can join or return until then"
+        with announced(ctx, _PURPOSE, num_bytes, blocks=False, remedy=remedy) as transfer:
+            for part in fragments:
+                pending.fetched = part.index
+                own = [piece for piece in pieces if piece.fragment == part.index]
+                while part.index in pending:
+                    received = []
+                    for piece in own:
+                        received.append(await self._fetch_small(piece, state))
+                        transfer.advance(received[-1].payload.nbytes)
+                    await ctx.compute(_complete, ctx, state, part, received)
+                    self._turn += 1  # the learners share the load
+
+    async def _fetch_small(self, piece: _SmallPiece, state: SyncerState) -> Weights:
+        """Return a piece of a version from which the kept updates lead on."""
+        kept = self._ctx.pending_weights.updates(piece.fragment)
+        oldest = kept[0].base_version if kept else int(state.versions[piece.fragment])
+        request = partial(Fetcher.fetch, fragment=piece.part, min_version=oldest)
+        while True:
+            weights = await self._ask(request)
+            try:
+                if not isinstance(weights, NoWeights):
+                    check_alike(weights.payload, state.point[: length_of(piece.slices)])
+                    return weights
+            except PayloadCorrupt as error:
+                self._ctx.warn_of(weights.sender, error)
+            self._turn += 1
+            await asyncio.sleep(REPEAT_S)
 
     async def _ask(self, request: Callable[[Fetcher, int], Awaitable[M]]) -> M:
         ctx, seen = self._ctx, 0
@@ -125,3 +223,37 @@ class SyncerStart:
                 self._turn += 1
                 text = f"worker {learner} has not sent its model in {ctx.deadline:g} s"
                 ctx.warn_once(f"model not sent {learner}", text)
+
+
+def _complete(
+    ctx: WorkerContext, state: SyncerState, part: Fragment, pieces: Sequence[Weights]
+) -> None:
+    """Give a pending fragment its weights, unless a piece has a version of another syncer process.
+
+    An update changes each value on its own, so each piece can enter the replay at its version.
+    """
+    pending = ctx.pending_weights
+    versions = {piece.version for piece in pieces}
+    updates = pending.updates(part.index, since=min(versions))
+    newest = int(state.versions[part.index])
+    reached = [*(update.base_version for update in updates), newest]
+    if part.index not in pending or not versions.issubset(reached):
+        return
+    places = cut_slices(part.slices, [len(piece.payload) for piece in pieces])
+
+    def put_pieces(version: int) -> None:
+        for piece, slices in zip(pieces, places, strict=True):
+            if piece.version == version:
+                scatter(state.point, slices, piece.payload)
+
+    history = GlobalWeights(ctx, state.point, state.versions.clone())
+    for update, version in zip(updates, reached[1:], strict=True):
+        put_pieces(update.base_version)
+        history.versions[part.index] = update.base_version
+        weights, result = after_update(ctx.encoding, state.point, part, update.payload)
+        if update.base_version >= max(versions):  # all pieces are in, so the log can take over
+            stamps = history.stamp(part), Stamp(version, result)
+            history.note_update(part, *stamps, update.payload, weights)
+        history.put(part, weights, version)
+    put_pieces(newest)
+    pending.discard(part.index)

@@ -9,16 +9,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
+from gossamer.comm.syncers.letters import LOST
+from gossamer.comm.syncers.syncer import SyncerState
 from gossamer.comm.tasks import in_background
 from gossamer.errors import RunFailed
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.remainder import NewestRemainder
 from gossamer.runtime.syncer_link import serve_learners
-from gossamer.runtime.syncer_start import SyncerStart
+from gossamer.runtime.syncer_start import SyncerStart, postponed_weights
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.checkpoint import SavedProcess
 from gossamer.sim.clock import end_of_instant, sleep_until_ns
@@ -94,7 +97,8 @@ class Syncers:
 
     async def _after_merge(self, ctx: WorkerContext, state: MethodState) -> None:
         completed = max(self._run.stats[worker].rounds_completed for worker in self._run.workers)
-        self._run.disks[ctx.worker].save_merge(ctx.replica, state, completed)
+        if not ctx.pending_weights:
+            self._run.disks[ctx.worker].save_merge(ctx.replica, state, completed)
         await self._boundaries.keep(ctx, state)
 
     async def _run_process(self, peer_id: int, *, is_new: bool) -> Crash:
@@ -120,19 +124,38 @@ class Syncers:
                 f"the syncer code of the method {run.method.name} returned before the run's "
                 f"end; it must keep running until it is cancelled, so this is a bug in the method"
             )
+        if ctx.pending_weights:  # so it has saved nothing
+            return replace(crash, loses_disk=True)
         return crash
 
     async def _merge(self, ctx: WorkerContext, state: MethodState, *, is_new: bool) -> None:
         run, method = self._run, self._run.method
         settle(state, ctx.replica)
-        if is_new and run.settings.as_programs:
-            start = SyncerStart(ctx, lambda: sorted({*run.connected(), *run.waiting}))
-            await start.fetch_layout()
-            await start.fetch_weights(method, getattr(state, "point", ctx.replica.parameters))
         ctx.encoding = method.encoding(state)
+        if is_new and run.settings.as_programs:
+            await self._take_first_weights(ctx, state)
+        fetching = SyncerStart(ctx.outside_method(), self._learners).fetch_pending(method, state)
         remainder = NewestRemainder(ctx.outside_method())
-        with in_background(serve_learners(ctx, method, state, remainder)):
+        with in_background(serve_learners(ctx, method, state, remainder)), in_background(fetching):
             await method.run_syncer(ctx, state)
+
+    def _learners(self) -> list[int]:
+        return sorted({*self._run.connected(), *self._run.waiting})
+
+    async def _take_first_weights(self, ctx: WorkerContext, state: MethodState) -> None:
+        """Fetch a new syncer's weights as that of programs does, or leave them pending."""
+        method = self._run.method
+        start = SyncerStart(ctx, self._learners)
+        layout, _ = await start.fetch_layout()
+        point = getattr(state, "point", ctx.replica.parameters)
+        is_lost = isinstance(state, SyncerState) and LOST in state.versions
+        if not (is_lost or method.spreads_syncers):
+            index = ctx.syncers.index(ctx.worker)
+            ctx.pending_weights = postponed_weights(method, layout, ctx.num_workers, index)
+        if ctx.pending_weights:
+            point.zero_()
+        else:
+            await start.fetch_weights(method, point)
 
 
 async def until_crash(

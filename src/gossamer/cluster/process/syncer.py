@@ -42,6 +42,7 @@ from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
 from gossamer.comm.syncers.messages import Metadata, RoundPassed, Stopping, read, read_all
+from gossamer.comm.syncers.pending_weights import PendingWeights
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.tasks import in_background, uninterrupted
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
@@ -93,6 +94,7 @@ class SyncerProcess(Process):
     _remainder: NewestRemainder
     _at_url: SyncerCopies | None = None
     _has_entered = False
+    _has_checkpoint = False
     _merges = 0  # the number of its last merge
     _is_unsaved = False  # its last merge was sent without being saved
     _is_ending = False  # its method is to end after the merge under way
@@ -125,6 +127,7 @@ class SyncerProcess(Process):
         self._home = Home.of(folder)
         self.peer_id = job.training.workers + index
         self._last_event_s = -math.inf
+        self._pending = PendingWeights()
 
     def _build(self) -> tuple[StepEngine, Replica]:
         free = free_host_bytes()
@@ -229,7 +232,7 @@ class SyncerProcess(Process):
         told its round.
         """
         newest = self._remainder()
-        if newest is not None and newest.origin:
+        if newest is not None and newest.origin and not self._pending:
             file = f"{REMAINDER_STEM}{newest.step}.safetensors"
             if self._checkpoints.remainder is None or self._checkpoints.remainder.file != file:
                 self._checkpoints.remainder = Remainder(newest.version, file, newest.payload)
@@ -381,6 +384,7 @@ class SyncerProcess(Process):
         if entry.start == "checkpoint" and not self._checkpoints.labels():
             raise OutOfSync("it has no merge of the round that the run went back to")
         self.progress.start_clock()
+        self._pending = PendingWeights()
         try:
             state = await self._first_state(needs_values=entry.start != "checkpoint")
         except TooLate:
@@ -399,14 +403,16 @@ class SyncerProcess(Process):
                 )
             self._checkpoints.forget()
             self._checkpoints.remainder = None
-            await self._saver.save(state, 0)  # so that a restart finds a checkpoint
+            if not self._pending:
+                await self._saver.save(state, 0)  # so that a restart finds a checkpoint
         await self._in_thread("loading a merge", self._load_remainder)  # after a rollback
         kept = self._checkpoints.remainder
         saved = None
         if kept:
             saved = Metadata(step=0, payload=kept.content, version=kept.round)
         self._remainder = NewestRemainder(self._transport, saved, is_lost=entry.start == "learners")
-        self._merges = max(self._checkpoints.labels())
+        self._merges = max(self._checkpoints.labels(), default=0)
+        self._has_checkpoint = not self._pending
         self._is_unsaved = False
         self._is_ending = False
         self._last_event_round = -1
@@ -422,10 +428,13 @@ class SyncerProcess(Process):
         settle(state, self._replica)
         ctx = self._new_context()
         ctx.encoding = self.job.method.encoding(state)
+        ctx.pending_weights = self._pending
+        start = SyncerStart(ctx.outside_method(), lambda: self._newest_view().running_workers())
         work = self.job.method.run_syncer(ctx, state)
         serving = serve_learners(ctx, self.job.method, state, self._remainder, self._share)
         with (
             in_background(serving),
+            in_background(start.fetch_pending(self.job.method, state)),
             in_background(self._watch_remainders()),
             self._taped(ctx, merge=self._merges),
         ):
@@ -458,7 +467,7 @@ class SyncerProcess(Process):
         method.cancel()
         await asyncio.wait([method])
         await self._saver.finish()
-        if self._is_unsaved and method.cancelled():
+        if self._is_unsaved and method.cancelled() and not self._pending:
             self._note_rounds()
             await self._saver.try_to_save(state, self._merges + 1, self._rounds.take_due())
 
@@ -490,7 +499,11 @@ class SyncerProcess(Process):
         self._note_rounds()
         number = self._merges + 1
         self._merges = number
-        if self._saves_each_merge(state):
+        if self._pending:
+            self._rounds.take_due()  # these rounds get no checkpoint
+            self._is_unsaved = True
+        elif self._saves_each_merge(state) or not self._has_checkpoint:
+            self._has_checkpoint = True
             if not self._is_unsaved:  # keep the previous merge: it has less of the next round
                 await self._saver.keep(self._rounds.take_due())
             await self._saver.save(state, number)
@@ -551,7 +564,7 @@ class SyncerProcess(Process):
             "method": self.job.method.name,
             "generation": self._entered.generation,
             "merges": self._merges,
-            "digest": _digest(state),
+            "digest": None if self._pending else _digest(state),
             "rates": self._rates.newest,
             **self.totals(),
         }

@@ -27,6 +27,7 @@ from gossamer.methods.base import Method
 from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import notify
 from gossamer.runtime.memory import free_host_bytes
+from gossamer.runtime.syncer_start import postponed_weights
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 
@@ -134,4 +135,9 @@ class UserSyncerProcess(SyncerProcess):
             values = torch.zeros(layout.numel, dtype=layout.dtype, device="cpu")
             blank = replica_of(layout, values)
         self._replica = blank
-        return await (self._fetched_state() if needs_values else self._new_state())
+        if self._entered.start == "seed" and not self._local_learners():
+            num_workers = self.job.training.workers
+            self._pending = postponed_weights(self.job.method, layout, num_workers, self.index)
+        if needs_values and not self._pending:
+            return await self._fetched_state()
+        return await self._new_state()

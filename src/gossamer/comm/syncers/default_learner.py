@@ -709,7 +709,12 @@ class DefaultLearner(Learner):
         if work is not None:
             keeps_progress = is_training or self.rule.blend or steps > work.steps
             replaces = not keeps_progress
-        write = await self.ctx.compute(self._move_anchor, part, update.payload, sent, replaces)
+
+        def move_anchor() -> Write:
+            state.decoded_versions[p] = update.version
+            return self._move_anchor(part, update.payload, sent, replaces)
+
+        write = await self.ctx.compute(move_anchor)
         holds_steps = not replaces and (sent is None or is_partial(sent, part.numel))
         record.update = PendingUpdate(update.version, write, merged, work, holds_steps)
 

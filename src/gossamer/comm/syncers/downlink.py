@@ -43,6 +43,7 @@ from gossamer.comm.syncers.messages import (
     send,
 )
 from gossamer.comm.syncers.outer_step import OuterStep
+from gossamer.comm.syncers.pending_weights import UNCHECKED, KeptUpdate
 from gossamer.comm.syncers.precision import precise_codec
 from gossamer.comm.syncers.recovery import (
     CATCHING_UP,
@@ -145,13 +146,21 @@ class UpdateSender:
         self._keep_step(part, base, *rounded)
 
     def _logged_base(self, part: Fragment) -> Stamp | None:
-        return None if self._ctx.update_log is None else self.weights.stamp(part)
+        if self._ctx.update_log is None or self.weights.is_pending(part):
+            return None
+        return self.weights.stamp(part)
 
     def _keep_step(self, part: Fragment, base: Stamp | None, payload: Tensor, result: int) -> None:
         """Keep a step's payload and the checksum of its result, to be sent and for the log."""
         state = self._state
         state.residuals[_UNSENT] = payload
-        state.unsent = [int(state.versions[part.index]), result]
+        base_version = int(state.versions[part.index])
+        if self.weights.is_pending(part):
+            result = UNCHECKED
+            self._ctx.pending_weights.keep(
+                part.index, part.numel, KeptUpdate(base_version, payload)
+            )
+        state.unsent = [base_version, result]
         if base is not None:
             self.weights.note_update(part, base, Stamp(state.step, result), payload)
 
@@ -297,6 +306,8 @@ class UpdateSender:
             version = int(state.versions[p]) if p < len(self._fragments) else LOST
             if version == LOST:
                 continue
+            if not self.weights.can_reply(self._fragments[p], request.held):
+                continue  # the learner asks again at the next update
             key = p, *request.held
             if key not in replies:
                 part = self._fragments[p]
@@ -378,7 +389,7 @@ class StepReceiver:
 
         def merged() -> Tensor | None:
             weights, result = after_update(ctx.encoding, self._state.anchor, part, update.payload)
-            if result != update.checksum:
+            if update.checksum not in (result, UNCHECKED):
                 return None
             if ctx.update_log is not None:
                 stamps = self.weights.stamp(part), Stamp(update.version, result)

@@ -106,6 +106,14 @@ class LearnerState(MethodState):
     dense_ms: int = field(default=0, metadata=OPTIONAL)
     partial: list[int] = field(default_factory=list, metadata=OPTIONAL)
 
+    def __post_init__(self) -> None:
+        # By fragment. An update is in the anchor before it is applied, and counts in `versions`.
+        self.decoded_versions: dict[int, int] = {}
+
+    def anchor_version(self, p: int) -> int:
+        """Return the version of a fragment's `anchor`; exact within one `Context.compute`."""
+        return max(int(self.versions[p]), self.decoded_versions.get(p, 0))
+
     @property
     def form(self) -> PartialFormat | None:
         """The format of the newest pull; None for a dense one."""

@@ -28,6 +28,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Context, Outgoing
+from gossamer.comm.syncers.pending_weights import PendingWeights
 from gossamer.comm.syncers.update_log import UNKNOWN_VERSION, UpdateLog
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
@@ -153,6 +154,10 @@ class LetterContext(Context, Mail, Protocol):
     @property
     def update_log(self) -> UpdateLog | None:
         """This process's log of updates. A replay has none, so no decision may depend on it."""
+
+    @property
+    def pending_weights(self) -> PendingWeights:
+        """The fragments whose weights this syncer still fetches; none in a taped process."""
 
     def recorded(self, name: str, outcome: bool) -> bool:
         """Return an outcome that depends on a disk; in a replay, that of the recorded run."""

@@ -282,7 +282,7 @@ class StepUpdate(Update):
 
     minimum = LOST
     base_version: int  # that the step starts from
-    checksum: int  # of the weights after the step
+    checksum: int  # of the weights after the step, or `pending_weights.UNCHECKED`
 
 
 class EmptyUpdate(Update):
@@ -371,6 +371,7 @@ class ExactUpdate(Update):
     """
 
     kind = "exact"
+    minimum = LOST  # for `pending_weights.UNCHECKED`
     replay: tuple[int, ...] = ()  # see `GlobalWeights.reply`
 
 

@@ -27,6 +27,7 @@ from gossamer.comm.syncers.answers import merged_weights, placement_of
 from gossamer.comm.syncers.codec_costs import spend_on
 from gossamer.comm.syncers.letters import NOTHING, LetterContext
 from gossamer.comm.syncers.messages import ExactUpdate, RestoredWeights, Weights, reject
+from gossamer.comm.syncers.pending_weights import UNCHECKED
 from gossamer.comm.syncers.precision import codec_of_payload
 from gossamer.comm.syncers.update_log import LogEntry, Stamp
 from gossamer.errors import PayloadCorrupt
@@ -152,6 +153,10 @@ class GlobalWeights:
         """Return the size of a fragment's snapshot."""
         return part.numel * self.vector.dtype.itemsize
 
+    def is_pending(self, part: Fragment) -> bool:
+        """Return whether a fragment's values mean nothing yet; see `pending_weights`."""
+        return part.index in self._ctx.pending_weights
+
     # -------------------------------------------------------------------------------------- logging
 
     def note_update(
@@ -186,7 +191,7 @@ class GlobalWeights:
         return await self._ctx.compute(self._held, part)
 
     def _held(self, part: Fragment) -> tuple[int, ...]:
-        if part.index in self._needs_snapshot:
+        if part.index in self._needs_snapshot or self.is_pending(part):
             return ()
         stamps = [self.stamp(part)]
         if self._log is not None:
@@ -206,8 +211,20 @@ class GlobalWeights:
         missed = self._missed(part, held)
         return self.num_bytes(part) if missed is None else sum(e.num_bytes for e in missed)
 
+    def can_reply(self, part: Fragment, held: Sequence[int]) -> bool:
+        """Return whether a learner can get a `reply`; its own weights are first in `held`."""
+        if not self.is_pending(part):
+            return True
+        versions = [kept.base_version for kept in self._ctx.pending_weights.updates(part.index)]
+        versions.append(int(self.versions[part.index]))
+        return len(held) > 1 and held[0] in versions
+
     def reply(self, part: Fragment, held: Sequence[int]) -> tuple[Tensor, tuple[int, ...]]:
         """Return the payload and the `Replay` that bring a peer from `held` to these weights."""
+        if self.is_pending(part):
+            updates = self._ctx.pending_weights.updates(part.index, since=held[0])
+            frames = [_framed(kept.payload) for kept in updates]
+            return _joined(frames or [NOTHING]), Replay(held[0], held[1], len(frames), UNCHECKED)
         missed = self._missed(part, held)
         contents = [self._read(entry) for entry in missed or ()]
         whole = [content for content in contents if content is not None]
@@ -276,6 +293,8 @@ class GlobalWeights:
         if replay.num_updates:
             content = _host_bytes(reply.payload)
             weights = self._replayed(part, weights, content, result)
+            if result.checksum == UNCHECKED:
+                result = Stamp(reply.version, checksum(weights) % CHECKSUMS)
             if self._log is not None:
                 count = replay.num_updates
                 self._log.append(part.index, base, result, num_updates=count, content=content)
@@ -331,6 +350,6 @@ class GlobalWeights:
             payload = to_device(update, weights.device)
             weights, reached = after_update(self._encoding, weights, alone, payload)
             beat()
-        if reached != result.checksum:
+        if result.checksum not in (reached, UNCHECKED):
             raise PayloadCorrupt("logged updates do not lead to the weights that they name")
         return weights

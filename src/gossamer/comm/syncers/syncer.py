@@ -284,7 +284,7 @@ class SyncerFragments:
         received = max(replies, key=lambda weights: weights.version)
         if self._ctx.rules.restores_any_merge:
             make_room(self._state, self.shards.learners())
-        await self._ctx.compute(self.shards.restore, part, received)
+        await self._ctx.compute(self._put_restored, part, received)
         if self._sizes:  # the error of partial merges is progress, which these weights may have
             self._state.residuals.pop(f"{KEPT_ERROR}{part.index}", None)
         warn_of_restoring(self._ctx, received.sender)
@@ -293,6 +293,11 @@ class SyncerFragments:
         # In place of a learner that has gone, one with older values may have answered.
         is_newest = self.shards.version(part) >= ahead.version
         return is_newest or not self._ctx.rules.restores_any_merge
+
+    def _put_restored(self, part: Fragment, received: RestoredWeights) -> None:
+        if received.version > int(self._state.versions[part.index]):
+            self._ctx.pending_weights.discard(part.index)
+        self.shards.restore(part, received)
 
     def _suitability(self, answer: Answer) -> tuple[int, int]:
         """Rank a learner as the source of lost weights: by its version, and then by its link."""
@@ -408,7 +413,8 @@ class SyncerFragments:
             self._updates.take_partial_step(part, payloads, weights)
             return
         like = self._state.point[: part.numel]
-        if self._may_be_apart and not like.is_meta:
+        has_weights = not (like.is_meta or part.index in self._ctx.pending_weights)
+        if self._may_be_apart and has_weights:
             given = list(weights)
             weights = weights_if_apart(given, lambda index: self._replica_of(part, payloads[index]))
             self._are_apart = weights != given
