@@ -462,20 +462,15 @@ def slow_tunnel(hosts: SshHosts) -> None:
     """No site is lost while 9 MB of first weights fill a tunnel of 1 Mbit/s."""
     (hosts.work / "train.py").write_text(UNSEEDED)
     hosts.rent(Path(sys.executable).parent)
-    words = ["launch", "--hosts=gpu2,gpu3", "--tunnel", "--rounds=9999", *ACTIVATE]
+    words = ["launch", "--hosts=gpu2,gpu3", "--tunnel", "--rounds=9999", "--verbose", *ACTIVATE]
     launcher = hosts.gossamer(*words, "--", "python", "train.py")
-    for line in (
-        "has joined",
-        "worker 1 is fetching",
-        "worker 1 has finished fetching",
-        "· merge ",
-    ):
-        launcher.wait_for(line)
+    launcher.wait_for("has finished fetching")
+    launcher.wait_for("· merge ", times=2)
     output = launcher.log.read_text()
     for name in ("laptop", "gpu2", "gpu3"):
         hosts.power_off(name)
     print(output)
-    assert not re.search("lost|evicted|cannot reach|is down", output)
+    assert not re.search("lost|evicted|cannot reach|is down|none answers", output)
 
 
 def main() -> None:

@@ -184,6 +184,9 @@ class Tunnels:
         except ServerAway as error:
             if self._reached_at.get(owner, began_s) > began_s:
                 raise  # a search takes seconds, and the relay has come back meanwhile
+            is_data_port = bool(target.port.port_id)
+            if is_data_port and any(opened == target for opened, _ in self._open.values()):
+                raise  # a further connection has only waited behind the payload of the first
             is_new = not self._away_since_s
             since_s = self._away_since_s.setdefault(target, self._loop.time())
             was_direct = self._dialer.paths.get(target) == DIRECT
