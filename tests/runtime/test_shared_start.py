@@ -19,7 +19,7 @@ from gossamer.testing import run_workers
 from gossamer.training.layout import ParameterLayout
 
 SIZES = [slot.end - slot.offset for slot in ParameterLayout.of(TinyMLP().build()).slots]
-HEADER_BYTES = 8
+HEADER_BYTES = 8 * len(Weights(step=0, version=0).header())
 
 
 def started(change: Callable[[list[Tensor]], object], **given: Any) -> tuple[Any, list[str]]:

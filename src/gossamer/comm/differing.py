@@ -17,7 +17,7 @@ from gossamer.comm.fetch import Fetcher, put_weights
 from gossamer.comm.transfers import announced
 from gossamer.errors import PayloadCorrupt
 from gossamer.sharding.crc import crc32
-from gossamer.training.layout import ParameterLayout
+from gossamer.training.layout import ParameterLayout, length_of
 
 PIECE_VALUES = 1 << 24  # bounds the memory of a transfer
 SEED_REMEDY = (
@@ -40,7 +40,7 @@ class WantedPiece(NamedTuple):
     @property
     def numel(self) -> int:
         """The number of its values."""
-        return self.span.stop - self.span.start
+        return length_of([self.span])
 
 
 def tensor_pieces(layout: ParameterLayout) -> list[slice]:
