@@ -423,6 +423,7 @@ def test_a_run_finishes_without_its_first_host(tmp_path: Path) -> None:
         verdict = json.loads((hosts.work / "run/summary.json").read_text())["verdict"]
         assert verdict["alone_s"] >= 0.15 * lost_hosts.EXAMPLES  # what its steps sleep
         assert verdict["is_whole"] and verdict["time_s"] > 2 * SHORT_DEADLINE_S
+        assert "sent since the move" in (hosts.work / "run/report.html").read_text()
         assert lost_hosts.loss_of(hosts.work / "run/model") < 2
         assert [bool(lost_hosts.keys_on(hosts, name)) for name in NAMES] == [True, False, False]
         hosts.boot("gpu1")

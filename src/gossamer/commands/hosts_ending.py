@@ -10,7 +10,7 @@ from gossamer.commands.ending import note_results, note_verdict
 from gossamer.commands.options import print_json
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.launch.site_file import STORE_FILE
-from gossamer.launch.ssh import bill, fencing, results, startup
+from gossamer.launch.ssh import fencing, results, startup
 from gossamer.launch.ssh.access import answering_hosts
 from gossamer.launch.ssh.host import holdings, processes
 from gossamer.launch.ssh.host.folders import LOG
@@ -22,6 +22,7 @@ from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.run_lock import lock_run
 from gossamer.membership.protocol import Status
 from gossamer.notices import notify
+from gossamer.report import bill
 from gossamer.utils.run_files import MODEL, SUMMARY
 from gossamer.utils.shell import gossamer_command, print_note
 
@@ -182,7 +183,7 @@ def _wind_up(folder: Path, nodes: list[Node], *, was_stopped: bool) -> None:
     """Record a run's end, remove its key from all hosts that answer, and fetch the logs."""
     if was_stopped and nodes:
         HostsRecord.update(folder, {"was_stopped": True})
-    bill.end(folder, nodes)
+    results.end_bill(folder, nodes)
     fencing.clear_hosts(folder, nodes)
     known = [node for node in nodes if node.about]
     for failure in failures_of(partial(results.fetch_records, folder), known):

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh import bill, growth, results, startup, supplies
+from gossamer.launch.ssh import growth, results, startup, supplies
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.host import storage
 from gossamer.launch.ssh.host.processes import State
@@ -15,6 +15,7 @@ from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
+from gossamer.report import bill
 from gossamer.utils.shell import gossamer_command, print_note
 
 _SETTINGS = ("recipe", "method", "rounds")  # the options that go to `prepare_run`
@@ -102,7 +103,7 @@ class Start:
             _keep_usable_hosts(folder, census, record)
         source = _donor(folder, census, record) or supplies.current_of(record)
         is_off_lost_host = state == "killed" and _is_move(census, record)
-        bill.end(folder, census.connected)
+        results.end_bill(folder, census.connected)
         bill.enter(folder, "moving" if is_off_lost_host else "setup", len(record.hosts))
         self._nodes = nodes_of(record)
         startup.check_hosts(self._nodes)

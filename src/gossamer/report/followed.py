@@ -16,6 +16,7 @@ from gossamer.cluster.coordinator.store import Store, check_store_version, is_in
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.persistence import stored_status
 from gossamer.notices import notify
+from gossamer.report import bill
 from gossamer.report.history import RunHistory
 from gossamer.report.records import Event, Record, read_records
 from gossamer.utils.metrics_file import METRICS
@@ -143,7 +144,9 @@ def stored_history(path: Path) -> RunHistory | None:
         phase = "ended"
     if not events:
         return None
-    stored = None if saved is None else stored_status(saved).model_dump(mode="json")
+    stored = None
+    if saved is not None:
+        stored = stored_status(saved, bill.read(path.parent)).model_dump(mode="json")
     return RunHistory(events, path.parent, phase, stored=stored)
 
 

@@ -12,9 +12,10 @@ from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import code_copy, processes
 from gossamer.launch.ssh.host.folders import CODE, LOG
 from gossamer.launch.ssh.login import ConnectionLost, LoginRefused
-from gossamer.launch.ssh.node import Node, persistently
+from gossamer.launch.ssh.node import Node, failures_of, persistently
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
+from gossamer.report import bill
 from gossamer.utils.run_files import (
     DELIVERED,
     DELIVERED_RECIPE,
@@ -52,6 +53,13 @@ def await_finished_programs(sites: list[Node]) -> None:
         notify("stopping", f"{site.label}: has finished; waiting for its program", severity="info")
         while site.state() == "running":
             time.sleep(_POLL_S)
+
+
+def end_bill(folder: Path, nodes: list[Node]) -> None:
+    """Note when the last of these nodes has ended, which may be long before a launcher sees it."""
+    ages_s: list[float] = []
+    failures_of(lambda node: ages_s.append(node.call(processes.ended_ago_s)), nodes)
+    bill.enter(folder, "ended", 0, min(ages_s, default=0.0))
 
 
 def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None:

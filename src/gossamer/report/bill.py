@@ -10,8 +10,6 @@ from typing import Literal
 
 from pydantic import BaseModel
 
-from gossamer.launch.ssh.host import processes
-from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.measure.costs import Bill, Span
 from gossamer.notices import notify
 from gossamer.utils.files import write_atomically
@@ -49,18 +47,11 @@ def enter(folder: Path, phase: Phase, sites: int, ago_s: float = 0.0) -> None:
         _write(folder, [*entries, _Entry(phase=phase, sites=sites, at_s=at_s)])
 
 
-def end(folder: Path, nodes: list[Node]) -> None:
-    """Note when the last of these nodes has ended, which may be long before a launcher sees it."""
-    ages_s: list[float] = []
-    failures_of(lambda node: ages_s.append(node.call(processes.ended_ago_s)), nodes)
-    enter(folder, "ended", 0, min(ages_s, default=0.0))
-
-
 def read(folder: Path) -> Bill | None:
-    """Return the sums up to the run's last end; None if it has no bill."""
+    """Return the sums up to the run's last end; None if it has no bill, or goes on."""
     entries = _read(folder)
     total = _sum(entries, "setup", "running", "moving")
-    if not total.machine_s:
+    if not total.machine_s or entries[-1].phase == "running":
         return None
     has_moved = any(entry.phase == "moving" for entry in entries)
     return Bill(total, with_moves=_sum(entries, "running", "moving") if has_moved else None)
