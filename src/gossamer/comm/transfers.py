@@ -11,12 +11,9 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from gossamer.utils.units import format_bytes, format_duration
-
-if TYPE_CHECKING:
-    from gossamer.comm.context import Context
 
 QUIET_S = 10.0
 WEIGHTS_BYTES = "weights_bytes"  # this and the next have a record for each transfer
@@ -167,8 +164,16 @@ class Transfers:
                     self._record(WEIGHTS_WAIT_S, transfer.seconds())
 
 
+class HasTransfers(Protocol):
+    """The part of a process's `Context` that `announced` needs."""
+
+    @property
+    def transfers(self) -> Transfers:
+        """The process's transfers of weights."""
+
+
 def announced(
-    ctx: Context, purpose: str, num_bytes: float, *, blocks: bool = True, remedy: str = ""
+    ctx: HasTransfers, purpose: str, num_bytes: float, *, blocks: bool = True, remedy: str = ""
 ) -> AbstractContextManager[WeightTransfer]:
     """Return the context of a transfer of weights, in which each piece is passed to `advance`.
 

@@ -165,6 +165,7 @@ class WorkerContext(Outlet, Mail):
     fetching_workers: Callable[[], tuple[int, ...]] | None = None
     update_log: UpdateLog | None = None
     is_replayable = True
+    continues = False
     hands_on: Callable[[MethodState], bool] | None = None
     leaves_at: Callable[[int], bool] | None = None
     round_steps = 0  # of the same time as `round_loss`
@@ -239,7 +240,6 @@ class WorkerContext(Outlet, Mail):
         self._joining = joining
         self._present_syncers = present_syncers
         self.encoding = Encoding()
-        self.continues = False
         self.pending_weights = PendingWeights()
         self.round_index = 0
         self.round_loss: float | None = None  # mean training loss since the boundary before

@@ -91,6 +91,8 @@ class GrpcTransport(Transport, Mail):
     methods in the event loop's thread.
     """
 
+    _closed = False
+
     def __init__(
         self,
         worker: int,
@@ -161,7 +163,6 @@ class GrpcTransport(Transport, Mail):
         self._link_watcher: asyncio.Task[None] | None = None
         self._silent_since: dict[int, float] = {}  # needed peers without a connection
         self._sent_to: set[int] = set()  # by transfers that have ended since the last check
-        self._closed = False
 
     # ------------------------------------------------------------------------------ start and end
 
