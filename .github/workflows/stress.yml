@@ -103,6 +103,7 @@ jobs:
           - model_plans.py losses --seeds 0-29
           - model_plans.py ends
           - decoupled_soak.py plans --seeds 300
+          - decoupled_soak.py logs --seeds 300
           - kill_everything.py --method diloco --kills 50
           - kill_everything.py --method decoupled_diloco --kills 50
           - data_order.py

@@ -36,6 +36,7 @@ class Run:
             others have the links of A, or end as in "on F". "constant" has a constant learning
             rate, and in "slow site" one site has half the speed. A "killed site" or "killed syncer"
             ends at 70 % of the run; the syncer returns. In "own data" each site has other classes.
+            A "restarted site" is away for 30 s in the middle of the run.
             In "whole batch" each site takes the program's batch.
             "real" runs between processes, whose links carry as many bits for each value and step,
             and "true size" simulates those.

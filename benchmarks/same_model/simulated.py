@@ -90,9 +90,12 @@ def _links_and_timing(run: Run) -> tuple[gm.Network, gm.Timing]:
 
 
 def _faults(run: Run) -> gm.Faults:
-    start = 0.7 * run.program.steps * run.job.step_s / run.sites
+    run_s = run.program.steps * run.job.step_s / run.sites
+    start = 0.7 * run_s
+    midway = 0.5 * run_s
     crashes = {
         "killed site": [CrashAt(worker=run.sites - 1, start=start)],
+        "restarted site": [CrashAt(worker=run.sites - 1, start=midway, return_after=30)],
         "killed syncer": [CrashAt(worker=run.sites, start=start, return_after=RESTART_S)],
     }
     return gm.Faults(crashes=crashes.get(run.condition, []))

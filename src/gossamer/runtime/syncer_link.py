@@ -171,6 +171,7 @@ class SyncerLink:
         """Wait while syncers restart, as the alternative is a donor's whole state.
 
         They are ready when they have a learner's remainder, and weights as new as that learner's.
+        Meanwhile this worker replays its own log.
         """
         fetcher = Fetcher(ctx, ctx.present_syncers, ctx.deadline)
 
@@ -191,12 +192,17 @@ class SyncerLink:
             return all(v.result() >= least for v, least in zip(versions, needed, strict=True))
 
         began_s = ctx.now()
+        unprepared = list(self.method.lent_fragments(ctx.replica.layout))
         while self.view().running_workers() and not await are_ready():
             if ctx.now() > began_s + QUIET_S:
                 text = f"worker {ctx.worker} waits until the restarted syncer has the run's state"
                 ctx.warn_once("awaits syncer", f"{text}, at the end of this round")
             ctx.progress.count()  # waiting for others must not look like a hang
-            await asyncio.sleep(_LOOK_EVERY_S)
+            if unprepared:
+                weights = await self.own_weights(ctx)
+                await weights.roll_forward(unprepared.pop())
+            else:
+                await asyncio.sleep(_LOOK_EVERY_S)
 
     async def own_weights(self, ctx: WorkerContext) -> GlobalWeights:
         """Return the global weights that this site holds, in the parameters of its replica.

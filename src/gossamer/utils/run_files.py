@@ -41,6 +41,7 @@ REVISED = "revised"  # the key in the summary of a worker that has both
 BEST: Final = "best"
 BEST_RECORD = "best.json"
 BEST_SIMULATED = "best.safetensors"
+UPDATE_LOG = ".updates-1"
 DELIVERED = "delivered"
 DELIVERED_RECIPE = "recipe-1.json"  # beside fetched workers' folders; the number is its version
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.cluster.storage.update_files import FOLDER, UpdateFiles
+from gossamer.cluster.storage.update_files import UpdateFiles
 from gossamer.codec.registry import codec_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
@@ -23,6 +23,7 @@ from gossamer.comm.syncers.messages import Weights
 from gossamer.comm.syncers.recovery import CHECKSUMS, GlobalWeights
 from gossamer.comm.syncers.update_log import SNAPSHOT_EVERY, LogEntry, Stamp
 from gossamer.mixing.fragments import Fragment
+from gossamer.utils.run_files import UPDATE_LOG
 
 NUMEL = 4096
 SNAPSHOT = 4 * NUMEL
@@ -46,6 +47,7 @@ class Peer:
             update_log=self.files.log,
             encoding=Encoding("ternary", "ternary"),
             rules=Rules(),
+            pending_weights=(),
             compute=compute,
             spend=lambda *_: asyncio.sleep(0),
             record=lambda *_: None,
@@ -68,7 +70,9 @@ class Peer:
     def paths(self) -> list[Path]:
         """Return the log's files once they are written, the oldest first."""
         self.files._writer.submit(int).result()
-        return sorted(self.folder.glob(f"{FOLDER}/*"), key=lambda path: LogEntry.named(path.name))
+        return sorted(
+            self.folder.glob(f"{UPDATE_LOG}/*"), key=lambda path: LogEntry.named(path.name)
+        )
 
     def restarted(self, first: float = 1.0) -> Peer:
         asyncio.run(self.files.close(keep=True))
@@ -139,6 +143,14 @@ def test_updates_from_before_a_rollback_are_not_applied(site, syncer) -> None:
     site = site.merge(range(6)).restarted()
     syncer = syncer.merge(range(6)).restarted().merge(range(3)).merge(range(50, 54))
     assert site.fetch_from(syncer) == [4 * UPDATE]
+
+
+def test_a_site_that_has_rolled_forward_can_still_follow_a_rollback(site, syncer) -> None:
+    newest = site.merge(range(6)).vector
+    site = site.restarted()
+    asyncio.run(site.weights.roll_forward(PART))
+    assert torch.equal(site.vector, newest)
+    assert site.fetch_from(syncer.merge(range(3)).merge(range(50, 54))) == [4 * UPDATE]
 
 
 def swap_words(path: Path) -> None:

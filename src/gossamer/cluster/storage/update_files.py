@@ -23,8 +23,7 @@ from torch import Tensor
 
 from gossamer.comm.syncers.update_log import LogEntry, UpdateLog
 from gossamer.notices import notify_once
-
-FOLDER = ".updates-1"
+from gossamer.utils.run_files import UPDATE_LOG
 
 _CRC_BYTES = 4
 _QUEUED_SHARE = 1 / 16  # of the weights' bytes; one dense update of all fragments is less
@@ -45,7 +44,7 @@ class UpdateFiles:
     """
 
     def __init__(self, root: Path, model_bytes: Callable[[], int]) -> None:
-        self._folder = root / FOLDER
+        self._folder = root / UPDATE_LOG
         self._model_bytes = model_bytes
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="gossamer-update-log")
         self._queued: dict[LogEntry, Tensor] = {}

@@ -40,6 +40,7 @@ _RANK_LEAST = 8  # for less, the interval grows
 _FIXED_RANKS = 16  # a partial merge's passes over memory take as long as this much more rank
 _TIMES_KEPT = 5
 _FORGETTING = 0.98  # in each dense merge, so that processes which were slow are tried again
+_AWAY_SHARE = 2 / 3  # of a link: as much as updates take when they alternate with answers
 _CATCH_UP_SHARE = 1 / 4  # of a link, that new updates take while the missed ones travel
 _LOGGED_MERGES = 20  # so many dense updates are as large as a snapshot
 _PACED_INTERVALS_MAX = 4  # a link that needs longer for the smallest updates cannot follow them
@@ -155,7 +156,7 @@ class MessageSizes:
             if int(name) in catching_up:
                 times_s.append(dense_s / _CATCH_UP_SHARE)
             elif int(name) not in reporting and away_s < _LOGGED_MERGES * dense_s:
-                times_s.append(dense_s)
+                times_s.append(dense_s / _AWAY_SHARE)
         return max(times_s)
 
     def _capacities(self, learners: Sequence[int]) -> list[list[int]]:

@@ -44,7 +44,7 @@ CATCHING_UP = "fetching the updates that it has missed"
 REPLAYED_UPDATES = "replayed_updates"  # this and the next have a record for each reply
 FETCHED_SNAPSHOTS = "fetched_snapshots"
 
-_OFFERS_MAX = 100  # a header has 255 numbers
+_OFFERS_AT_EACH_END = 60  # a header has 255 numbers
 _LENGTH_BYTES = 5
 _FEW_UPDATES = 2
 
@@ -195,7 +195,9 @@ class GlobalWeights:
             return ()
         stamps = [self.stamp(part)]
         if self._log is not None:
-            stamps += self._log.reachable(part.index, stamps[0])[-_OFFERS_MAX:]
+            stamps += self._log.reachable(part.index, stamps[0])
+        # A peer is near the log's end, or near these weights if all have resumed from checkpoints.
+        del stamps[_OFFERS_AT_EACH_END:-_OFFERS_AT_EACH_END]
         return tuple(number for stamp in stamps for number in stamp)
 
     def _missed(self, part: Fragment, held: Sequence[int]) -> list[LogEntry] | None:
@@ -253,9 +255,7 @@ class GlobalWeights:
             self._needs_snapshot.add(part.index)
             if not reply.replay:  # updates may just have the codec from before a resume
                 reject(ctx, reply.sender, str(error))
-        for entry in used:
-            await ctx.spend(MergeWork.DISK, entry.num_bytes)
-            await self._spend_on_replay(part, entry.num_updates, entry.num_bytes)
+        await self._spend_on_log(part, used)
         if not ctx.recorded("recovered", weights is not None):
             return None
         if reply.replay:
@@ -266,6 +266,25 @@ class GlobalWeights:
         else:
             ctx.record(FETCHED_SNAPSHOTS, 1.0)
         return weights
+
+    async def roll_forward(self, part: Fragment) -> None:
+        """Store the newest weights in the log, from which a peer's reply will probably start."""
+        used = list[LogEntry]()
+
+        def rebuild() -> None:
+            stamps = self._log.reachable(part.index, self.stamp(part)) if self._log else []
+            weights = self._rebuilt(part, stamps[-1], used) if stamps else None
+            if weights is not None:
+                self.put(part, weights, stamps[-1].version)
+                del self._stamps[part.index]
+
+        await self._ctx.compute(rebuild)
+        await self._spend_on_log(part, used)
+
+    async def _spend_on_log(self, part: Fragment, entries: Sequence[LogEntry]) -> None:
+        for entry in entries:
+            await self._ctx.spend(MergeWork.DISK, entry.num_bytes)
+            await self._spend_on_replay(part, entry.num_updates, entry.num_bytes)
 
     async def _spend_on_replay(self, part: Fragment, num_updates: int, num_bytes: int) -> None:
         """Let the simulated time of a replay pass; partial updates count with the highest rank."""

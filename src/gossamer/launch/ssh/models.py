@@ -16,7 +16,7 @@ from gossamer.launch.ssh.host import storage
 from gossamer.launch.ssh.node import Node
 from gossamer.launch.ssh.results import Sources, fetch_records
 from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.run_files import DELIVERED, ROUND_PREFIX, WORKER_GLOB, worker_name
+from gossamer.utils.run_files import DELIVERED, ROUND_PREFIX, UPDATE_LOG, WORKER_GLOB, worker_name
 
 
 def newest_round(nodes: list[Node]) -> int | None:
@@ -88,7 +88,7 @@ class _Download:
         self._has_delivered = True
 
     def _copy_from_site(self, model: SavedModel, site: Node) -> None:
-        flags = [f"--exclude=/{ROUND_PREFIX}*"]
+        flags = [f"--exclude=/{ROUND_PREFIX}*", f"--exclude=/{UPDATE_LOG}"]
         if not model.is_final:
             flags.insert(0, f"--include=/{model.path.parent.name}/")
         elif self._last_worker:  # the sites' final models are mostly the same

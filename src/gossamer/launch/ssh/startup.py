@@ -12,6 +12,7 @@ from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.host import code_copy, holdings, processes
 from gossamer.launch.ssh.node import Node, failures_of, on_all, persistently
 from gossamer.notices import notify
+from gossamer.utils.run_files import UPDATE_LOG
 
 SAVING_S = 600.0  # for a leftover node, until it is killed
 KILLED_S = 30.0
@@ -189,5 +190,6 @@ def _ends_within(node: Node, timeout_s: float) -> bool:
 def _move(folder: Path, old: Node, new: Node) -> None:
     notify("moving", f"copying {new.name} from {old.host} to {new.host}", severity="info")
     with tempfile.TemporaryDirectory(dir=folder) as staging:
-        persistently(lambda node: transfer.fetch(node, ".", Path(staging)), old)
+        without_log = f"--exclude={UPDATE_LOG}"  # which is larger than what it could save
+        persistently(lambda node: transfer.fetch(node, ".", Path(staging), without_log), old)
         persistently(lambda node: transfer.send(node, Path(staging), ".", "--delete"), new)
