@@ -20,6 +20,7 @@ from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
 from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt, Outage
 from gossamer.sim.network.letters import SimLetters
 from gossamer.sim.network.settings import WorkerLink
+from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_runs import QUIET, mean, total
@@ -43,7 +44,7 @@ def run(method: gm.Method | None = None, link: str = "50Mbit/s", **more: Any) ->
         "training": gm.Training(learning_rate=0.003),
     }
     method = method or gm.DecoupledDiLoCo(**SETTINGS)
-    return gm.simulate(method=method, measure=QUIET, **given | more)
+    return simulate(method=method, measure=QUIET, **given | more)
 
 
 undisturbed = cache(run)
@@ -140,11 +141,21 @@ class HalfFrozen(Slopes):
         return (model.weight * ~self.FROZEN).flatten() @ batch
 
 
-@pytest.mark.parametrize("link", ["50Mbit/s", "10Gbit/s"])
-def test_only_weights_with_a_gradient_change(link: str) -> None:
+@pytest.mark.parametrize(
+    ("link", "as_programs"), [("50Mbit/s", False), ("10Gbit/s", False), ("50Mbit/s", True)]
+)
+def test_only_weights_with_a_gradient_change(link: str, as_programs: bool) -> None:
+    """The syncer of programs still lacks the weights, to which masks refer."""
     task = HalfFrozen(128 * 128)
     method = gm.DecoupledDiLoCo(**SETTINGS | {"fragments": 2})
-    result = run(method, link, task=task, rounds=3, training=gm.Training(weight_decay=0))
+    result = run(
+        method,
+        link,
+        task=task,
+        rounds=3,
+        training=gm.Training(weight_decay=0),
+        as_programs=as_programs,
+    )
     has_changed = result.averaged["weight"] != task.START
     assert not has_changed[task.FROZEN].any()
     assert has_changed[~task.FROZEN].float().mean() > 0.4  # Adam's steps of two sites may cancel

@@ -86,6 +86,14 @@ def covered_by(mask: bytes, weights: Matrix) -> Flags:
     return _Mask.read(mask, *weights.shape).covered(weights)
 
 
+def needs_weights(mask: bytes) -> bool:
+    """Return whether the values that a checked mask covers depend on the global weights."""
+    if mask == NOTHING:
+        return False
+    has_zeros, magnitude = _HEADER.unpack_from(mask)
+    return bool(has_zeros or 0 < magnitude < math.inf)
+
+
 def check_mask(mask: bytes, rows: int, columns: int) -> None:
     """Raise `EncodingError` if a mask cannot be read."""
     _Mask.read(mask, rows, columns)

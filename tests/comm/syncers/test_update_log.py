@@ -190,6 +190,7 @@ def test_the_log_leaves_a_full_disk_to_the_checkpoints(site, syncer, monkeypatch
     assert not syncer.merge(range(3, 6)).paths()
     assert len(notices.texts("update_log_failed")) == 1
     assert site.fetch_from(syncer) == [SNAPSHOT]
+    assert not site.paths()
 
 
 def test_a_finished_process_removes_its_log(site: Peer) -> None:

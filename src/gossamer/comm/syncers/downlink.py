@@ -174,7 +174,10 @@ class UpdateSender:
         payload, result = answers[0], 0
         if error is not None:  # else the run is only timed
             shares = [weight / sum(weights) for weight in weights]
-            payload = partial_merge.merge_answers(part, answers, shares, self._step, error)
+            has_weights = not self.weights.is_pending(part)
+            payload = partial_merge.merge_answers(
+                part, answers, shares, self._step, error, has_weights=has_weights
+            )
             result = checksum_of_runs(views_of(state.point, part.slices))
         self._keep_step(part, base, payload, result % CHECKSUMS)
 

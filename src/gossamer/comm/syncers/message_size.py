@@ -124,11 +124,15 @@ class MessageSizes:
     Args:
         numel: the values in this syncer's fragments.
         saved: the result of `saved`; empty for a syncer that starts.
+
+    Attributes:
+        dense_next: the fragments whose next pull must be dense.
     """
 
     def __init__(self, ctx: LetterContext, numel: int, saved: Mapping[str, Any]) -> None:
         self._ctx = ctx
         self._numel = numel
+        self.dense_next = set[int]()
         self._measured = _Measured(**deepcopy(saved.get("sizes", {})))
 
     def saved(self) -> dict[str, Any]:
@@ -179,8 +183,9 @@ class MessageSizes:
         if self._ctx.rules.logs_updates:
             lagging_s = self._lagging_dense_s(policy, pull.step)
         form = None
-        if not policy.needs_dense(part.index):
+        if not (policy.needs_dense(part.index) or part.index in self.dense_next):
             form = self._fitting(part, policy, max(dense_s, lagging_s))
+        self.dense_next.discard(part.index)
         if lagging_s:  # no answer comes over that link, which would set the pace
             target_s = _target_s(policy.wanted_interval(), policy.fastest_step_s())
             seconds = min(_size_of(part, form) * lagging_s, _PACED_INTERVALS_MAX * target_s)

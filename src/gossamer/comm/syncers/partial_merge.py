@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from gossamer.codec.kernels import Runs
-from gossamer.codec.masks import EVERYTHING, NOTHING
+from gossamer.codec.masks import EVERYTHING, NOTHING, needs_weights
 from gossamer.codec.partial import (
     PartialCodec,
     PartialFormat,
@@ -273,6 +273,13 @@ def _pass_on_ranks(  # noqa: PLR0917
 # ----------------------------------------------------------------------------------------- a syncer
 
 
+def refers_to_weights(part: Fragment, answer: Tensor) -> bool:
+    """Return whether a checked answer's masks can be read only with the global weights."""
+    if answer.is_meta:
+        return False
+    return any(map(needs_weights, PartialCodec.of_payload(tiles_in(part), answer).masks(answer)))
+
+
 @as_one_call
 def merge_answers(
     part: Fragment,
@@ -280,6 +287,8 @@ def merge_answers(
     shares: Sequence[float],
     outer: OuterStep,
     error: Tensor,
+    *,
+    has_weights: bool = True,
 ) -> Tensor:
     """Take the outer step with the mean of answers of one format, as that format rounds the step.
 
@@ -287,6 +296,7 @@ def merge_answers(
 
     Args:
         error: the part of the fragment's earlier steps that no update has had; it is updated.
+        has_weights: False if `outer` has only placeholders; no answer then `refers_to_weights`.
     """
     codec = PartialCodec.of_payload(tiles_in(part), answers[0])
     update = codec.new_payload(error.device)
@@ -315,7 +325,10 @@ def merge_answers(
         mean = _dense_mean(tile_codec, given, shares)
         rule = no_momentum if tile_codec.tile.kind == TileKind.THIN else with_momentum
         _add_dense_step(step, tile_codec.dense, mean, rule, momentum[index])
-        update_masks[index] = tile_codec.mask_for(masks, base)
+        if has_weights:
+            update_masks[index] = tile_codec.mask_for(masks, base)
+        else:  # any answer's mask covers the values that no site has changed
+            update_masks[index] = min(masks, key=len)
         update_codec = tile_codec.masked(update_masks[index], base)
         update_codec.encode(step, updates[index])
         update_codec.decode(updates[index], sent)

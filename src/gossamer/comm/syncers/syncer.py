@@ -39,6 +39,7 @@ from gossamer.comm.syncers.message_size import MessageSizes, may_be_partial
 from gossamer.comm.syncers.messages import Answer, RestoredWeights, RestoreRequest, read
 from gossamer.comm.syncers.outer_step import FixedOuterStep, IntervalOuterStep, MergeKind, OuterStep
 from gossamer.comm.syncers.overlap import OverlappedPulls
+from gossamer.comm.syncers.partial_merge import refers_to_weights
 from gossamer.comm.syncers.precision import answer_widths, codec_of_payload
 from gossamer.comm.syncers.recovery import CATCHING_UP
 from gossamer.comm.syncers.reports import Pulled, Reports, warn_of_restoring
@@ -317,6 +318,9 @@ class SyncerFragments:
             return answers
         # Work on an older version would undo the merges since.
         answers = [answer for answer in answers if not self._is_behind(answer, pulled.part)]
+        if self._sizes and self._cannot_read(answers, pulled):
+            self._sizes.dense_next.add(pulled.part.index)
+            answers = []  # their learners keep that work
         await self._spend_on(answers, pulled)
         kind, steps, *_ = pulled.occasion
         self._is_partial = pulled.form is not None
@@ -336,6 +340,12 @@ class SyncerFragments:
         else:
             self._updates.is_precise = kind != MergeKind.USUAL
         return answers
+
+    def _cannot_read(self, answers: Sequence[Answer], pulled: Pulled) -> bool:
+        """Return whether partial answers have masks for weights that this syncer still fetches."""
+        if pulled.form is None or pulled.part.index not in self._ctx.pending_weights:
+            return False
+        return any(refers_to_weights(pulled.part, answer.payload) for answer in answers)
 
     def _by_speed(self, answer: Answer, sweep_steps: int) -> Answer:
         """Return a partial answer with the steps by which its data weight is divided.
