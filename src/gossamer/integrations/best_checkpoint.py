@@ -28,13 +28,13 @@ def _evaluate_merged_model(part: TrainerRun, trainer: Any) -> None:
     """Let a Hugging Face Trainer evaluate merged weights, unless it swaps others in."""
     before: Samples | None = None  # from when an evaluation fell due
 
-    def decide(call: Callable[..., Any], args: Any, state: Any, control: Any, **named: Any) -> Any:
+    def _decide(call: Callable[..., Any], args: Any, state: Any, control: Any, **named: Any) -> Any:
         nonlocal before
         result = call(args, state, control, **named)
         before = samples_of(trainer.model) if control.should_evaluate else None
         return result
 
-    def evaluation_loop(loop: Callable[..., Any], *given: Any, **named: Any) -> Any:
+    def _evaluation_loop(loop: Callable[..., Any], *given: Any, **named: Any) -> Any:
         optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         is_schedule_free = hasattr(optimizer, "eval")  # which puts its average in
         if before is not None and not is_schedule_free:
@@ -43,8 +43,8 @@ def _evaluate_merged_model(part: TrainerRun, trainer: Any) -> None:
 
     flow = trainer.callback_handler.callbacks[0]  # decides on evaluations before the others act
     for event in ("on_step_end", "on_epoch_end"):
-        part.hooks.enter_context(wrapped(flow, event, decide))
-    part.hooks.enter_context(wrapped(trainer, "evaluation_loop", evaluation_loop))
+        part.hooks.enter_context(wrapped(flow, event, _decide))
+    part.hooks.enter_context(wrapped(trainer, "evaluation_loop", _evaluation_loop))
 
 
 def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
