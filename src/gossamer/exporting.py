@@ -70,6 +70,7 @@ from gossamer.utils.run_files import (
     BEST_SIMULATED,
     DELIVERED,
     DELIVERED_RECIPE,
+    FETCHED_BEST,
     LAST_MERGE,
     PROGRAM_MODEL,
     TEMPLATE,
@@ -116,7 +117,8 @@ def export_run(
     newest = newest_folder(folder)
     if which is None and worker_folders_of(newest):
         return export_selected(select_newest(folder), out, recipe)
-    folder = newest
+    is_fetched = which == BEST and (folder / FETCHED_BEST).is_dir()
+    folder = folder / FETCHED_BEST if is_fetched else newest
     if which and folder.name == DELIVERED and (folder / str(which)).is_dir():
         folder /= str(which)
     if worker_folders_of(folder):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import shutil
+import signal
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -113,3 +115,58 @@ def test_a_rollback_chooses_the_best_round_again(gossamer: Any, folder: Path) ->
     assert "the best," in gossamer("export", "real", "--best").error_line
     gossamer("launch", "--resume=real")
     torch.testing.assert_close(best_of("real"), expected)
+
+
+ON_HOSTS = """
+import sys, time, torch, gossamer as gm
+model = torch.nn.Linear(100, 100, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), 1.0)
+seen = []
+
+def evaluate(model):
+    seen.append(model.weight[0, 0].item())
+    print(seen[-1], file=open(f"{sys.argv[1]}/evaluated-{run.worker}", "a"))
+    return float(len(seen))
+
+run = gm.join(model=model, optimizer=optimizer, evaluate=evaluate)
+for step in run.steps(100_000):
+    model.weight.grad = torch.full((100, 100), -1.0 - run.worker)
+    optimizer.step()
+    run.step(1.0 + run.worker)
+    time.sleep(0.02)
+"""
+
+
+@pytest.mark.scheduled
+@pytest.mark.skipif(not all(map(shutil.which, ("ssh", "rsync"))), reason="needs ssh and rsync")
+def test_ctrl_c_leaves_the_best_round_on_the_hosts_until_it_is_wanted(
+    gossamer: Any, folder: Path
+) -> None:
+    def is_judged() -> bool:
+        records = folder.glob("hosts/*/*/*/site-?/run/worker-*/best.json")
+        return sum('"loss"' in record.read_text() for record in records) == 2
+
+    Path("project").mkdir()
+    Path("project/train.py").write_text(ON_HOSTS)
+    words = ["launch", "--hosts=localhost,localhost", f"--host-folder={folder}/hosts"]
+    words += ["--out=../run", "--set=cluster.checkpoint_every=1", "--set=measure.every=1"]
+    command = [sys.executable, "-m", "gossamer", *words, "--", "python", "train.py", str(folder)]
+    with subprocess.Popen(command, cwd="project") as launcher:
+        try:
+            wait_until(is_judged, running=[launcher], timeout_s=600)
+        finally:
+            launcher.send_signal(signal.SIGINT)
+    (delivered,) = folder.glob("hosts/**/delivered")
+    assert not (delivered / "best").exists()
+    evaluated = float(Path("evaluated-0").read_text().split()[0])
+    for out in ("wanted", "kept"):
+        outcome = gossamer("export", "run", "--best", f"--out={out}", "--json")
+        assert outcome.code == 0, outcome.err
+        assert (outcome.json["round"], outcome.json["left_out"]) == (1, [])
+        assert load_file(f"{out}/model.safetensors")["weight"][0, 0].item() == evaluated
+        (copy,) = folder.glob("run/fetched-best/**/*.safetensors")
+        assert copy.stat().st_size < 1.1 * 4 * 100 * 100
+        if out == "wanted":
+            shutil.rmtree("run/fetched-best")
+            assert gossamer("stop", "run").code == gossamer("clean", "run").code == 0

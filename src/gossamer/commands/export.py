@@ -82,7 +82,7 @@ def export(
     refuse_url(out)
     if proxy is not None and not is_file:
         raise ConfigError("--proxy is for the way to a coordinator; give its file, or leave it out")
-    path = Path(through_ssh(folder, with_model=True))
+    path = Path(through_ssh(folder, with_model=True, with_best=best))
     if is_url or is_file or path.is_file():
         require_cluster_extra()
         from gossamer.fetching import export_prepared, export_url

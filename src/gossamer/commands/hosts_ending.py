@@ -174,9 +174,14 @@ def _fetch_ended(folder: Path, nodes: list[Node]) -> bool:
 
 
 def _fetch_model(folder: Path, nodes: list[Node]) -> bool:
-    from gossamer.launch.ssh.models import fetch_model  # only now, as it imports PyTorch
+    """Fetch the newest model, and the best round too, as the hosts may be cleaned next."""
+    from gossamer.launch.ssh.best_round import fetch_best
+    from gossamer.launch.ssh.models import fetch_model  # only now, as both import PyTorch
 
-    return fetch_model(folder, nodes)
+    has_model = fetch_model(folder, nodes)
+    if has_model:
+        fetch_best(folder, nodes)
+    return has_model
 
 
 def _wind_up(folder: Path, nodes: list[Node], *, was_stopped: bool) -> None:

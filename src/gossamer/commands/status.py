@@ -220,13 +220,13 @@ def ask(
         return asyncio.run(call())
 
 
-def through_ssh(run: str, *, with_model: bool = False) -> str:
+def through_ssh(run: str, *, with_model: bool = False, with_best: bool = False) -> str:
     """Return `run`, or for the folder of an active run over SSH a site file that leads to it."""
     if not Path(run, HOSTS_JSON).is_file():
         return run
     from gossamer.launch.ssh.access import reach
 
-    return str(reach(Path(run), with_model=with_model))
+    return str(reach(Path(run), with_model=with_model, with_best=with_best))
 
 
 def _connection(run: str, certs: Path | None) -> tuple[str, Credentials | None]:

@@ -43,6 +43,7 @@ BEST_RECORD = "best.json"
 BEST_SIMULATED = "best.safetensors"
 UPDATE_LOG = ".updates-1"
 DELIVERED = "delivered"
+FETCHED_BEST = "fetched-best"  # the best round, if a launcher has taken it from a host
 DELIVERED_RECIPE = "recipe-1.json"  # beside fetched workers' folders; the number is its version
 
 WORKER_PREFIX = "worker-"

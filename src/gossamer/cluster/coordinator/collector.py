@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,7 @@ from gossamer.cluster.net.addresses import bulk_address
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.net.channels import common_name_of, open_channel
 from gossamer.cluster.outcome import is_launched
+from gossamer.cluster.storage.best_copy import BestMirror, lacks_best
 from gossamer.cluster.storage.mirror import SiteMirror, lack_of_room
 from gossamer.cluster.storage.model_files import FileRequest
 from gossamer.cluster.storage.revised_model import adopt_revised
@@ -341,7 +342,9 @@ class ModelCollector:
         run = self._membership()
         others = list[Which]()
         verdict = run.checkpoints.verdict
-        if verdict and verdict.best and verdict.best.round != selection.rounds:
+        best = verdict.best if verdict else None
+        is_within_reach = is_launched() and not is_final  # see `launch.ssh.best_round`
+        if best and not is_within_reach and lacks_best(selection, best):
             others.append(BEST)
         if is_final and run.lost_data:  # which names this round
             others.append(max(run.seats[worker].saving.whole_round for worker in workers))
@@ -353,10 +356,12 @@ class ModelCollector:
                 notify("model_not_fetched", f"{name} stays at the sites: {error}")
 
     async def _mirror(self, target: Path, workers: list[int], which: Which = None) -> Selection:
+        mirror = BestMirror if which == BEST else SiteMirror
         with written_atomically(target) as folder:
-            selection = await SiteMirror(folder, self._ask, workers).fetch(which)
+            selection = await mirror(folder, self._ask, workers).fetch(which)
             (folder / DELIVERED_RECIPE).write_text(json.dumps(self._recipe), "utf-8")
-        return selection
+        paths = {w: target / path.relative_to(folder) for w, path in selection.paths.items()}
+        return replace(selection, paths=paths)
 
 
 def content_of(frame: bytes) -> bytes:

@@ -31,6 +31,13 @@ class BestRecord(Message):
         best = self.verdict.best if self.verdict else None
         return (*self.waiting, best.round) if best else tuple(self.waiting)
 
+    def held_by(self, worker: int) -> BestRecord:
+        """Return the record for a copy of the run that has the best round of one worker only."""
+        if self.verdict is None or self.verdict.best is None:
+            return self
+        best = self.verdict.best.model_copy(update={"workers": (worker,)})
+        return self.model_copy(update={"verdict": self.verdict.model_copy(update={"best": best})})
+
     @classmethod
     def read(cls, folder: Path, run_id: str | None) -> BestRecord:
         """Return a folder's record of a run (None: of any), or an empty one."""

@@ -175,6 +175,7 @@ class SiteMirror(Mirror):
     """A mirror of running workers' `ModelFiles`. Files with equal checksums are fetched once."""
 
     _labels_at_once = 16  # each takes two round trips, which are seconds on a busy link
+    _only_evaluated = False  # see `FileRequest`
 
     def __init__(self, folder: Path, ask: Ask, workers: Iterable[int]) -> None:
         super().__init__(folder)
@@ -206,7 +207,14 @@ class SiteMirror(Mirror):
         folder, _, name = path.partition("/")
         worker = self._workers[folder]
         listing = self._listing
-        asked = FileRequest(action=action, worker=worker, listing=listing, name=name, offset=offset)
+        asked = FileRequest(
+            action=action,
+            worker=worker,
+            listing=listing,
+            name=name,
+            offset=offset,
+            only_evaluated=self._only_evaluated,
+        )
         return asyncio.run_coroutine_threadsafe(self._ask(asked), self._loop)
 
     def _list(self) -> Iterator[str]:

@@ -18,7 +18,7 @@ from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.checkpoint import SHARED_MODEL, WorkerCheckpoints
 from gossamer.membership.protocol import Counter, Index, Message, Short
-from gossamer.mixing.anchored_average import ANCHOR, RECORD
+from gossamer.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
 from gossamer.utils.checkpoint_folders import STATE, complete
 from gossamer.utils.run_files import BEST_RECORD, ROUND_PREFIX, TEMPLATE
 
@@ -28,13 +28,18 @@ _OF_MODEL = ("parameters", "buffers", "counters", "kept", RECORD)
 
 
 class FileRequest(Message):
-    """A request to a worker, which can be repeated; `listing` names one reader's open files."""
+    """A request to a worker, which can be repeated; `listing` names one reader's open files.
+
+    Args:
+        only_evaluated: a checkpoint is wanted for itself, and not for a mean with other sites'.
+    """
 
     action: Literal["list", "describe", "read", "close"]
     worker: Index
     listing: Short
     name: str = ""
     offset: Counter = 0
+    only_evaluated: bool = False
 
 
 class ModelFiles:
@@ -66,14 +71,16 @@ class ModelFiles:
         if request.action == "read":
             return self._read(request.name, request.offset)
         if request.name not in self._described:
-            self._described[request.name] = self._describe(request.name)
+            self._described[request.name] = self._describe(request)
         return self._described[request.name]
 
-    def _describe(self, name: str) -> bytes:
+    def _describe(self, request: FileRequest) -> bytes:
+        name = request.name
         file = self._files[name]
         self._ranges[name] = [(file, 0, file.seek(0, io.SEEK_END))]
         if name.startswith(ROUND_PREFIX) and name.endswith(WorkerCheckpoints.file):
-            self._ranges[name] = _model_ranges(file, self._verified_label(name).get(SHARED_MODEL))
+            shared = self._verified_label(name).get(SHARED_MODEL)
+            self._ranges[name] = _model_ranges(file, shared, only_evaluated=request.only_evaluated)
             for other in self._files.keys() - {name}:  # the reader has chosen
                 if other.startswith(ROUND_PREFIX):
                     self._files[other].close()
@@ -105,10 +112,21 @@ class ModelFiles:
         return block
 
 
-def _model_ranges(file: BinaryIO, shared: str | None) -> list[tuple[BinaryIO, int, int]]:
+def _model_ranges(
+    file: BinaryIO, shared: str | None, *, only_evaluated: bool
+) -> list[tuple[BinaryIO, int, int]]:
     """Return the ranges that make up a safetensors file with a checkpoint's model alone."""
     file.seek(0)
     stored = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+    data_start = file.tell()
+    if only_evaluated:
+        stored.pop(RECORD, None)
+    if RECORD in stored and ANCHOR in stored:
+        start, end = stored[RECORD]["data_offsets"]
+        file.seek(data_start + start)
+        record = MergeRecord(*json.loads(file.read(end - start)))
+        if not any(record.tokens):  # after a last merge, only the global weights count
+            shared = ANCHOR
     if shared:
         stored["parameters"] = stored[shared]
     header, ranges, size = {}, [], 0
@@ -117,7 +135,7 @@ def _model_ranges(file: BinaryIO, shared: str | None) -> list[tuple[BinaryIO, in
             name == ANCHOR and RECORD in stored and not shared
         ):
             start, end = entry["data_offsets"]
-            ranges.append((file, file.tell() + start, end - start))
+            ranges.append((file, data_start + start, end - start))
             header[name] = entry | {"data_offsets": [size, size := size + end - start]}
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)

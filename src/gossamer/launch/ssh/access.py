@@ -53,7 +53,7 @@ class _Way(NamedTuple):
 _ways: dict[Path, _Way] = {}  # by run: the live page asks again and again
 
 
-def reach(folder: Path, *, with_model: bool) -> Path:
+def reach(folder: Path, *, with_model: bool, with_best: bool = False) -> Path:
     """Return a site file that leads to the running coordinator; else the folder, now up to date.
 
     Raises `FirstHostAway`, unless the model is wanted, which the sites have too.
@@ -81,10 +81,13 @@ def reach(folder: Path, *, with_model: bool) -> Path:
     if not is_running:
         first.close()
         if with_model:
-            from gossamer.launch.ssh.models import fetch_model  # only now, as it imports PyTorch
+            from gossamer.launch.ssh.best_round import fetch_best
+            from gossamer.launch.ssh.models import fetch_model  # only now, as both import PyTorch
 
             with closing(answering_hosts(folder)) as census:
                 fetch_model(folder, census.connected)
+                if with_best:
+                    fetch_best(folder, census.connected)
         return folder
     if _is_forwarded(port):
         file = file.model_copy(update={"coordinator": f"127.0.0.1:{port}"})

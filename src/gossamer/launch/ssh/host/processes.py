@@ -124,6 +124,30 @@ def run_beside(folder: Path, module: str, *arguments: str) -> None:
         )
 
 
+def run_module(folder: Path, import_roots: list[str], words: list[str]) -> None:
+    """Run a module of a site's Gossamer in the site's folder. Raises `OSError` if it fails."""
+    command = Command(
+        words=words,
+        site=folder.name,
+        variables={},
+        import_roots=import_roots,
+        gpus=None,
+        is_tunnelled=False,
+    )
+    done = subprocess.run(
+        [environment.python_of(folder), "-P", "-m", *words],
+        cwd=folder,
+        env=_variables_of(folder, folder / CODE, command),
+        input="",
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if done.returncode:
+        last_line = done.stderr.strip().rpartition("\n")[2]
+        raise OSError(last_line or f"{words[0]} has exited with {done.returncode}")
+
+
 def _gossamer_of(folder: Path) -> list[str]:
     return [environment.python_of(folder), *_GOSSAMER]
 
