@@ -421,7 +421,7 @@ def test_a_run_finishes_without_its_first_host(tmp_path: Path) -> None:
         for misleading in ("without a question", "is retired", "holds run", "is gone"):
             assert misleading not in output
         verdict = json.loads((hosts.work / "run/summary.json").read_text())["verdict"]
-        assert verdict["alone_s"] >= 0.15 * lost_hosts.EXAMPLES  # what its steps sleep
+        assert verdict["alone_s"] > 0.1 * lost_hosts.EXAMPLES  # all but first steps sleep 0.15 s
         assert verdict["is_whole"] and verdict["time_s"] > 2 * SHORT_DEADLINE_S
         assert "sent since the move" in (hosts.work / "run/report.html").read_text()
         assert lost_hosts.loss_of(hosts.work / "run/model") < 2
