@@ -599,6 +599,7 @@ def test_an_error_of_the_users_own_leaves_the_run(
     caplog.set_level("INFO", "gossamer.cluster.coordinator.server")
     method = gm.LocalSGD(inner_steps=2)
     model = TinyMLP(num_hidden=8).build()
+    earlier = set(threading.enumerate())
     with coordinator(tmp_path, method, workers=1, rounds=2) as address:
         with pytest.raises(ZeroDivisionError), gm.join(address, method=method, model=model) as run:
             run.step(1.0)
@@ -606,7 +607,8 @@ def test_an_error_of_the_users_own_leaves_the_run(
         with pytest.raises(ConfigError, match="has a summary when"):
             _ = run.summary
         # Nothing is left running in this process, and another takes the place.
-        assert not [t.name for t in threading.enumerate() if t.name.startswith("gossamer")]
+        added = set(threading.enumerate()) - earlier
+        assert not [t.name for t in added if t.name.startswith("gossamer")]
         own_worker(address, method, lambda: 2, worker=0)
     assert "ZeroDivisionError('of its own')" in caplog.text  # for those who look after the run
 
