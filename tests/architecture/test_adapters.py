@@ -23,7 +23,9 @@ def private_uses(source: str) -> set[str]:
         match node:
             case ast.Attribute(value=owner) if _NOT_OF_CLUSTER.fullmatch(ast.unparse(owner)):
                 pass
-            case ast.Call(ast.Name("set_private"), [owner, ast.Constant() as attribute, _]):
+            case ast.Call(
+                ast.Name("set_private" | "hasattr"), [owner, ast.Constant() as attribute, *_]
+            ):
                 if _NOT_OF_CLUSTER.fullmatch(ast.unparse(owner)):
                     attribute.value = None  # which the walk reaches later
             case ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(value=str(name)):
@@ -49,6 +51,7 @@ def test_no_adapter_uses_a_private_name_of_cluster() -> None:
     [
         "self._run._site.size",
         "getattr(run, '_site')",
+        "hasattr(run, '_site')",
         "set_private(run, '_site', 1)",
         "from a import _site as site",
     ],

@@ -25,7 +25,6 @@ from gossamer.migrations.releases import Release
 from gossamer.utils.private import set_private
 
 _ROLL_OUT = "_generate_and_score_completions"
-_OF_BUFFER = ("_buffered_inputs", "_step")
 _TOKENS = "num_items_in_batch"  # of a rollout's completions, by which GRPO divides its loss
 _OF_PROCESSES = ("num_workers", "persistent_workers", "prefetch_factor", "multiprocessing_context")
 
@@ -45,7 +44,7 @@ def has_rollouts(trainer: Any) -> bool:
     """
     if isinstance(trainer.train_dataset, IterableDataset) and not hasattr(trainer, _ROLL_OUT):
         return False  # TRL's experimental Trainers repeat no stream
-    return all(hasattr(trainer, name) for name in _OF_BUFFER)
+    return hasattr(trainer, "_buffered_inputs") and hasattr(trainer, "_step")
 
 
 def ordered_since(trainer: Any) -> Release:
