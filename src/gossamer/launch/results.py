@@ -2,11 +2,13 @@
 
 From a run's last step to `model/`:
 
-1. Each worker writes its result into `worker-NNN/` (`cluster.process.ending`).
-2. Between machines, the coordinator copies those to its `delivered/`
-   (`cluster.coordinator.collector`). A launcher over SSH fetches them (`launch.ssh.models`).
-3. `cluster.storage.selection` chooses the files that are the run's model.
-4. `write_results` exports them, as `gossamer export` would.
+1. In its last step each worker makes the final model, and writes it into `worker-NNN/model`
+   (`cluster.process.ending`). Weights that the first program sets after its loop replace it there.
+2. Between machines, each worker then waits until the coordinator has copied its result to
+   `delivered/`.
+3. `cluster.storage.selection` chooses the files that are the run's model. A launcher over SSH
+   downloads only those (`commands.hosts_ending`).
+4. The launcher calls `write_results`, which exports them as `gossamer export` would.
 """
 
 from __future__ import annotations
