@@ -52,11 +52,16 @@ def address_of(hosts: SshHosts, name: str) -> str:
     return hosts.network.address(NAMES.index(name))
 
 
-def launch(hosts: SshHosts, names: tuple[str, ...], *options: str, seed: int = 0) -> Command:
-    """Start a run through tunnels, with the folder `run`."""
+def check_namespace(hosts: SshHosts) -> None:
+    """Assert that the laptop's Python runs in the hosts' network."""
     # A warm Python is forked elsewhere, and must not dial the hosts' addresses from there.
     shows = f"import os; print(os.readlink({_NAMESPACE!r}))"
     assert str(Path(_NAMESPACE).readlink()) not in hosts.run(sys.executable, "-c", shows).output()
+
+
+def launch(hosts: SshHosts, names: tuple[str, ...], *options: str, seed: int = 0) -> Command:
+    """Start a run through tunnels, with the folder `run`."""
+    check_namespace(hosts)
     put(hosts.work, {"train.py": _TRAIN})
     addresses = ",".join(address_of(hosts, name) for name in names)
     words = ["launch", f"--hosts={addresses}", "--tunnel", "--out=run", *ACTIVATE, *options]
