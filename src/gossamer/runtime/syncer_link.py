@@ -42,6 +42,7 @@ from gossamer.training.replica import Replica
 
 _SMALL_BYTES = 1 << 20  # a larger remainder is sent by one learner, in rounds that are saved
 _LOOK_EVERY_S = 0.5
+_DEADLINES_AWAITED = 5  # after the last round no remainder comes any more
 _TAKING = "taking the syncers' state"
 
 
@@ -88,7 +89,7 @@ class SyncerLink:
     in_thread: Callable[..., Awaitable[Any]]
     remainder_bytes: int = 0
     load_anchor: Callable[[Replica], Tensor | None] = lambda replica: None
-    former_state: MethodState | None = None
+    former_state: LearnerState | None = None
     _versions: Tensor | None = None  # of the weights in the replica, between attempts to join
 
     def tell(self, ctx: WorkerContext, message: Message) -> None:
@@ -194,6 +195,8 @@ class SyncerLink:
         began_s = ctx.now()
         unprepared = list(self.method.lent_fragments(ctx.replica.layout))
         while self.view().running_workers() and not await are_ready():
+            if ctx.now() > began_s + _DEADLINES_AWAITED * ctx.deadline:
+                raise TimedOut("the syncers have not got the run's state")
             if ctx.now() > began_s + QUIET_S:
                 text = f"worker {ctx.worker} waits until the restarted syncer has the run's state"
                 ctx.warn_once("awaits syncer", f"{text}, at the end of this round")
@@ -215,9 +218,10 @@ class SyncerLink:
         if self._versions is None:
             log = ctx.update_log
             has_snapshots = log is not None and all(map(log.snapshot, range(count)))
-            if isinstance(self.former_state, LearnerState):
+            if self.former_state is not None:
                 await ctx.compute(replica.parameters.copy_, self.former_state.anchor)
-                self._versions = self.former_state.versions.clone()
+                versions = list(map(self.former_state.anchor_version, range(count)))
+                self._versions = self.former_state.versions.new_tensor(versions)
             elif self._has_log(ctx) and not has_snapshots:
                 self._versions = await self.in_thread(_TAKING, self.load_anchor, replica)
         if self._versions is None or len(self._versions) != count:
@@ -227,7 +231,7 @@ class SyncerLink:
 
     def note_start(self, state: MethodState) -> None:
         """Note the state with which the method runs, from which the worker can join again."""
-        self.former_state = state
+        self.former_state = state if isinstance(state, LearnerState) else None
         self._versions = None
 
     async def _state_from(

@@ -153,6 +153,19 @@ def test_a_site_that_has_rolled_forward_can_still_follow_a_rollback(site, syncer
     assert site.fetch_from(syncer.merge(range(3)).merge(range(50, 54))) == [4 * UPDATE]
 
 
+def test_a_kill_during_a_snapshot_leaves_the_one_before(site, syncer) -> None:
+    newest = site.merge(range(3)).weights.stamp(PART)
+    site.paths()[0].with_name(LogEntry(9, 0, newest, newest, 0, SNAPSHOT).name).write_bytes(b"torn")
+    assert site.restarted(first=2.0).fetch_from(syncer.merge(range(4))) == [UPDATE]
+
+
+def test_a_disk_that_delays_snapshots_still_leads_to_the_newest_weights(site: Peer) -> None:
+    for seed in range(30):
+        site.files.accepts = lambda entry, seed=seed: entry.num_updates > 0 or seed % 8 == 0
+        newest = site.merge(range(seed, seed + 1)).weights.stamp(PART)
+        assert newest in site.files.log.reachable(0, Stamp(0, 0))
+
+
 def swap_words(path: Path) -> None:
     """Damage a file so that no sum of its words changes."""
     content = path.read_bytes()

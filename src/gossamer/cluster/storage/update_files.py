@@ -59,7 +59,11 @@ class UpdateFiles:
         with suppress(OSError):  # there is no log yet
             for path in self._folder.iterdir():
                 with suppress(ValueError):  # a file that is not ours
-                    found.append(LogEntry.named(path.name))
+                    entry = LogEntry.named(path.name)
+                    if path.stat().st_size == entry.num_bytes + _CRC_BYTES:
+                        found.append(entry)
+                    else:  # a torn snapshot must not replace the whole one before it
+                        path.unlink()
         return found
 
     def accepts(self, entry: LogEntry) -> bool:
@@ -68,7 +72,15 @@ class UpdateFiles:
         bytes_max: float = _QUEUED_BYTES_LEAST
         if entry.num_updates:
             bytes_max = max(bytes_max, _QUEUED_SHARE * self._model_bytes())
-        return sum(e.num_bytes for e in alike) < bytes_max
+        has_time = sum(e.num_bytes for e in alike) < bytes_max
+        # Updates alone still serve other processes, so a snapshot must not cost them their room.
+        return has_time and (entry.num_updates > 0 or self._has_room(entry))
+
+    def _has_room(self, entry: LogEntry) -> bool:
+        needed = entry.num_bytes + _CHECKPOINT_SIZE * self._model_bytes()
+        with suppress(OSError):  # the write then says what is wrong
+            return shutil.disk_usage(self._folder.parent).free >= needed
+        return True
 
     def write(self, entry: LogEntry, content: Tensor) -> None:
         self._queued[entry] = content
@@ -93,8 +105,7 @@ class UpdateFiles:
 
     def _write_file(self, entry: LogEntry, content: Tensor) -> None:
         self._folder.mkdir(exist_ok=True)
-        needed = entry.num_bytes + _CHECKPOINT_SIZE * self._model_bytes()
-        if shutil.disk_usage(self._folder).free < needed:
+        if not self._has_room(entry):
             raise OSError("the next checkpoint needs its room")
         with (self._folder / entry.name).open("wb") as file:
             file.write(content.numpy().data)

@@ -384,7 +384,11 @@ class StepReceiver:
             return reply
         self._show_progress(part, reply.payload.nbytes)
         weights = await self.weights.weights_in(part, reply)
-        return None if weights is None else replace(reply, payload=weights)
+        if weights is not None:
+            return replace(reply, payload=weights)
+        if self._ctx.rules.logs_updates:  # ask again; only a reply of a later step gets through
+            self._records[part.index].unusable_step = reply.step + 1
+        return None
 
     async def _merged(self, part: Fragment, update: StepUpdate) -> Tensor | None:
         """Return the weights that a step leads to; None if it is damaged, or they differ."""

@@ -130,14 +130,21 @@ class UpdateLog:
         updates = self._updates[fragment]
         while sum(entry.num_bytes for entry in updates) > num_bytes:
             self.discard(updates[0])
-        snapshot = self.snapshot(fragment)
-        since = self.path(fragment, [snapshot.result], newest) if snapshot else None
-        if since is not None and sum(entry.num_updates for entry in since) < SNAPSHOT_EVERY:
+        if not self._is_snapshot_due(fragment, newest):
             return
         entry = LogEntry(self._next_number, fragment, newest, newest, 0, num_bytes)
         if self._store.accepts(entry):
             self._store.write(entry, copy())
             self._insert(entry)
+
+    def _is_snapshot_due(self, fragment: int, newest: Stamp) -> bool:
+        snapshot = self.snapshot(fragment)
+        since = self.path(fragment, [snapshot.result], newest) if snapshot else None
+        if snapshot is None or since is None:
+            return True
+        # A busy disk needs some time before the updates that follow the old one are dropped.
+        is_large = sum(entry.num_bytes for entry in since) > snapshot.num_bytes / 2
+        return is_large or sum(entry.num_updates for entry in since) >= SNAPSHOT_EVERY
 
     def snapshot(self, fragment: int) -> LogEntry | None:
         """Return a fragment's snapshot."""
