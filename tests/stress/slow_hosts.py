@@ -1,6 +1,6 @@
 """An unedited Trainer fine-tunes on three slow-linked hosts, one of which reboots.
 
-    python tests/stress/slow_hosts.py [--undisturbed]    # as root, with openssh-server and rsync
+    python tests/stress/slow_hosts.py    # as root, with openssh-server and rsync
 
 It has a new head without a seed, evaluations, and `load_best_model_at_end`. Its validation data
 favour a model from the middle of the run. All sites must end with that model, and with the score
