@@ -556,7 +556,7 @@ def _site_ranks(bench: Bench) -> int:
 def site(bench: Bench) -> dict[str, Any]:
     """A site with FSDP2 beside a single process; killed, it returns with half as many ranks."""
     if bench.device.type not in ("cpu", "cuda"):
-        raise NotRunError("tests/cluster/join/test_stream_order.py runs FSDP2 on this device")
+        raise NotRunError("tests/program/test_stream_order.py runs FSDP2 on this device")
     if (ranks := _site_ranks(bench)) < 2:
         raise NotRunError("a site needs two GPUs; this machine has one")
     methods = (RECOMMENDED, "diloco", *(() if bench.quick else (*SYSTEMS[:2], SYSTEMS[-1])))

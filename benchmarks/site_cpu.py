@@ -35,12 +35,12 @@ from torch.distributed.fsdp import fully_shard
 import gossamer as gm
 from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import user_configuration
-from gossamer.cluster.join.ranks.site import local_part
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.membership.spec import SharedSettings
 from gossamer.methods import build_method
+from gossamer.program.ranks.site import local_part
 from gossamer.training.settings import Training
 
 WIDTH = 768
@@ -160,7 +160,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help=f"of {INNER_STEPS} steps")
     job = parser.parse_args()
     torch.set_num_threads(1)
-    for module in ("torch._dynamo", "gossamer.cluster.join.run"):  # once, for all processes
+    for module in ("torch._dynamo", "gossamer.program.run"):  # once, for all processes
         importlib.import_module(module)
     for name in job.methods:
         settings = {"inner_steps": INNER_STEPS, "codec": job.codec, **IN_STEP.get(name, {})}

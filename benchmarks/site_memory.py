@@ -240,7 +240,7 @@ def main() -> None:
     options = parser.parse_args()
     options.workers = 2
     torch.set_num_threads(1)
-    for module in ("torch._dynamo", "gossamer.cluster.join.run"):  # code is not counted
+    for module in ("torch._dynamo", "gossamer.program.run"):  # code is not counted
         importlib.import_module(module)
     for name in options.loader or [None]:
         with tempfile.TemporaryDirectory() as path:

@@ -143,7 +143,7 @@ def main() -> None:
     torch.set_num_threads(1)
     return_freed_memory()  # or the peaks depend on which buffers glibc happens to keep
     import_deepspeed("cpu")
-    importlib.import_module("gossamer.cluster.join.run")
+    importlib.import_module("gossamer.program.run")
     of_fsdp2: dict[str, Row] = {}
     for site, stage in STAGES.items():
         alone = rows_of(options, 1, stage=stage, address=None, steps=2)

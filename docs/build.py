@@ -178,7 +178,7 @@ def python_page() -> Iterator[str]:
             kind = "Settings" if issubclass(value, Settings) and value not in bases else "Classes"
             groups[kind].append(f"gossamer.{name}")
     inherited = "\n    options:\n      inherited_members: true"
-    groups["Classes"].append(f"gossamer.cluster.join.run.Run{inherited}")
+    groups["Classes"].append(f"gossamer.program.run.Run{inherited}")
     yield "# Python\n\nPrograms write `import gossamer as gm`, then `gm.simulate`, for example.\n"
     for title, names in groups.items():
         yield f"## {title}\n"
@@ -188,7 +188,7 @@ def python_page() -> Iterator[str]:
         yield from (f"::: {name}{options}\n" for name in names)
     yield "## Adapters\n\nSee [write an adapter](../how-to/write-an-adapter.md).\n"
     for name in ("run.TrainerRun", "data.TrainerData", "run.TrainerSchedule"):
-        yield f"::: gossamer.cluster.join.trainer_{name}\n"
+        yield f"::: gossamer.program.trainer_{name}\n"
     yield "## Methods\n"
     yield from table(("class", "settings and explanation"), methods)
 

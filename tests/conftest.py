@@ -169,7 +169,7 @@ class _Forgetful(dict[object, object]):
 @pytest.fixture(autouse=True)
 def _finished_runs_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a test's second `gm.join` stand for a restarted program, which remembers no run."""
-    monkeypatch.setattr("gossamer.cluster.join.finished_runs._finished", _Forgetful())
+    monkeypatch.setattr("gossamer.program.finished_runs._finished", _Forgetful())
 
 
 @pytest.fixture(autouse=True)
@@ -211,7 +211,7 @@ def _loaders_are_patched_once(monkeypatch: pytest.MonkeyPatch) -> None:
 def _engines_are_closed(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Close the engines that a test has abandoned: their hooks and RNGs belong to the process."""
     begun = set()
-    if (module := sys.modules.get("gossamer.cluster.join.engine.engine")) is None:
+    if (module := sys.modules.get("gossamer.program.engine.engine")) is None:
         yield  # importing it would delay every run of the tests
         return
     begin, close = module.UserEngine.begin, module.UserEngine.close

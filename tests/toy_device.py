@@ -43,7 +43,12 @@ _sanitizer: Sanitizer | None = None
 _stream_numbers = itertools.count()
 _pinned_storages = WeakValueDictionary[int, torch.UntypedStorage]()
 _STAGED_BYTES = 1 << 16  # CUDA uploads so much of ordinary memory without a wait
-_WITH_CUDA_BRANCHES = ("gossamer.training.", "gossamer.utils.", "gossamer.cluster.")
+_WITH_CUDA_BRANCHES = (
+    "gossamer.training.",
+    "gossamer.utils.",
+    "gossamer.cluster.",
+    "gossamer.program.",
+)
 _TOY_NAMES = {"cuda": "toy", "is_cuda": "is_toy"}
 
 
@@ -250,7 +255,7 @@ def with_storages() -> Iterator[None]:
     plain_types = (torch.Tensor, torch.nn.Parameter, ToyTensor)
     with (
         patch.multiple(ToyTensor, set_=set_, untyped_storage=untyped_storage),
-        patch("gossamer.cluster.join.state.projection_trace._PLAIN_TYPES", plain_types),
+        patch("gossamer.program.state.projection_trace._PLAIN_TYPES", plain_types),
     ):
         yield
 

@@ -12,7 +12,7 @@ env:
   UV_SYSTEM_PYTHON: "1"
   UV_TORCH_BACKEND: cpu # saves gigabytes
   TEST_PACKAGES: pytest pytest-timeout pytest-xdist hypothesis pytorch-lightning
-  TRAINER_TESTS: tests/cluster/join/test_trainer_losses.py tests/cluster/join/test_trainer_order.py
+  TRAINER_TESTS: tests/program/test_trainer_losses.py tests/program/test_trainer_order.py
 
 jobs:
   full:
@@ -41,10 +41,10 @@ jobs:
       - uses: astral-sh/setup-uv@v7
       - run: uv pip install --resolution lowest-direct --editable '.[hf,deepspeed]' 'accelerate>=1.0'
       - run: uv pip install $TEST_PACKAGES
-      - run: python -m pytest $TRAINER_TESTS tests/cluster/join/test_{join,zero_weights}.py
+      - run: python -m pytest $TRAINER_TESTS tests/program/test_{join,zero_weights}.py
       # The file's first test has a site with FSDP2, which PyTorch 2.6 cannot run on CPUs.
       - run: >
-          python -m pytest tests/cluster/join/test_zero_state.py --tier full
+          python -m pytest tests/program/test_zero_state.py --tier full
           -k 'another_stage or loss_scale or refused_with_advice'
 
   beside:

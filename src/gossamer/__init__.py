@@ -23,7 +23,6 @@ from gossamer.utils import grpc_environment  # noqa: F401 (sets variables before
 from gossamer.utils.exit_codes import note_exit_codes
 
 if TYPE_CHECKING:
-    from gossamer.cluster.join.joining import join
     from gossamer.comm.buffers import synchronise_buffers, synchronise_buffers_in_pairs
     from gossamer.comm.collectives import all_reduce_until_complete
     from gossamer.comm.context import Context, MethodState
@@ -65,6 +64,7 @@ if TYPE_CHECKING:
     )
     from gossamer.methods.auto_outer import OuterMethod
     from gossamer.methods.base import Sends
+    from gossamer.program.joining import join
     from gossamer.runs import load, simulate
     from gossamer.sim.compute import Timing
     from gossamer.sim.faults.settings import Faults
@@ -214,7 +214,7 @@ _HOMES = {
     "average_pair": "gossamer.comm.pairs",
     "build_method": "gossamer.methods",
     "choose_subset": "gossamer.subset_choice",
-    "join": "gossamer.cluster.join.joining",
+    "join": "gossamer.program.joining",
     "load": "gossamer.runs",
     "random_partner": "gossamer.comm.pairs",
     "simulate": "gossamer.runs",
@@ -227,7 +227,7 @@ def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module 'gossamer' has no attribute {name!r}")
     home = _HOMES[name]
-    if home.startswith(("gossamer.cluster.", "gossamer.subset_choice")):
+    if home.startswith(("gossamer.cluster.", "gossamer.program.", "gossamer.subset_choice")):
         with import_module("gossamer.utils.shell").needs_extra("cluster", f"gossamer.{name}"):
             import_module(home)
     return getattr(import_module(home), name)

@@ -13,8 +13,6 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from gossamer.cluster.export import read_average, read_vectors
-from gossamer.cluster.join.ranks.site import ALONE
-from gossamer.cluster.join.state.parameters import plain_parts, unwrapped
 from gossamer.cluster.storage.selection import read_label, select_models
 from gossamer.errors import ConfigError
 from gossamer.exporting import shapes_in
@@ -25,6 +23,8 @@ from gossamer.measure.sensitivity import (
     rank_blocks,
 )
 from gossamer.notices import notify
+from gossamer.program.ranks.site import ALONE
+from gossamer.program.state.parameters import plain_parts, unwrapped
 from gossamer.runtime.identity.description import program_tensors_in
 from gossamer.training.blocks import blocks_of
 from gossamer.training.buffers import BufferLayout

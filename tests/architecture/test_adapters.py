@@ -1,4 +1,4 @@
-"""Adapters use `cluster` by its public names only."""
+"""Adapters use `program` and `cluster` by their public names only."""
 
 from __future__ import annotations
 
@@ -34,12 +34,13 @@ def private_uses(source: str) -> set[str]:
 
 
 def test_no_adapter_uses_a_private_name_of_cluster() -> None:
-    sources = (path.read_text() for path in (PACKAGE / "cluster").rglob("*.py"))
+    paths = [*PACKAGE.glob("cluster/**/*.py"), *PACKAGE.glob("program/**/*.py")]
+    sources = (path.read_text() for path in paths)
     private = {name for source in sources for name in _DEFINITION.findall(source)}
     assert {"_engine", "_site", "_agreed", "_has_completed_round"} <= private
     found = [
         f"{path.relative_to(PACKAGE)}: {name}"
-        for files in ("integrations/**/*.py", "torchtitan/**/*.py", "cluster/join/train*.py")
+        for files in ("integrations/**/*.py", "torchtitan/**/*.py", "program/train*.py")
         for path in PACKAGE.glob(files)
         for name in private_uses(path.read_text()) & private
     ]

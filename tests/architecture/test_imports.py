@@ -77,6 +77,7 @@ LAYERS = {
         {"methods", "membership"},
         {"runtime"},
         {"sim", "cluster"},
+        {"program"},
         {"recipe", "replay", "testing"},
         {"plan", "report", "deployment"},
         {"exporting"},
@@ -98,7 +99,6 @@ LAYERS = {
         {"job", "probe", "relay_process", "environment"},
         {"export"},
         {"process"},
-        {"join"},
         {"__init__"},
     ],
 }
@@ -114,7 +114,7 @@ RIVALS = "gossamer.methods.rivals"
 
 # The wall clock and unseeded randomness: only in real processes and in what users watch.
 CLOCKS = {"random", "secrets", "time", "datetime", "uuid"}
-MAY_SEE_THE_CLOCK = {"cli.py", "notices.py", "commands", "report", "cluster", "launch"}
+MAY_SEE_THE_CLOCK = {"cli.py", "notices.py", "commands", "report", "cluster", "program", "launch"}
 
 
 @functools.cache  # several tests read each file
@@ -183,6 +183,8 @@ def offences(source: str, path: Path) -> list[str]:
             found.append(where)
         if layer == "methods" and relative.name != "base.py" and is_below(name, CODECS):
             found.append(where)
+        if layer == "program" and is_below(name, {"gossamer.sim"}):
+            found.append(where)
         if is_below(name, {RIVALS}) and not may_import_rivals(relative):
             found.append(where)
         if layer not in MAY_SEE_THE_CLOCK and is_below(name, CLOCKS):
@@ -222,7 +224,8 @@ def test_every_package_says_what_it_offers() -> None:
         ("training/new.py", "from gossamer.tasks.toy import TinyMLP"),
         ("utils/new.py", "from gossamer import simulate"),
         ("cluster/net/new.py", "from gossamer.cluster.transport import wire"),
-        ("cluster/process/new.py", "from ..join.run import Run"),
+        ("cluster/process/new.py", "from ...program.run import Run"),
+        ("program/new.py", "from gossamer.sim.clock import VirtualLoop"),
         ("runtime/new.py", "import time"),
         ("methods/new.py", "import time"),
         ("methods/new.py", "import os"),
@@ -257,7 +260,7 @@ def test_the_import_rules_see_each_offence(file: str, source: str) -> None:
         ("methods/new.py", "from gossamer.training.layout import ParameterLayout"),
         ("methods/rivals/new.py", "from gossamer.methods.rivals.storm import Storm"),
         ("report/new.py", "import time"),
-        ("cluster/join/new.py", "from gossamer.cluster.net import certs"),
+        ("program/new.py", "from gossamer.cluster.net import certs"),
         ("sim/new.py", "from gossamer.methods.base import Method"),
     ],
 )

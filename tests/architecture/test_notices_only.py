@@ -17,7 +17,7 @@ PACKAGE = Path(gossamer.__file__).parent
     [
         (r"_log\.(warning|error|exception)\b", ()),
         (r'"warning", \{"message"', ()),
-        (r"\bwarnings\.warn\(", ("cluster/join/", "integrations")),  # a misuse of their API
+        (r"\bwarnings\.warn\(", ("program/", "integrations")),  # a misuse of their API
         (r"\bprint_note\(", ("commands/", "cli.py", "utils/shell.py")),
     ],
 )

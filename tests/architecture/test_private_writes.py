@@ -16,7 +16,7 @@ PACKAGE = Path(gossamer.__file__).parent
 OWN_OBJECTS = {"self", "cls", "run", "self._run", "self.run"}
 EXCEPTIONS = {
     # PyTorch creates it in the first step, and it only keeps a scheduler from warning.
-    ("cluster/join/engine/closure.py", "optimizer._opt_called"),
+    ("program/engine/closure.py", "optimizer._opt_called"),
     # Gossamer's own classes, from other modules.
     ("sim/clock.py", "handle._callback"),
     *(("tasks/causal_lm.py", f"task.{name}") for name in ("_split", "_eval_batches", "_newcomers")),

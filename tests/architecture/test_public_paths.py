@@ -62,10 +62,10 @@ NAMES = {
     "gossamer:Listener": "sim.listener",
     "gossamer:StopFlag": "sim.listener",
     "gossamer:TaskSettings": "tasks.settings",
-    "gossamer.cluster.join:Run": "cluster.join.run",
-    "gossamer.cluster.join:join": "cluster.join.joining",
-    "gossamer.cluster.join.engine:UserEngine": "cluster.join.engine.engine",
-    "gossamer.cluster.join.watchdog:RankWatchdog": "cluster.join.watchdog.watchdog",
+    "gossamer.cluster.join:Run": "program.run",
+    "gossamer.cluster.join:join": "program.joining",
+    "gossamer.cluster.join.engine:UserEngine": "program.engine.engine",
+    "gossamer.cluster.join.watchdog:RankWatchdog": "program.watchdog.watchdog",
     "gossamer.comm.context:TrainReport": "training.replica",
     "gossamer.config:load_recipe": "recipe.loading",
     "gossamer.training.causal_lm:CausalLMTask": "tasks.causal_lm",
@@ -110,6 +110,17 @@ def test_a_moved_module_is_the_same_under_its_old_name(old: str, new: str) -> No
     module = importlib.import_module(f"gossamer.{old}")
     assert module is importlib.import_module(f"gossamer.{new}")
     assert module.__name__ == f"gossamer.{new}"
+
+
+@pytest.mark.parametrize("below", ["", ".trainer_run", ".trainer_data", ".state", ".state.ema"])
+def test_a_moved_package_has_the_same_modules_under_its_old_name(below: str) -> None:
+    module = importlib.import_module(f"gossamer.cluster.join{below}")
+    assert module is importlib.import_module(f"gossamer.program{below}")
+    assert module.__name__ == f"gossamer.program{below}"
+
+
+def test_a_moved_package_has_no_other_modules() -> None:
+    assert importlib.util.find_spec("gossamer.cluster.join.nothing") is None
 
 
 @pytest.mark.parametrize(("old", "new"), RENAMED.items())

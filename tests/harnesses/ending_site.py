@@ -21,9 +21,9 @@ import torch
 import torch.distributed as dist
 
 import gossamer as gm
-from gossamer.cluster.join.watchdog import watchdog
 from gossamer.errors import Interrupted
 from gossamer.methods import build_method
+from gossamer.program.watchdog import watchdog
 from gossamer.sharding import channels
 
 sys.path.append(str(Path(__file__).parents[1]))  # as a program it has only its own folder

@@ -6,9 +6,9 @@ from typing import Any
 
 from torch import nn
 
-from gossamer.cluster.join.engine.setup import EngineSetup, Optimizers, Predict, UserProgram
-from gossamer.cluster.join.engine.turns import TurnEngine
-from gossamer.cluster.join.state.user_state import UserState
+from gossamer.program.engine.setup import EngineSetup, Optimizers, Predict, UserProgram
+from gossamer.program.engine.turns import TurnEngine
+from gossamer.program.state.user_state import UserState
 
 
 def engine_of(

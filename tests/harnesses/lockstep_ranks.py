@@ -14,13 +14,13 @@ from queue import SimpleQueue
 from types import SimpleNamespace
 from unittest import mock
 
-from gossamer.cluster.join.loaders import LoaderRun, prepared_loader
 from gossamer.cluster.process.stream_claims import StreamClaims
 from gossamer.order.division import Division
 from gossamer.order.messages import Grant
 from gossamer.order.queue import QueueSettings, StepQueue
 from gossamer.order.ranges import NONE
 from gossamer.order.stream_places import Dealer, StreamRequest
+from gossamer.program.loaders import LoaderRun, prepared_loader
 
 
 class LockstepRun:

@@ -16,8 +16,8 @@ from subprocess import Popen
 from typing import Any
 
 import gossamer as gm
-from gossamer.cluster.join.run import Run
 from gossamer.methods import build_method
+from gossamer.program.run import Run
 
 PATIENCE_S = 240.0
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -26,19 +26,19 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer as gm
-from gossamer.cluster.join.engine.closure import ClosureEngine
-from gossamer.cluster.join.engine.exchange import Exchange
-from gossamer.cluster.join.ranks.process_group import GroupSite
-from gossamer.cluster.join.ranks.site import ALONE
-from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.state.copies import CopyCheck
-from gossamer.cluster.join.state.models import tensors_to_save
-from gossamer.cluster.join.state.optimizer import UserOptimizer, forms_of
-from gossamer.cluster.join.state.parameters import UserParameters
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.mixing.fragments import equal_fragments
 from gossamer.notices import Channel
+from gossamer.program.engine.closure import ClosureEngine
+from gossamer.program.engine.exchange import Exchange
+from gossamer.program.ranks.process_group import GroupSite
+from gossamer.program.ranks.site import ALONE
+from gossamer.program.run import Run
+from gossamer.program.state.copies import CopyCheck
+from gossamer.program.state.models import tensors_to_save
+from gossamer.program.state.optimizer import UserOptimizer, forms_of
+from gossamer.program.state.parameters import UserParameters
 from gossamer.runtime.identity.description import check_model
 from harnesses.joining import PATIENCE_S
 from harnesses.notices import noticed

@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 
 import gossamer as gm
-from gossamer.cluster.join.run import Run
+from gossamer.program.run import Run
 
 
 def hold(run: Run) -> None:

@@ -27,9 +27,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer as gm
-from gossamer.cluster.join.ranks.process_group import GroupSite
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.methods import build_method
+from gossamer.program.ranks.process_group import GroupSite
 
 sys.path.append(str(Path(__file__).parents[1]))  # as a program it has only its own folder
 

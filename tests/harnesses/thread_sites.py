@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.join.ranks.process_group import GroupSite
-from gossamer.cluster.join.ranks.site import ALONE, Site, share_of
+from gossamer.program.ranks.process_group import GroupSite
+from gossamer.program.ranks.site import ALONE, Site, share_of
 from gossamer.sharding.channels import connect_channels
 from gossamer.utils.seeding import torch_stream
 from harnesses.joining import coordinator_and_syncers
@@ -91,7 +91,7 @@ def train_sites(
     folder.mkdir()
     sites = [thread_sites(size) if size > 1 else [ALONE] for size in sizes]
     with (
-        patch("gossamer.cluster.join.joining.site_of", lambda site: site),
+        patch("gossamer.program.joining.site_of", lambda site: site),
         ThreadPoolExecutor(sum(sizes), LOOP_THREAD) as pool,
         coordinator_and_syncers(folder, method, workers=len(sizes), rounds=ROUNDS) as address,
     ):

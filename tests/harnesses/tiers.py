@@ -73,7 +73,7 @@ def _has(item: pytest.Item, *marks: str) -> bool:
 def _quick(items: Iterable[pytest.Item]) -> Iterable[pytest.Item]:
     taken: Counter[Path] = Counter()
     for item in items:
-        is_cluster = item.nodeid.startswith("tests/cluster/")
+        is_cluster = item.nodeid.startswith(("tests/cluster/", "tests/program/"))
         limit = QUICK_PER_CLUSTER_FILE if is_cluster else QUICK_PER_FILE
         if _has(item, "quick"):
             yield item

@@ -15,11 +15,11 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.job import Losses, Queued
-from gossamer.cluster.join.engine.engine import UserEngine
-from gossamer.cluster.join.engine.exchange import Exchange
-from gossamer.cluster.join.engine.handoff import EndOfPart
-from gossamer.cluster.join.engine.turns import TurnEngine
-from gossamer.cluster.join.ranks.site import ALONE
+from gossamer.program.engine.engine import UserEngine
+from gossamer.program.engine.exchange import Exchange
+from gossamer.program.engine.handoff import EndOfPart
+from gossamer.program.engine.turns import TurnEngine
+from gossamer.program.ranks.site import ALONE
 from gossamer.sharding import gathered
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn, Write

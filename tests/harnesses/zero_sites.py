@@ -22,11 +22,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.join.engine.exchange import Exchange
-from gossamer.cluster.join.ranks.process_group import site_of
-from gossamer.cluster.join.zero.parameters import ZeroParameters
-from gossamer.cluster.join.zero.partitions import partitions_of
 from gossamer.mixing.fragments import equal_fragments
+from gossamer.program.engine.exchange import Exchange
+from gossamer.program.ranks.process_group import site_of
+from gossamer.program.zero.parameters import ZeroParameters
+from gossamer.program.zero.partitions import partitions_of
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.turns import merging_during_steps
 
@@ -225,7 +225,7 @@ def run_sites(
 ) -> list[list[Any]]:
     """Return what `program` does on each rank of each site; without a method it trains alone."""
     forks = multiprocessing.get_context("forkserver")
-    forks.set_forkserver_preload(["gossamer.cluster.join.run", "deepspeed", "torch._dynamo"])
+    forks.set_forkserver_preload(["gossamer.program.run", "deepspeed", "torch._dynamo"])
     outs = [folder / f"site-{worker}" for worker in range(len(plans))]
     for out in outs:
         out.mkdir(parents=True)

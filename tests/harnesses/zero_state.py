@@ -25,9 +25,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.join.engine.setup import UserProgram
-from gossamer.cluster.join.ranks.process_group import site_of
-from gossamer.cluster.join.schedule.loop_noise import LoopNoise
+from gossamer.program.engine.setup import UserProgram
+from gossamer.program.ranks.process_group import site_of
+from gossamer.program.schedule.loop_noise import LoopNoise
 from harnesses.notices import noticed
 
 RATES = (1e-4, 3e-4)
@@ -48,7 +48,7 @@ def _begin(rank: int, size: int, store: Path) -> None:
 def ranks(size: int, folder: Path) -> Iterator[Ranks]:
     """Yield a function that starts a call on each rank of a new process group."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["deepspeed", "gossamer.cluster.join.run", "torch._dynamo"])
+    context.set_forkserver_preload(["deepspeed", "gossamer.program.run", "torch._dynamo"])
     with ExitStack() as stack:
         pools = [stack.enter_context(ProcessPoolExecutor(1, context)) for _ in range(size)]
         with patch.dict(os.environ, DS_ACCELERATOR="cpu", GLOO_SOCKET_IFNAME="lo"):

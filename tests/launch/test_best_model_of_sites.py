@@ -14,13 +14,13 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from cluster.join.test_best_round import exported
 from gossamer.report.run_folder import RunFolder
 from harnesses.command_line import folder, gossamer
 from harnesses.polling import wait_until
 from launch.test_fetched_models import COORDINATOR, SITES
 from launch.test_fetched_models import exported as newest
 from launch.test_started_sites import Machines, machines
+from program.test_best_round import exported
 
 __all__ = ["folder", "gossamer", "machines"]
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]

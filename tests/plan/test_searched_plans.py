@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from gossamer.cluster.join.loaders.batch_division import BatchDivision
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
@@ -20,6 +19,7 @@ from gossamer.plan.estimate import estimate, planned_settings
 from gossamer.plan.evidence import INT4_INCREASE, PUBLISHED, loss_increase
 from gossamer.plan.question import Question, build_question
 from gossamer.plan.start import start_together
+from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.recipe.loading import build_recipe, split_method, variant
 from gossamer.sim.simulate import simulate
 from harnesses.tiers import scheduled

@@ -29,6 +29,7 @@ BELOW = {
     "integrations": ["GossamerCallback"],
     "methods.base": ["Sends", "state_of"],
     "outer.nesterov": ["nesterov_step_"],
+    "program": ["Run", "join"],
     "sim.listener": ["Listener"],
     "training.images": ["ImageTask"],
     "training.task_settings": ["TaskSettings"],

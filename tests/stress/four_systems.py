@@ -40,8 +40,8 @@ from torch import Tensor, nn
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import gossamer as gm
-from gossamer.cluster.join.run import Run
 from gossamer.errors import CheckpointError
+from gossamer.program.run import Run
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult
 from gossamer.tasks.causal_lm import CausalLMTask

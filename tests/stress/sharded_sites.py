@@ -172,7 +172,7 @@ def loss_of(weights: dict[str, torch.Tensor] | None) -> float:
 
 def main(names: Sequence[str]) -> int:
     torch.set_num_threads(1)
-    for module in ("torch._dynamo", "gossamer.cluster.join.run"):  # or each rank would, for seconds
+    for module in ("torch._dynamo", "gossamer.program.run"):  # or each rank would, for seconds
         importlib.import_module(module)
     failures = 0
     for name in names:

@@ -27,12 +27,6 @@ from torch.distributed.tensor import DeviceMesh, DTensor, Shard
 
 import gossamer as gm
 from gossamer.cluster.job import Job
-from gossamer.cluster.join.engine.sample_counts import SampleCounts
-from gossamer.cluster.join.ranks.process_group import GroupSite
-from gossamer.cluster.join.ranks.site import ALONE
-from gossamer.cluster.join.state.held_weights import HeldWeights
-from gossamer.cluster.join.state.parameters import UserParameters
-from gossamer.cluster.join.state.projection_search import ProjectionSearch
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.logged import LoggedValues, checked_values
 from gossamer.cluster.process.syncer import SyncerProcess
@@ -52,6 +46,12 @@ from gossamer.launch.recipe_session import LaunchPlan, Measurer
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, Method
 from gossamer.mixing.fragments import equal_fragments
+from gossamer.program.engine.sample_counts import SampleCounts
+from gossamer.program.ranks.process_group import GroupSite
+from gossamer.program.ranks.site import ALONE
+from gossamer.program.state.held_weights import HeldWeights
+from gossamer.program.state.parameters import UserParameters
+from gossamer.program.state.projection_search import ProjectionSearch
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.compute import Timing

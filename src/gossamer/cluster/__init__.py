@@ -10,7 +10,6 @@ Its parts in layers, each of which imports only those before it:
 4. `coordinator`: the server around the membership, and its client.
 5. `job`, `probe`, `environment`, `export`: what is run, checks of a link, devices, final models.
 6. `process`: worker and syncer processes.
-7. `join`: `gossamer.join`, a worker inside the user's own training loop.
 
 May import `runtime` and the layers below it; never `sim`.
 """

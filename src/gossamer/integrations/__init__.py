@@ -14,8 +14,8 @@ Accelerate and Lightning Fabric need no callback: pass the results of `accelerat
 
 from __future__ import annotations
 
-from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hugging_face import GossamerCallback
 from gossamer.integrations.lightning import LightningCallback
+from gossamer.program.trainer_run import TrainerRun
 
 __all__ = ["GossamerCallback", "LightningCallback", "TrainerRun"]

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial, wraps
 from typing import Any
 
-from gossamer.cluster.join.joining import join
 from gossamer.errors import ConfigError
 from gossamer.integrations.hugging_face import GossamerCallback
+from gossamer.program.joining import join
 
 
 def attach_to(trainer_class: Any) -> None:

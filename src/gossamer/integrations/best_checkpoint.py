@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
-from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
 from gossamer.integrations.weight_samples import Samples, has_changed, samples_of
+from gossamer.program.trainer_run import TrainerRun
 
 
 def _save_as_evaluated(part: TrainerRun, saver: object) -> None:

@@ -14,12 +14,6 @@ from typing import Any
 from torch import nn
 from torch.utils.data import IterableDataset
 
-from gossamer.cluster.join.loaders.streams import length_of
-from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.schedule.hyperparameters import values_in, warn_of_restored
-from gossamer.cluster.join.schedule.run_length import LENGTHS_APART
-from gossamer.cluster.join.trainer_data import shuffle_anew
-from gossamer.cluster.join.trainer_run import MARK, TrainerRun
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.integrations.best_checkpoint import share_hugging_face_best
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
@@ -44,6 +38,12 @@ from gossamer.integrations.rollouts import (
     prepare_rollouts,
 )
 from gossamer.integrations.trainer_schedules import AnyEpochs, scheduler_hook
+from gossamer.program.loaders.streams import length_of
+from gossamer.program.run import Run
+from gossamer.program.schedule.hyperparameters import values_in, warn_of_restored
+from gossamer.program.schedule.run_length import LENGTHS_APART
+from gossamer.program.trainer_data import shuffle_anew
+from gossamer.program.trainer_run import MARK, TrainerRun
 from gossamer.utils.shell import needs_extra
 from gossamer.utils.versions import check_versions
 

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any
 
-from gossamer.cluster.join.state.offloading import offloads_optimizer
-from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
+from gossamer.program.state.offloading import offloads_optimizer
+from gossamer.program.trainer_run import TrainerRun
 
 
 def _deepspeed_config(trainer: Any) -> dict[str, Any] | None:

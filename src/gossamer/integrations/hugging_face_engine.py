@@ -6,9 +6,9 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
-from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
 from gossamer.integrations.trainer_schedules import steps_alone
+from gossamer.program.trainer_run import TrainerRun
 
 
 def hook_engine(part: TrainerRun, trainer: Any) -> None:

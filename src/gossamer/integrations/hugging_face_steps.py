@@ -6,10 +6,10 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
-from gossamer.cluster.join.trainer_run import MARK, TrainerRun
 from gossamer.errors import ConfigError
 from gossamer.integrations.hooks import StepFigures, wrapped
 from gossamer.integrations.output_folder import OutputFolder
+from gossamer.program.trainer_run import MARK, TrainerRun
 from gossamer.utils.private import set_private
 
 

@@ -14,11 +14,6 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from gossamer.cluster.join.loaders.streams import nodes_of
-from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.schedule.hyperparameters import values_in, warn_of_restored
-from gossamer.cluster.join.trainer_data import shuffle_anew
-from gossamer.cluster.join.trainer_run import MARK, TrainerRun
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
 from gossamer.integrations.best_checkpoint import share_lightning_best
@@ -32,6 +27,11 @@ from gossamer.integrations.lightning_weights import (
     validate_shared_model,
 )
 from gossamer.integrations.trainer_schedules import setup_optimizers
+from gossamer.program.loaders.streams import nodes_of
+from gossamer.program.run import Run
+from gossamer.program.schedule.hyperparameters import values_in, warn_of_restored
+from gossamer.program.trainer_data import shuffle_anew
+from gossamer.program.trainer_run import MARK, TrainerRun
 from gossamer.utils.versions import check_versions
 
 _LIGHTNING = ("lightning.pytorch", "pytorch_lightning")

@@ -10,8 +10,8 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
+from gossamer.program.trainer_run import TrainerRun
 from gossamer.utils.private import set_private
 
 

@@ -13,9 +13,9 @@ from typing import Any
 
 from torch.optim.swa_utils import AveragedModel
 
-from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
 from gossamer.integrations.weight_samples import has_changed, samples_of
+from gossamer.program.trainer_run import TrainerRun
 
 
 def averages_of(trainer: Any) -> list[AveragedModel]:

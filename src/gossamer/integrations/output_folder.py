@@ -16,9 +16,9 @@ from typing import IO, Any
 
 import torch
 
-from gossamer.cluster.join.run import Run
 from gossamer.cluster.storage.output_lock import lock_output
 from gossamer.integrations.hooks import wrap
+from gossamer.program.run import Run
 from gossamer.utils.run_files import worker_folder
 
 _STATE_FILE = "trainer_state.json"  # the last file of a checkpoint

@@ -12,9 +12,9 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Self
 
-from gossamer.cluster.join.schedule.schedules import evaluate_within
-from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
+from gossamer.program.schedule.schedules import evaluate_within
+from gossamer.program.trainer_run import TrainerRun
 
 
 class AnyEpochs(int):

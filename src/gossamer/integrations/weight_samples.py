@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import nn
 
-from gossamer.cluster.join.state.parameters import sampled
+from gossamer.program.state.parameters import sampled
 
 Samples = dict[object, list[float]]
 

@@ -337,7 +337,7 @@ class SiteData(Message):
 
 
 class DataSample(Message):
-    """A few items of a site's data; see `cluster.join.loaders.comparison`."""
+    """A few items of a site's data; see `program.loaders.comparison`."""
 
     order: Counter = 0  # a hash of the length, and of the sampler's keys
     parts: Annotated[

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import importlib.util
 import sys
 from collections.abc import Callable, Sequence
 from importlib.abc import Loader
@@ -27,47 +28,47 @@ MOVED = {
     "cluster.coordinator.state_copies": "cluster.storage.state_copies",
     "cluster.handshake": "cluster.net.tls_diagnosis",
     "cluster.inbox": "cluster.transport.inbox",
-    "cluster.join.closure": "cluster.join.engine.closure",
-    "cluster.join.commands": "cluster.join.ranks.commands",
-    "cluster.join.copies": "cluster.join.state.copies",
-    "cluster.join.evaluation": "cluster.join.engine.evaluation",
-    "cluster.join.generators": "cluster.join.state.generators",
-    "cluster.join.handoff": "cluster.join.engine.handoff",
-    "cluster.join.hangs": "cluster.join.watchdog.hangs",
-    "cluster.join.heartbeats": "cluster.join.watchdog.heartbeats",
-    "cluster.join.hyperparameters": "cluster.join.schedule.hyperparameters",
-    "cluster.join.kept_state": "cluster.join.state.kept_state",
-    "cluster.join.loop_rates": "cluster.join.schedule.loop_rates",
-    "cluster.join.master_weights": "cluster.join.state.master_weights",
-    "cluster.join.optimizer": "cluster.join.state.optimizer",
-    "cluster.join.parameters": "cluster.join.state.parameters",
-    "cluster.join.process_group": "cluster.join.ranks.process_group",
-    "cluster.join.rate_checks": "cluster.join.schedule.rate_checks",
-    "cluster.join.run_length": "cluster.join.schedule.run_length",
-    "cluster.join.schedule_pacing": "cluster.join.schedule.schedule_pacing",
-    "cluster.join.scheduler_kinds": "cluster.join.schedule.scheduler_kinds",
-    "cluster.join.schedules": "cluster.join.schedule.schedules",
-    "cluster.join.signals": "cluster.join.watchdog.signals",
-    "cluster.join.site": "cluster.join.ranks.site",
-    "cluster.join.state_device": "cluster.join.state.state_device",
-    "cluster.join.step_check": "cluster.join.engine.step_check",
-    "cluster.join.tensor_parallel": "cluster.join.ranks.tensor_parallel",
-    "cluster.join.user_state": "cluster.join.state.user_state",
+    "cluster.join.closure": "program.engine.closure",
+    "cluster.join.commands": "program.ranks.commands",
+    "cluster.join.copies": "program.state.copies",
+    "cluster.join.evaluation": "program.engine.evaluation",
+    "cluster.join.generators": "program.state.generators",
+    "cluster.join.handoff": "program.engine.handoff",
+    "cluster.join.hangs": "program.watchdog.hangs",
+    "cluster.join.heartbeats": "program.watchdog.heartbeats",
+    "cluster.join.hyperparameters": "program.schedule.hyperparameters",
+    "cluster.join.kept_state": "program.state.kept_state",
+    "cluster.join.loop_rates": "program.schedule.loop_rates",
+    "cluster.join.master_weights": "program.state.master_weights",
+    "cluster.join.optimizer": "program.state.optimizer",
+    "cluster.join.parameters": "program.state.parameters",
+    "cluster.join.process_group": "program.ranks.process_group",
+    "cluster.join.rate_checks": "program.schedule.rate_checks",
+    "cluster.join.run_length": "program.schedule.run_length",
+    "cluster.join.schedule_pacing": "program.schedule.schedule_pacing",
+    "cluster.join.scheduler_kinds": "program.schedule.scheduler_kinds",
+    "cluster.join.schedules": "program.schedule.schedules",
+    "cluster.join.signals": "program.watchdog.signals",
+    "cluster.join.site": "program.ranks.site",
+    "cluster.join.state_device": "program.state.state_device",
+    "cluster.join.step_check": "program.engine.step_check",
+    "cluster.join.tensor_parallel": "program.ranks.tensor_parallel",
+    "cluster.join.user_state": "program.state.user_state",
     "cluster.journal": "cluster.storage.journal",
     "cluster.keeper": "launch.reaper",
     "cluster.launch": "launch.supervisor",
     "cluster.letters": "cluster.transport.letters",
     "cluster.limits": "cluster.transport.limits",
     "cluster.link_speed": "cluster.probe",
-    "cluster.listener_thread": "cluster.join.events",
+    "cluster.listener_thread": "program.events",
     "cluster.on_ray": "launch.ray_backend",
     "cluster.outbox": "cluster.transport.sender",
-    "cluster.overwrites": "cluster.join.state.master_weights",
-    "cluster.own_model": "cluster.join.engine.engine",
-    "cluster.own_optimizer": "cluster.join.state.optimizer",
-    "cluster.own_signals": "cluster.join.watchdog.signals",
-    "cluster.own_values": "cluster.join.state.parameters",
-    "cluster.own_work": "cluster.join.job",
+    "cluster.overwrites": "program.state.master_weights",
+    "cluster.own_model": "program.engine.engine",
+    "cluster.own_optimizer": "program.state.optimizer",
+    "cluster.own_signals": "program.watchdog.signals",
+    "cluster.own_values": "program.state.parameters",
+    "cluster.own_work": "program.job",
     "cluster.pacing": "cluster.transport.pacing",
     "cluster.placement": "cluster.environment",
     "cluster.process.final_model": "cluster.process.final_exchanges",
@@ -78,16 +79,16 @@ MOVED = {
     "cluster.reservations": "cluster.coordinator.reservations",
     "cluster.results": "cluster.storage.results",
     "cluster.route": "cluster.transport.route",
-    "cluster.site": "cluster.join.ranks.site",
-    "cluster.site_errors": "cluster.join.ranks.site",
-    "cluster.site_group": "cluster.join.ranks.process_group",
+    "cluster.site": "program.ranks.site",
+    "cluster.site_errors": "program.ranks.site",
+    "cluster.site_group": "program.ranks.process_group",
     "cluster.store": "cluster.coordinator.store",
     "cluster.syncer": "cluster.process.syncer",
     "cluster.tape": "cluster.storage.tape",
     "cluster.tensor_file": "cluster.storage.tensor_file",
     "cluster.trainer": "cluster.process.trainer",
     "cluster.transport.throughput": "utils.throughput",
-    "cluster.turns": "cluster.join.engine.handoff",
+    "cluster.turns": "program.engine.handoff",
     "cluster.url_copy": "cluster.storage.remote",
     "cluster.wait_notes": "cluster.process.wait_log",
     "cluster.wire": "cluster.transport.wire",
@@ -106,8 +107,8 @@ MOVED = {
     "config": "recipe.loading",
     "files": "utils.files",
     "fingerprint": "utils.fingerprint",
-    "integrations.data": "cluster.join.trainer_data",
-    "integrations.trainer_run": "cluster.join.trainer_run",
+    "integrations.data": "program.trainer_data",
+    "integrations.trainer_run": "program.trainer_run",
     "measure.blocks": "training.blocks",
     "measure.probes": "training.probes",
     "membership.history_fields": "membership.sent_events",
@@ -199,11 +200,12 @@ MOVED = {
     "units": "utils.units",
     "worlds": "recipe.runtime_support",
 }
+_MOVED_PACKAGES = {"cluster.join": "program"}  # with all that is in them
 # By the present name of the module that had them.
 RENAMED = {
-    "cluster.join.engine.handoff:Asked": "cluster.join.engine.handoff:EngineRequest",
-    "cluster.join.watchdog.hangs:Position": "cluster.join.watchdog.hangs:StackSample",
-    "cluster.join.run:join": "cluster.join.joining:join",
+    "program.engine.handoff:Asked": "program.engine.handoff:EngineRequest",
+    "program.watchdog.hangs:Position": "program.watchdog.hangs:StackSample",
+    "program.run:join": "program.joining:join",
     "cluster.process.position:Course": "cluster.process.position:DataPlan",
     "cluster.progress_lines:Position": "cluster.progress_lines:ProgressPoint",
     "cluster.transport.pacing:Turn": "cluster.transport.pacing:WriteTurn",
@@ -211,8 +213,8 @@ RENAMED = {
     "runtime.remedies:Exchange": "runtime.remedies:RoundSeconds",
 }
 _NOW_PACKAGES = {
-    "cluster.join.engine": "cluster.join.engine.engine",
-    "cluster.join.watchdog": "cluster.join.watchdog.watchdog",
+    "program.engine": "program.engine.engine",
+    "program.watchdog": "program.watchdog.watchdog",
 }
 
 
@@ -231,6 +233,20 @@ def former_names(module: str) -> Callable[[str], Any]:
     return find
 
 
+def _present_name(name: str) -> str | None:
+    """Return the name that a module has now; None if it has not moved."""
+    if not name.startswith(_PREFIX):
+        return None
+    path = name.removeprefix(_PREFIX)
+    if path in MOVED:
+        return _PREFIX + MOVED[path]
+    for old, new in _MOVED_PACKAGES.items():
+        if path == old or path.startswith(f"{old}."):
+            now = _PREFIX + new + path.removeprefix(old)
+            return now if importlib.util.find_spec(now) else None
+    return None
+
+
 class _MovedModules:
     """Finds the modules that have moved."""
 
@@ -239,7 +255,7 @@ class _MovedModules:
     ) -> ModuleSpec | None:
         if name == _DISSOLVED:
             return ModuleSpec(name, None, is_package=True)
-        if name.startswith(_PREFIX) and name.removeprefix(_PREFIX) in MOVED:
+        if _present_name(name) is not None:
             return ModuleSpec(name, _Alias())
         return None
 
@@ -248,7 +264,8 @@ class _Alias(Loader):
     """Makes the old name a second name of the same module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        now = _PREFIX + MOVED[module.__name__.removeprefix(_PREFIX)]
+        now = _present_name(module.__name__)
+        assert now is not None
         sys.modules[module.__name__] = importlib.import_module(now)
         notify_once("old_name", f"{module.__name__} is now {now}", severity="info")
 

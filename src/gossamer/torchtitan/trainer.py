@@ -11,13 +11,13 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from gossamer.cluster.join.joining import join
-from gossamer.cluster.join.loaders.batch_division import BatchDivision
-from gossamer.cluster.join.ranks.site import local_part
-from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
+from gossamer.program.joining import join
+from gossamer.program.loaders.batch_division import BatchDivision
+from gossamer.program.ranks.site import local_part
+from gossamer.program.run import Run
+from gossamer.program.trainer_run import TrainerRun
 from gossamer.torchtitan.data import SiteData
 from gossamer.torchtitan.releases import Release02
 from gossamer.torchtitan.wrapping import Around, wrapped

@@ -15,8 +15,8 @@ from torch import nn
 import gossamer as gm
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store
-from gossamer.cluster.join.engine.evaluation import sums_of
 from gossamer.measure.pooled import pool
+from gossamer.program.engine.evaluation import sums_of
 
 
 @pytest.mark.parametrize(

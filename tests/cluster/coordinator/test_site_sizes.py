@@ -13,12 +13,12 @@ from torch.utils.data import DataLoader, DistributedSampler
 import gossamer as gm
 from gossamer.cluster.changes import check_changes
 from gossamer.cluster.coordinator.site_sizes import SiteSizes
-from gossamer.cluster.join.own_data import described, examples_in, unread_warning
 from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import JoinRequest, Length, OwnData, SiteData
 from gossamer.membership.spec import EventRefused
 from gossamer.membership.state_machine import Membership
+from gossamer.program.own_data import described, examples_in, unread_warning
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
 

@@ -7,10 +7,10 @@ import socket
 import pytest
 
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.cluster.join.options import checked_link
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.net.sockets import listen_at
 from gossamer.launch.site_programs import SiteOptions
+from gossamer.program.options import checked_link
 
 
 def test_options_of_start_reach_the_process_unless_its_program_gives_its_own() -> None:

@@ -16,12 +16,12 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.export import save_model
-from gossamer.cluster.join.ranks.site import Site
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage import tensor_file
 from gossamer.membership.protocol import Report
 from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
+from gossamer.program.ranks.site import Site
 from gossamer.utils import checkpoint_folders, heartbeat, pieces
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.polling import wait_until

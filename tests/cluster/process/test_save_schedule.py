@@ -14,11 +14,11 @@ import torch
 from torch import nn
 
 import gossamer as gm
-from gossamer.cluster.join.state import parameters
 from gossamer.cluster.process import save_schedule, saving, shutdown
 from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.errors import Interrupted
 from gossamer.membership.protocol import CheckpointPlan
+from gossamer.program.state import parameters
 from gossamer.utils.checkpoint_folders import complete
 from harnesses.joining import PATIENCE_S, coordinator
 

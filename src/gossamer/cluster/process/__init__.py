@@ -20,5 +20,5 @@ updates). A *program* is a user's own training loop under `gossamer.join`, as op
 - `rate_log`: the bandwidth measured from peers, for reports and events.
 - `wait_log`: log lines about long waits for peers.
 
-May import `runtime`, the layers below it, and all of `cluster` except `join`.
+May import `runtime`, the layers below it, and the rest of `cluster`.
 """

@@ -1,4 +1,4 @@
-"""A worker needs values and callbacks from the user's training loop, but cannot import `join`.
+"""The values and callbacks of a user's training loop, for a worker that cannot import `program`.
 
 `gossamer.join` passes them to the worker in one record.
 """

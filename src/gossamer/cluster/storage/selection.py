@@ -10,7 +10,7 @@ The run's model is the last of these that exists:
 3. The Trainers' best checkpoint, or the mean of the weights that their last hooks have set
    (`final_exchanges` too).
 4. The *revised* model: weights that the first site's program has set after its loop
-   (`cluster.join.after_loop`).
+   (`program.after_loop`).
 
 Each of 2 to 4 replaces the one before in `worker-NNN/model`. An export of a named round ignores a
 best checkpoint and a revised model.

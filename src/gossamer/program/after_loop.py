@@ -1,0 +1,258 @@
+"""Decides whether the weights that a program has after its loop become the run's model.
+
+A run writes its model in the last `run.step`, and the program goes on. With `run.keep_model()` it
+states its choice, which is saved at once. Otherwise its trained weights are read once more, when
+the model is freed or else at the program's exit. Changes count only if they are certainly its
+result, as a best epoch is:
+
+- the modules are the same,
+- nothing has trained the weights further,
+- they are not the first ones again, and
+- the program has ended well.
+
+Either way only the run's first site counts. `cluster.storage.selection` says what this replaces.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+
+from torch import Tensor, nn
+
+from gossamer.cluster.export import by_folder, saves_adapters
+from gossamer.cluster.storage.revised_model import save_revised, upload_results
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.notices import notify
+from gossamer.program.job import save_user_model
+from gossamer.program.loop_exit import call_at_exit
+from gossamer.program.ranks.site import named_parameters
+from gossamer.program.revision import Destination, Revision
+from gossamer.program.state.further_training import TrainingWatch
+from gossamer.program.state.held_weights import Fingerprint, HeldWeights, Reading, is_shard
+from gossamer.program.state.models import models_by_folder, tensors_to_save
+from gossamer.program.state.module_changes import ModuleChange, ModuleWatch
+from gossamer.utils.run_files import LAST_MERGE, PROGRAM_MODEL
+from gossamer.utils.tensors import is_finite
+
+_CHANGED = "the program has changed its weights after its loop"
+_KEPT = "the program has chosen its weights with `run.keep_model()`"
+_ADVICE = "Call `run.keep_model()` at the point where the model is the one to keep"
+
+_watches: list[AfterLoop] = []  # of this process's runs, while they hold a model's tensors
+
+
+def is_sharded(model: nn.Module) -> bool:
+    """Return whether all ranks must watch a model; otherwise rank 0 has all of it."""
+    return any(map(is_shard, named_parameters(model).values()))
+
+
+def stop_watching(model: nn.Module) -> None:
+    """Leave earlier runs their results as they are, if a new run trains their `model` further."""
+    parameters = set(map(id, model.parameters()))
+    for watch in list(_watches):
+        if not parameters.isdisjoint(watch.parameter_ids):
+            watch.cancel()
+
+
+class AfterLoop:
+    """Watches one rank's model from the end of a run until the program's exit.
+
+    Args:
+        trained: the names of the trained parameters.
+        first: the weights from before the training: the program's, and the run's.
+        on_end: called on the way out, with whether the saved model was replaced.
+
+    Attributes:
+        has_choice: the program has called `run.keep_model()`, so other changes do not count.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        trained: Collection[str],
+        destination: Destination,
+        *,
+        first: Sequence[Fingerprint],
+        rank: int,
+        num_ranks: int,
+        on_end: Callable[[bool], None] | None = None,
+    ) -> None:
+        self._destination = destination
+        self._first = first
+        self._rank = rank
+        self._on_end = on_end
+        self._held: HeldWeights | None = HeldWeights(model, trained)
+        self._training: TrainingWatch | None = TrainingWatch(self._held.parameters)
+        self._placements = self._held.placements
+        self._num_ranks = num_ranks if self._placements else 1
+        self._reading = Reading({})
+        self._num_revisions = 0
+        self._is_revised = False
+        self._is_cancelled = False
+        self._pid = os.getpid()
+        self.has_choice = False
+        self.parameter_ids = {id(own) for own in model.parameters() if own.requires_grad}
+        parts = models_by_folder(model)
+        self._folders = list(parts)
+        self._num_alive = len(parts)
+        self._modules = [ModuleWatch(part, name, self._note_freed) for name, part in parts.items()]
+        _watches.append(self)
+        call_at_exit(self.end)
+
+    def forget_training(self) -> None:
+        """Count the optimizer's steps so far as the loop's own, such as a GAN's second one."""
+        if self._held is not None and self._training is not None:
+            self._training.close()
+            self._training = TrainingWatch(self._held.parameters)
+
+    def cancel(self) -> None:
+        """Ignore whatever the program does to its weights."""
+        self._is_cancelled = True
+        self._release()
+
+    def _release(self) -> None:
+        if self._training is not None:
+            self._training.close()
+        for watch in self._modules:
+            watch.close()
+        self._held = None
+        self._training = None
+        self._modules = []
+        with suppress(ValueError):
+            _watches.remove(self)
+
+    # ------------------------------------------------------------------------- the program's choice
+
+    def keep(self, model: nn.Module, tokenizer: object) -> None:
+        """Save the model as it is now as the run's. Raises `ConfigError` and `OSError`."""
+        if self._destination.refusal:
+            self._tell_refusal(_KEPT)
+        elif self._held is None or not (self._rank or self._destination.is_current()):
+            raise ConfigError("run.keep_model: a later run has this model or folder; call it there")
+        else:
+            try:
+                self._save_choice(self._held, model, tokenizer)
+            except CheckpointError as error:
+                raise ConfigError(f"run.keep_model cannot save the weights: {error}") from None
+        self.has_choice = True
+
+    def _save_choice(self, held: HeldWeights, model: nn.Module, tokenizer: object) -> None:
+        replaced = self._module_changes()
+        if all(change.keeps_weights for change in replaced):
+            has_adapters = any(map(saves_adapters, models_by_folder(model).values()))
+            may_be_merged = has_adapters or bool(replaced)
+            changes = held.changes() if may_be_merged else held.all_changes()
+            self._save(held.read(changes), _KEPT)
+        elif self._placements or any(change.keeps_weights for change in replaced):
+            raise CheckpointError(
+                "the modules of a sharded, quantised or merged model have changed; call it before "
+                "that, or save the model yourself"
+            )
+        else:
+            self._save_in_new_form(model, tokenizer)
+
+    def _save_in_new_form(self, model: nn.Module, tokenizer: object) -> None:
+        state = {name: tensor.detach().cpu() for name, tensor in tensors_to_save(model).items()}
+        for name, parameter in named_parameters(model).items():
+            if parameter.requires_grad and not is_finite(parameter.detach()):
+                raise CheckpointError(f"{name!r} is not finite")
+        save_revised(
+            self._destination.home.folder,
+            by_folder(state, self._folders),
+            lambda out: save_user_model(out, model, state, tokenizer),
+        )
+        self._publish(_KEPT)
+
+    # ----------------------------------------------------------------------- changes without a call
+
+    def end(self, has_ended_well: bool) -> None:
+        """Save the program's changes, at its exit. Raises `OSError`, and `on_end`'s errors."""
+        try:
+            if not self._destination.is_current():
+                self._is_revised = False
+            elif not (self._is_cancelled or self.has_choice):
+                self._save_changes(has_ended_well)
+        except CheckpointError as error:
+            text = f"{_CHANGED}, but the run's model stays as it was at the loop's end: {error}"
+            notify("changes_not_saved", f"{text}. {_ADVICE}")
+        finally:
+            self.cancel()
+            if self._on_end is not None:
+                self._on_end(self._is_revised)
+
+    def _save_changes(self, has_ended_well: bool) -> None:
+        if has_ended_well:
+            self._read()
+        elif self._rank:
+            self._reading = Reading({}, flaw="a rank has failed")
+        else:
+            return
+        if not self._destination.refusal:
+            self._save(self._reading, _CHANGED)
+        elif self._reading.shards:
+            self._tell_refusal(_CHANGED)
+
+    def _note_freed(self) -> None:
+        self._num_alive -= 1
+        if not self._num_alive and os.getpid() == self._pid:
+            self._read()
+
+    def _read(self) -> None:
+        """Read the weights for the last time, and free their memory."""
+        held = self._held
+        if held is not None and not self.has_choice:
+            changes = held.changes()
+            if changes:
+                doubt = self._doubt_about(changes)
+                self._reading = Reading({}, flaw=doubt) if doubt else held.read(changes)
+        self._release()
+
+    def _doubt_about(self, changes: Mapping[str, Tensor]) -> str:
+        """Return why changed weights may not be the program's result; "" if nothing says so."""
+        for change in self._module_changes():
+            if not change.keeps_weights:
+                where = repr(change.name) if change.name else "the top"
+                return f"its modules have changed too, at {where}"
+        if self._training is not None and self._training.has_trained:
+            return "this site alone has trained them further"
+        if any(first.has(changes) for first in self._first):
+            return "they are the weights from before the training"
+        return ""
+
+    # -------------------------------------------------------------------------------------- helpers
+
+    def _module_changes(self) -> list[ModuleChange]:
+        return [change for watch in self._modules for change in watch.changes()]
+
+    def _save(self, reading: Reading, cause: str) -> None:
+        revision = Revision(
+            destination=self._destination,
+            number=self._num_revisions,
+            reading=reading,
+            placements=self._placements,
+            folders=self._folders,
+            rank=self._rank,
+            num_ranks=self._num_ranks,
+        )
+        self._num_revisions += 1
+        if revision.save():
+            self._publish(cause)
+
+    def _publish(self, cause: str) -> None:
+        home = self._destination.home
+        upload_results(home)
+        self._is_revised = True
+        name = home.folder.name  # the user may read this on another machine, which fetches files
+        notify(
+            "model_revised",
+            f"{cause}, and these are now the run's model, in {name}/{PROGRAM_MODEL}; "
+            f"{name}/{LAST_MERGE} has those from the loop's end",
+            severity="info",
+        )
+
+    def _tell_refusal(self, cause: str) -> None:
+        if not self._rank:
+            text = f"{cause}, but {self._destination.refusal}"
+            notify("changes_not_saved", text, severity="info")

@@ -1,0 +1,171 @@
+"""Answers the method's requests that need no training, such as for an evaluation or a state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from typing import TypeVar, assert_never
+
+from torch import nn
+
+from gossamer.cluster.storage.user_state import StateSource
+from gossamer.errors import ConfigError
+from gossamer.measure.pooled import Sums
+from gossamer.program.engine.evaluation import (
+    evaluation_mode,
+    leaving_no_trace,
+    over_ranks,
+    sums_of,
+)
+from gossamer.program.engine.handoff import (
+    Handoff,
+)
+from gossamer.program.engine.merged_model import MergedModel
+from gossamer.program.engine.setup import EngineSetup
+from gossamer.program.engine.weight_sync import WeightSync
+from gossamer.program.ranks.commands import (
+    CallEvaluate,
+    CallPredict,
+    CallProbe,
+    KeepFrozen,
+    LoadUserState,
+    Project,
+    Query,
+    ReadBounds,
+    ReadModel,
+    ReadMoments,
+    SaveUserState,
+)
+from gossamer.program.state.models import tensors_to_save
+from gossamer.program.state.parameters import unwrapped
+from gossamer.program.state.projections import Projections
+from gossamer.program.state.zero_masks import ZeroMasks
+from gossamer.training.replica import Replica
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Queries:
+    """Answers each `Query` in the user's thread."""
+
+    setup: EngineSetup
+    handoff: Handoff
+    replica: Replica
+    weights: WeightSync
+    projections: Projections
+    zeros: ZeroMasks
+    merged: MergedModel = field(default_factory=MergedModel)
+
+    def answer(self, query: Query, source: StateSource) -> object:
+        """Return the answer for rank 0; all ranks must call this."""
+        setup = self.setup
+        values = setup.program.values
+        copying = self.handoff.worker.copying
+        match query:
+            case CallPredict():
+                return self._call_on_model(setup.predict)
+            case CallProbe():
+                return self._measure(setup.predict)
+            case CallEvaluate():
+                evaluate = None if setup.evaluate is None else self._evaluate
+                return self.over_site(self._measure(evaluate))
+            case ReadMoments():
+                assert setup.program.optimizer is not None
+                with copying():
+                    return setup.program.optimizer.state_tensors()
+            case ReadModel():
+                with copying():
+                    self.weights.give_current()
+                    return values.state_dict(tensors_to_save(values.model) | setup.ema.tensors())
+            case ReadBounds():
+                masks = self.zeros.collect(setup.program.site, self.projections.unrecorded_slots)
+                return self.projections.names, masks
+            case SaveUserState():
+                return setup.user_state.take()
+            case LoadUserState():
+                replica = self.replica
+                stream = replica.worker, replica.skipped_steps, replica.steps_completed
+                setup.user_state.load(source, stream)
+            case Project():
+                with copying():
+                    self.weights.give_current()
+                    self.projections.project()
+                    values.read_exactly(self.projections.slots)
+            case KeepFrozen(names):
+                with copying():
+                    self.weights.take_kept(names)
+            case _:
+                assert_never(query)
+        return None
+
+    def _call_on_model(self, function: Callable[[nn.Module], T] | None) -> T:
+        """Give the model the method's current weights, and call `function` on it in eval mode."""
+        assert function is not None
+        with self.handoff.worker.copying():
+            self.weights.give_current()
+        model = self.setup.program.values.runnable
+        with evaluation_mode(model):
+            return function(unwrapped(model, None))
+
+    def _measure(self, function: Callable[[nn.Module], T] | None) -> T:
+        """Call the user's `evaluate=` or `predict=` on the model, without affecting training."""
+        if function is None:
+            raise ConfigError("give `evaluate=` and `predict=` on all ranks of a site, or on none")
+        with leaving_no_trace(self.setup.program.values.runnable):
+            return self._call_on_model(function)
+
+    def _evaluate(self, model: nn.Module) -> Sums:
+        assert self.setup.evaluate is not None
+        with self.using_shared_model(is_at_boundary=True):
+            return sums_of(self.setup.evaluate(model))
+
+    def hold_merged_model(self, *, is_replaced: bool) -> None:
+        """Let `using_shared_model` give the global weights, if they suit; all ranks must call this.
+
+        They lack the zeros of a pruned model, so that keeps its own weights.
+
+        Args:
+            is_replaced: the program has swapped other weights in, such as their average.
+        """
+        site = self.setup.program.site
+        is_pruned = bool(self.zeros.pruned(self.projections.unrecorded_slots))
+        if not site.sum([is_replaced or is_pruned])[0]:
+            self.projections.stop_recording()
+            worker = self.handoff.worker
+            with worker.copying():
+                self.merged.hold(worker.global_weights(), self.setup.program.values, site)
+
+    @contextmanager
+    def using_shared_model(self, *, is_at_boundary: bool) -> Iterator[None]:
+        """Give the model the weights that the sites last agreed on, within this context.
+
+        All ranks must enter it. The model keeps its own weights if `shared_model` returns None. If
+        an update arrives during the copy, each value is either the syncers' old or their new one.
+        """
+        values = self.setup.program.values
+        shared = self.handoff.worker.shared_model(is_at_boundary)
+        self.projections.stop_recording()
+        if self.handoff.status.outcome is not None:
+            yield
+            return
+        with ExitStack() as stack:
+            if self.merged.share is not None:
+                with self.handoff.worker.copying():
+                    stack.enter_context(values.replaced_by(self.merged.share))
+            elif self.setup.program.site.sum([shared is not None])[0]:
+                whole = values.whole if shared is None else shared  # only rank 0's is read
+                with self.handoff.worker.copying():
+                    stack.enter_context(values.replaced_by(values.share_of(whole)))
+            stack.enter_context(self.projections.applied())
+            yield
+
+    def over_site(self, sums: Sums) -> Sums:
+        """Sum evaluation results over the site's ranks; a batch that ranks share counts once."""
+
+        def add(values: list[float]) -> list[float]:
+            totals = self.setup.program.site.sum(values)
+            return [total / self.setup.ranks_per_batch for total in totals]
+
+        return over_ranks(sums, add)

@@ -1,0 +1,154 @@
+"""Keeps track of which side has the newer weights: the user's model, or the method's flat vector.
+
+Only the parameters that the method asks for are copied. Each rank derives from the broadcast
+requests which those are. A *slot* is a parameter's index in the vector.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Collection, Sequence
+
+from gossamer.migrations.outside_parameters import FOLDERS
+from gossamer.program.engine.setup import EngineSetup
+from gossamer.program.ranks.site import notify_of_site
+from gossamer.program.ranks.tensor_parallel import ranks_per_batch
+from gossamer.program.state.copies import CopyCheck
+from gossamer.program.state.kept_state import KeptState
+from gossamer.program.state.models import models_by_folder
+from gossamer.runtime.identity.description import SETTINGS
+from gossamer.training.replica import Replica
+
+
+class WeightSync:
+    """Copies a rank's weights between its model and the replica, in the user's thread.
+
+    Attributes:
+        behind: the slots that are newer in the model than in the flat vector.
+        written: the slots that the method may have changed in the flat vector.
+        is_ahead: the model trains in turns, which write to it directly; its buffers are newer too.
+        copies: checks that the ranks' copies of the weights agree.
+    """
+
+    _kept: KeptState  # from `begin` on
+
+    def __init__(self, setup: EngineSetup, replica: Replica) -> None:
+        self._setup = setup
+        self._values = setup.program.values
+        self._replica = replica
+        self._all = frozenset(range(len(replica.layout.slots)))
+        self._own_kept = replica.kept  # any other has come from a worker or a checkpoint
+        self.behind: set[int] = set()
+        self.written = set(self._all)
+        self.is_ahead = False
+        self.copies = CopyCheck(self._values, setup.program.site)
+
+    def begin(self) -> None:
+        """Read the model's weights, and describe the model in the replica.
+
+        They are read only now, as the user may have loaded others since `gm.join`.
+        """
+        setup = self._setup
+        site = setup.program.site
+        values = self._values
+        replica = self._replica
+        values.read()
+        # Tensor-parallel ranks average no gradients, so copies that differ would look like experts.
+        self.copies.begin(withholds=ranks_per_batch(values.model, site.size) == 1)
+        for warning in self.copies.frozen_warnings():
+            notify_of_site(site, "frozen_copies", warning)
+        replica.model = values.about(setup.tokenizer)
+        weights = values.runnable.parameters()
+        replica.model_device = next((p.device for p in weights if not p.is_cpu), None)
+        self._kept = KeptState(values.model, site, values.names, setup.ema)
+        replica.kept_numel_max = self._kept.numel_max
+        replica.ema_shapes = setup.ema.shapes
+        settings = replica.model[SETTINGS]
+        settings["the size of its EMAs"] = str(sum(map(math.prod, setup.ema.shapes.values())))
+        if not setup.lacks_outside:
+            settings[FOLDERS] = json.dumps(list(models_by_folder(values.model)))
+
+    def note_trained(self) -> None:
+        """Note that all parameters are newer in the model."""
+        self.behind = set(self._all)
+
+    def note_ahead(self, *, is_ahead: bool) -> None:
+        """Note that the model begins to train in turns, or that the deferred work is done."""
+        self.is_ahead = is_ahead
+
+    def note_replaced(self) -> None:
+        """Note that the whole flat vector is current, and is to overwrite the model."""
+        self.behind = set()
+        self.written = set(self._all)
+
+    def note_updated(self, slots: set[int]) -> None:
+        """Note a turn's updates, which went to the flat vector unless that was behind."""
+        self.written |= slots - self.behind
+
+    def take(self, slots: Sequence[int] | None, *, to_write: bool) -> set[int]:
+        """Copy parameters (None: all) from the model to the flat vector, and return their slots.
+
+        With `to_write` they are copied back to the model before the next step.
+        """
+        wanted = set(self._all if slots is None else slots)
+        self.copies.check_weights(wanted & self.behind)
+        if to_write:
+            self.written |= wanted
+        elif slots is None:
+            # Rounded again, as in a worker that continues from this state.
+            self.written |= self._values.rounded()
+        self._values.take_parameters(wanted & self.behind)
+        self.behind -= wanted
+        return wanted
+
+    def give_written(self, *, is_trained: bool) -> set[int]:
+        """Copy the parameters that the method has changed to the model, and return their slots."""
+        if self.is_ahead:
+            return set()
+        slots = self.written
+        if is_trained:  # a trained state replaces whatever the ranks began with
+            slots |= self.copies.release()
+        self._values.give(slots)
+        self.copies.note_written(slots)
+        self.written = set()
+        return slots
+
+    def give_current(self) -> None:
+        """Copy all parameters to the model that are not newer there."""
+        self._values.give(self._all - self.behind)
+
+    def give_withheld(self) -> None:
+        """Synchronise the parameters whose initial values differed between the site's ranks.
+
+        They were left alone until the first gradients were known. Raises `ConfigError` if those
+        show that the ranks train them separately.
+        """
+        optimizer = self._setup.program.optimizer
+        self.copies.check_withheld()
+        slots = self.copies.release()
+        if optimizer is not None:
+            optimizer.mark_points()
+        self._values.give(slots)
+        self.copies.note_written(slots)
+        if optimizer is not None:
+            optimizer.move_points()
+
+    # ------------------------------------------------------ tensors that are saved but not averaged
+
+    def take_kept(self, frozen: Collection[str] = ()) -> None:
+        """Renew `Replica.kept` from the model; it has the parameters `frozen` from now on."""
+        self._kept.include(frozen)
+        self._own_kept = self._kept.take()
+        self._replica.kept = self._own_kept
+
+    def received_kept(self) -> dict[str, list[int]] | None:
+        """Return the shapes in `Replica.kept`, once, if it has come from elsewhere; on rank 0."""
+        if self._replica.kept is self._own_kept:
+            return None
+        self._own_kept = self._replica.kept
+        return {name: list(tensor.shape) for name, tensor in self._own_kept.items()}
+
+    def give_kept(self, shapes: dict[str, list[int]]) -> None:
+        """Copy rank 0's `Replica.kept` to the models of all ranks."""
+        self._kept.give(shapes, self._replica.kept)

@@ -1,0 +1,301 @@
+"""Fingerprints a few examples, so that the coordinator can find sites whose data differs.
+
+Random augmentation would make equal data look different. So everything is read twice under one
+seed, and the fields that vary between the two readings are left out.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import zlib
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import fields, is_dataclass
+from functools import partial
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, default_collate
+
+from gossamer.membership.protocol import SAMPLED, DataSample, Fingerprint
+from gossamer.notices import notify_once
+from gossamer.order.permutation import shuffled
+from gossamer.program.loaders.sampling import (
+    EndlessSampler,
+    Sampling,
+    generators_kept,
+    sampler_at,
+    seeded,
+    spare_copy,
+)
+from gossamer.program.loaders.shard_readers import shards_in
+from gossamer.program.loaders.streams import length_of
+from gossamer.program.loaders.user_loader import UserLoader, start_on_cpu
+from gossamer.program.loaders.web_shards import repeatable
+
+_T = TypeVar("_T")
+_Parts = dict[str, Fingerprint]  # the fields of one item, by paths such as "['image'][0]"
+_KEYS_COMPARED = 256
+_COLLATIONS = 8  # of one batch, so that even a random flag is nearly sure to vary
+_VALUES_MAX = 1 << 16  # values read from an array, evenly spread
+_ROUNDING = 1e-5  # relative to an array's norm
+_DECODING = 0.03  # relative to an image's contrast: JPEG decoders differ by about one level
+_IMAGE_VALUES_MIN = 1024
+
+
+def sample_or_warn(read: Callable[[], DataSample | None]) -> DataSample | None:
+    """Return the data fingerprints from `read()`; if that raises, warn and return None."""
+    try:
+        return read()
+    except Exception as error:  # noqa: BLE001  the dataset may be readable only within the loop
+        # The exception may quote an example, and a notice's traceback stays at its site.
+        text = f"cannot compare the sites' data, as reading a sample raised {type(error).__name__}"
+        notify_once("data_not_compared", f"{text}\nTraceback ends with {error!r:.300}")
+        return None
+
+
+def sample_of_loader(user: UserLoader) -> DataSample:
+    """Return fingerprints of a few examples of any `DataLoader`, without changing its position."""
+    if user.is_map_style:
+        with suppress(EndlessSampler):
+            if length_of(user.keys) is not None:
+                return sample_of_map(user, Sampling(spare_copy(user), 0))
+        with generators_kept():
+            sampler = seeded(sampler_at(spare_copy(user).keys, 0, 0, rank=0), 0)
+            if user.loader.batch_sampler is not None:
+                sampler = itertools.chain.from_iterable(sampler)
+            keys = list(itertools.islice(sampler, _KEYS_COMPARED))
+        return sample_of_keys(user, keys[::SAMPLED], zlib.crc32(repr(_parts_of(keys)).encode()))
+    shards = shards_in(user)
+    if shards and not shards.obstacle():  # one shard is the least to read
+        order = shards.count
+        read = partial(shards.open, shards.count // 2, 0)  # parts may begin with the same shard
+        sample = sample_or_warn(lambda: sample_of(read, _KEYS_COMPARED))
+    else:
+        order = length_of(user.dataset) or 0
+        sample = sample_or_warn(lambda: sample_of_stream(spare_copy(user), _KEYS_COMPARED))
+    return DataSample(order=order, parts=sample.parts if sample else {})
+
+
+def sample_as_alone(user: UserLoader) -> DataSample | None:
+    """Return fingerprints of the examples with which this rank's loader would begin by itself.
+
+    Its seeds and its division over ranks stay as they are, and its position does not change.
+    Returns None if Accelerate deals them out, and for a stream whose examples look alike.
+    """
+    if user.is_dealt_out:
+        return None
+    if user.is_map_style:
+        with generators_kept():
+            keys_as_given = spare_copy(getattr(user.loader, user.keys_name))
+            sampler = sampler_at(keys_as_given, 0, seed=None)
+            if user.loader.batch_sampler is not None:
+                sampler = itertools.chain.from_iterable(sampler)
+            keys = list(itertools.islice(sampler, _KEYS_COMPARED))
+        return sample_of_keys(user, keys[:SAMPLED], zlib.crc32(repr(_parts_of(keys)).encode()))
+    examples = DataLoader(
+        spare_copy(user).dataset,
+        collate_fn=_parts_of_example,
+        num_workers=min(1, user.loader.num_workers),
+        worker_init_fn=user.loader.worker_init_fn,
+        generator=deepcopy(user.loader.generator),
+        multiprocessing_context=user.loader.multiprocessing_context,
+    )
+    start_on_cpu(examples)
+    with generators_kept():
+        first = list(itertools.islice(examples, SAMPLED))
+    parts = _repeated(first, first)
+    are_told_apart = any(len(set(column)) > 1 for column in parts.values())
+    return DataSample(parts=parts) if are_told_apart else None
+
+
+def sample_of_collation(user: UserLoader) -> DataSample | None:
+    """Return fingerprints of one batch after the program's own `collate_fn`, if it has one.
+
+    The result's `order` is a checksum of the examples that went into the batch.
+    """
+    loader = user.loader
+    keys = None
+    is_own = loader.collate_fn is not default_collate and loader.batch_sampler is not None
+    if not is_own or user.of_library is not None or user.dataset is not loader.dataset:
+        return None
+    collate = partial(_collated, spare_copy(loader.collate_fn))
+    with generators_kept():
+        shards = shards_in(user)
+        if shards and not shards.obstacle():
+            return collate([*itertools.islice(seeded(shards, 0).open(0, 0), user.batch)])
+        if user.is_map_style:
+            spare = spare_copy(loader.batch_sampler)
+            keys = list(next(iter(seeded(sampler_at(spare, 0, 0), 0))))
+        if keys:
+            batches = _loader(user, user.dataset, keys, collate, len(keys))
+        else:
+            dataset = repeatable(spare_copy(user).dataset)
+            batches = _loader(user, dataset, keys, collate, user.batch)
+        return next(iter(seeded(batches, 0)), None)
+
+
+def _collated(collate: Callable[[Any], Any], examples: list[Any]) -> DataSample:
+    """Collate the same examples several times, and keep the fields that never vary."""
+    batches = [_parts_of(collate(seeded(deepcopy(examples), 0))) for _ in range(_COLLATIONS)]
+    order = zlib.crc32(repr(_parts_of(examples)).encode())
+    return DataSample(order=order, parts=_repeated(batches[1:], batches[:-1]))
+
+
+def sample_of(read: Callable[[], Iterable[Any]], among: int = SAMPLED) -> DataSample:
+    """Return fingerprints of a few of the first `among` items that `read()` yields.
+
+    The items may be examples, batches, or the names of shards.
+    """
+    return _sample_of_passes(lambda: map(_parts_of, read()), among)
+
+
+def sample_of_stream(user: UserLoader, among: int = SAMPLED) -> DataSample:
+    """Return fingerprints of a few of an `IterableDataset`'s first `among` examples.
+
+    The result does not depend on the batch size.
+    """
+    loader = _loader(user, repeatable(user.dataset, is_whole=True), None, _parts_of_example)
+    return _sample_of_passes(lambda: loader, among)
+
+
+def sample_of_map(user: UserLoader, sampling: Sampling) -> DataSample:
+    """Return fingerprints of a map-style dataset's order and of examples across an epoch."""
+    length = sampling.length
+    places = [shuffled(number, length, 0) for number in range(min(length, _KEYS_COMPARED))]
+    keys = [sampling.key([place], 1, 1) for place in places]
+    order = zlib.crc32(repr((length, _parts_of(keys))).encode())
+    if user.loader.batch_sampler is not None:
+        keys = [key for batch in keys for key in itertools.islice(batch, 1)]
+    sample = sample_or_warn(lambda: sample_of_keys(user, keys[:SAMPLED], order))
+    return sample or DataSample(order=order, parts={})
+
+
+def sample_of_keys(user: UserLoader, keys: list[Any], order: int = 0) -> DataSample:
+    """Return fingerprints of the examples at the dataset indices `keys`, without random fields.
+
+    `order`, a checksum of the sampler's order, is passed on in the result.
+    """
+    with generators_kept():
+        _, *read = _loader(user, user.dataset, keys[:1] + keys * 2, _parts_then_seed)
+    return DataSample(order=order, parts=_repeated(read[: len(keys)], read[len(keys) :]))
+
+
+def _sample_of_passes(read: Callable[[], Iterable[_Parts]], among: int) -> DataSample:
+    """Read the first `among` items' fingerprints twice, and keep the fields that repeat."""
+    with generators_kept():
+        first, again = (list(itertools.islice(seeded(read, 0)(), among)) for _ in range(2))
+    stride = -(-len(first) // SAMPLED) or 1
+    first = first[::stride]
+    again = again[::stride]
+    parts = _repeated(first, again)
+    if len(first) == 1:  # a cached batch repeats its augmentation, so prefer labels and tokens
+        exact = {path: column for path, column in parts.items() if not column[0][1]}
+        return DataSample(parts=exact or parts)
+    # If nothing that repeats tells the items apart, their order itself may be random.
+    is_in_order = any(len(set(column)) > 1 for column in parts.values())
+    return DataSample(parts=parts if is_in_order else _repeated(first, first))
+
+
+def _repeated(
+    first: Sequence[_Parts], again: Sequence[_Parts]
+) -> dict[str, tuple[Fingerprint, ...]]:
+    """Return the items' fingerprints by field, for the fields that are equal in both readings."""
+    pairs = zip(first, again, strict=False)
+    varying = {path for one, other in pairs for path, _ in one.items() ^ other.items()}
+    paths = sorted(set().union(*first) - varying, key=lambda path: (path.count("["), path))
+    return {
+        path[-100:]: tuple(item.get(path, (0.0, 0.0)) for item in first) for path in paths[:SAMPLED]
+    }
+
+
+def _loader(
+    user: UserLoader,
+    dataset: Any,
+    keys: list[Any] | None,
+    collate: Callable[[Any], _T],
+    size: int = 1,
+) -> Iterable[_T]:
+    """Return a loader that yields `collate` of each list of `size` examples.
+
+    It uses one worker process if the user's loader has any, as the dataset may open files there.
+    """
+    loader = DataLoader(
+        dataset,
+        batch_size=size,
+        sampler=keys,
+        collate_fn=collate,
+        num_workers=min(1, user.loader.num_workers),
+        # A second process would repeat the numbers of the dataset's generator.
+        persistent_workers=keys is None and user.loader.num_workers > 0,
+        worker_init_fn=partial(_start_process, user.loader.worker_init_fn),
+        generator=torch.Generator(),
+        multiprocessing_context=user.loader.multiprocessing_context,
+    )
+    start_on_cpu(loader)
+    return loader
+
+
+def _start_process(initialize: Callable[[int], None] | None, index: int) -> None:
+    if initialize is not None:
+        initialize(index)
+    seeded(None, 0)
+
+
+def _parts_of_example(batch: Any) -> _Parts:
+    is_wrapped = isinstance(batch, list) and len(batch) == 1
+    return _parts_of(batch[0] if is_wrapped else batch)
+
+
+def _parts_then_seed(batch: Any) -> _Parts:
+    """Return an example's fingerprints, and reseed the RNGs for the next one's augmentation."""
+    return _parts_of_example(seeded(batch, 0))
+
+
+def _parts_of(value: Any, path: str = "") -> _Parts:
+    """Return a fingerprint of each array, string and number in a nested item, by its path."""
+    if is_dataclass(value):
+        value = {field.name: getattr(value, field.name) for field in fields(value)}
+    elif callable(getattr(value, "to_dict", None)):  # a graph, or a row of a table
+        value = value.to_dict()
+    elif not path and not hasattr(value, "__array_interface__") and not isinstance(value, Sized):
+        value = getattr(value, "__dict__", value)
+    is_numbers = isinstance(value, list) and {*map(type, value)} in ({int}, {float})
+    if isinstance(value, Mapping | list | tuple) and not is_numbers:
+        named = value.items() if isinstance(value, Mapping) else enumerate(value)
+        nested = (_parts_of(part, f"{path}[{name!a}]") for name, part in named)
+        return {name: found for parts in nested for name, found in parts.items()}
+    if isinstance(value, torch.Tensor) and not value.is_meta:
+        value = value.detach().to_dense().cpu().real
+        if value.is_floating_point():
+            value = value.double()
+        value = value.numpy()
+    if isinstance(value, str | os.PathLike):  # without folders and signatures, which may differ
+        words = [str(value)] if os.path.exists(value) else str(value).split()  # noqa: PTH110
+        value = ascii([word.partition("?")[0].rpartition("/")[2] for word in words]).encode()
+    elif is_numbers or isinstance(value, int | float) or hasattr(value, "__array_interface__"):
+        array = np.asarray(value)
+        is_image = array.ndim > 1 and array.size >= _IMAGE_VALUES_MIN
+        is_inexact = array.dtype.kind == "f" or (is_image and array.dtype == np.uint8)
+        if array.size and is_inexact:
+            return {path: _projected(array, _DECODING if is_image else 0.0)}
+        value = None if array.dtype.hasobject else array.tobytes()
+    if not isinstance(value, bytes):
+        return {}
+    return {path: (float(zlib.crc32(value)), 0.0)}
+
+
+def _projected(array: Any, noise: float) -> Fingerprint:
+    """Return a fixed random projection of an array to one number, and a tolerance for it.
+
+    Two arrays' projections differ by about their L2 distance. The tolerance allows for rounding,
+    and for `noise` relative to the array's variation around its mean.
+    """
+    values = array.ravel()[:: 1 + array.size // _VALUES_MAX].astype(float)
+    values[~(abs(values) < 1e30)] = 0  # not finite, or a mask's stand-in for that
+    direction = np.random.RandomState(0).standard_normal(values.size)
+    tolerance = _ROUNDING * np.linalg.norm(values) + noise * np.linalg.norm(values - values.mean())
+    return float((values * direction).sum()), float(tolerance)

@@ -1,0 +1,69 @@
+"""Lets sites with datasets of their own be weighted by size (`train.data_weights = "size"`).
+
+The functions count a site's examples, describe them to the coordinator, and warn if training would
+leave part of them unread.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from gossamer.errors import ConfigError
+from gossamer.membership.protocol import Length, OwnData, SiteData
+from gossamer.methods.base import Method
+from gossamer.program.loaders.streams import length_of
+from gossamer.training.data_shares import DataWeights
+
+_SIZE_UNKNOWN = (
+    "the size of this site's data is unknown; give `run.prepare` or `state=` one loader whose "
+    'dataset has a `len`, or set train.data_weights to "equal" or a list such as [3, 1]'
+)
+_READ_LEAST = 0.9  # a site that reads a smaller fraction of its examples gets a warning
+
+
+def examples_in(loaders: Sequence[object], *, ranks: int) -> int | None:
+    """Return the number of examples that all ranks of a site read from its data loader.
+
+    Returns None unless there is exactly one loader, and its length is known.
+    """
+    if len(loaders) != 1:
+        return None
+    (loader,) = loaders
+    sampler = getattr(loader, "sampler", None)
+    count = length_of(sampler) or length_of(getattr(loader, "dataset", loader))
+    return count * (ranks if hasattr(sampler, "num_replicas") else 1) if count else None
+
+
+def described(
+    examples: int | None, weights: DataWeights | None, method: Method, *, is_implied: bool
+) -> tuple[OwnData, str | None]:
+    """Return the size of a site's dataset as a record for the coordinator, and any warning.
+
+    `is_implied` means that weighting by size follows only from `shard=False`; if it is impossible,
+    a warning is returned. Raises `ConfigError` if `weights` is "size" and the size is unknown.
+    """
+    if weights == "size" and not examples:
+        raise ConfigError(f'train.data_weights = "size": {_SIZE_UNKNOWN}')
+    if not is_implied or (examples and method.takes_data_weights):
+        return OwnData(examples=examples, implies_size=is_implied), None
+    reason = _SIZE_UNKNOWN if method.takes_data_weights else f"{method.name} has no data weights"
+    return OwnData(examples=examples), f"`shard=False` cannot weight this site by size: {reason}"
+
+
+def unread_warning(data: SiteData | None, length: Length | None) -> str | None:
+    """Return a warning if the planned epochs leave much of this site's own dataset unread.
+
+    An epoch counts the examples of all sites together, so a large site may not get through its own.
+    """
+    if not (data and data.examples and length and length.epochs) or data.is_shared:
+        return None
+    fraction_read = length.steps * data.batch * data.accumulate / data.examples
+    if length.epochs < 1 or fraction_read >= _READ_LEAST:
+        return None
+    return (
+        f"an epoch is the sum of the sites' examples, so in {length} this site reads about "
+        f"{fraction_read:.0%} of its {data.examples}; to read all, train "
+        f"{math.ceil(length.epochs / fraction_read)} epochs, "
+        f"or give the sites batches in proportion to their data"
+    )

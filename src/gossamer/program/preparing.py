@@ -1,0 +1,171 @@
+"""The preparation of a program's loader and gradient accumulation for its run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from numbers import Real
+from typing import Any, Protocol
+
+from gossamer.errors import ConfigError
+from gossamer.membership.protocol import (
+    SiteData,
+)
+from gossamer.migrations.releases import NEWEST, Release
+from gossamer.program.loaders import LoaderRun, PreparedLoader, prepared_loader
+from gossamer.program.loaders.batch_division import BatchDivision
+from gossamer.program.loop import LoopDriver, Loops
+from gossamer.program.schedule.program_schedules import ProgramSchedules
+from gossamer.training.whole_batch import RecentParts
+
+_READING_PAST_S = 12 * 3600.0  # time allowed for an iterable to skip to the resumed position
+
+
+def whole_count(name: str, given: object) -> int:
+    """Return a count such as 3 or 1e4 as an int. Raises `ConfigError` unless whole and >= 1."""
+    if isinstance(given, bool) or not isinstance(given, Real) or given < 1 or given % 1:
+        raise ConfigError(f"{name}: a whole number of at least 1 is needed; got {given!r}")
+    return int(float(given))
+
+
+@dataclass(eq=False)
+class ProgramInputs:
+    """What a program, or its Trainer, has told the run about its data and schedules."""
+
+    loader: PreparedLoader | None = None
+    schedules: ProgramSchedules = field(default_factory=ProgramSchedules)
+    counts: RecentParts | None = None  # of `Run.mean_count`, if the sites divide the batch
+    implies_size: bool = False  # `shard=False` was given, so sites are weighted by their data
+    declares_own_data: bool = False  # a Trainer was given `shard=False`, or torchtitan --own-data
+    compares_ranks: bool = True  # see `LoaderRun`
+    batch_groups: Sequence[int] = ()  # by rank, if some get equal batches from a Trainer's loader
+    unprepared: object = None  # a Trainer's loader that the run does not divide among sites
+    tokenizer: object = None  # a Trainer's, which is saved with the model
+    compares_tokenizer: bool = False  # it must be equal at all sites
+    has_trainer: bool = False  # which owns the loop, and evaluates and saves after its last step
+
+
+class Sites(Protocol):
+    """A process's place among its site's ranks and the run's sites. All ranks make each call."""
+
+    is_alone: bool
+
+    @property
+    def worker(self) -> int:
+        """This site's index."""
+
+    @property
+    def rank(self) -> int:
+        """This process's index in its site."""
+
+    @property
+    def seed(self) -> int:
+        """The run's random seed."""
+
+    @property
+    def has_data_weights(self) -> bool:
+        """True if `train.data_weights` is set."""
+
+    @property
+    def division(self) -> BatchDivision:
+        """The sizes of the program's batch that this site lowers."""
+
+    def began_with(self) -> Release:
+        """Return the release with which the run began."""
+
+    def data_rank(self) -> tuple[int, int]:
+        """Return this process's index among the site's data-parallel ranks, and their number."""
+
+    def planned_sites(self) -> int:
+        """Return the number of sites that the run was planned for."""
+
+    def site_data(self, data: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
+        """Exchange loader descriptions: send this site's, and return that of each planned site."""
+
+    def of_all_ranks(self, value: Any) -> list[Any]:
+        """All-gather a JSON value over the site's ranks."""
+
+
+@dataclass(frozen=True)
+class Preparation:
+    """Fits a program's loader and accumulation to this site's part of the run."""
+
+    inputs: ProgramInputs
+    sites: Sites
+
+    def accumulation(self, count: int, *, by_epochs: bool) -> int:
+        """See `Run.accumulation`."""
+        count = whole_count("run.accumulation", count)
+        has_own_data = self.sites.has_data_weights
+        if self.inputs.loader is not None:
+            has_own_data = not self.inputs.loader.site_data.is_shared
+        has_divided_epochs = by_epochs and not has_own_data
+        lowered = self.sites.division.lower_accumulation(
+            count, has_divided_epochs=has_divided_epochs
+        )
+        if self.inputs.loader is not None:
+            self.inputs.loader.accumulate = lowered
+        return lowered
+
+    def settle_accumulation(self, given: int | None) -> None:
+        """Tell the loader how many batches the loop draws for each step. Raises `ConfigError`."""
+        asked = self.sites.division.accumulation
+        if given is None:
+            accumulate = 1 if asked is None else asked.site
+        else:
+            accumulate = whole_count("accumulate", given)
+        if asked is not None and accumulate != asked.site:
+            raise ConfigError(
+                f"accumulate: got {accumulate}, but `run.accumulation({asked.program})` has given "
+                f"this site {asked.site}; accumulate that many batches, and leave `accumulate=` out"
+            )
+        if self.inputs.loader is not None:
+            self.inputs.loader.accumulate = accumulate
+
+    def check_whole_batch(self, call: str) -> None:
+        """Raise `ConfigError` if the batch is divided for epochs that the sites do not divide."""
+        if self.sites.division.needs_divided_epochs:
+            raise ConfigError(
+                f"{call}: `run.accumulation` has divided the batch for sites that divide the "
+                f"program's epochs, and would now change what it trains; give that call "
+                f"`by_epochs=False`"
+            )
+
+    def loader(
+        self, loader: Iterable[Any], shard: bool | None, loops: Loops, driver: LoopDriver
+    ) -> PreparedLoader:
+        """Wrap the training loader; see `Run.prepare`."""
+        if self.inputs.loader is not None:
+            raise ConfigError(
+                "run.prepare: the run has a loader already; prepare the training loader only"
+            )
+        if shard is True and self.sites.has_data_weights:
+            raise ConfigError(
+                "`shard=True` divides one dataset, and train.data_weights says that each site has "
+                "its own; leave one of them out"
+            )
+        self.inputs.implies_size = shard is False
+        shard = not self.sites.has_data_weights if shard is None else shard
+        if shard is False:
+            self.check_whole_batch("run.prepare with `shard=False`")
+        rank, ranks = self.sites.data_rank()
+        run = LoaderRun(
+            seed=self.sites.seed,
+            site=self.sites.worker,
+            sites=self.sites.planned_sites(),
+            rank=rank,
+            ranks=ranks,
+            exchange=self.sites.site_data,
+            queue=driver.step_queue,
+            on_draw=partial(loops.note_epoch_end, driver),
+            busy=lambda reason: driver.announced(reason, _READING_PAST_S, "overhead"),
+            of_all_ranks=self.sites.of_all_ranks,
+            compares_ranks=self.inputs.compares_ranks,
+            began_with=self.sites.began_with() if ranks > 1 else NEWEST,
+            division=self.sites.division,
+            is_alone=self.sites.is_alone,
+        )
+        self.inputs.loader = prepared_loader(loader, run, shard=shard)
+        self.settle_accumulation(None)
+        return self.inputs.loader

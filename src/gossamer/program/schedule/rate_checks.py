@@ -1,0 +1,104 @@
+"""Warns of learning-rate schedules that do not follow the run.
+
+A scheduler that the run was not given begins again at a restart, and one that counts only the
+site's steps drifts from the run's. Both would go unnoticed, so this module looks for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import torch
+from torch.utils.hooks import RemovableHandle
+
+from gossamer.program.schedule.run_length import RunLength
+from gossamer.program.schedule.schedule_pacing import PacedSchedule
+from gossamer.program.schedule.scheduler_kinds import schedulers_in
+from gossamer.program.state.optimizer import UserOptimizer
+from gossamer.training.optimizer_state import layers_of
+
+DRIFT_SHARE = 0.1  # of the run; a schedule that is further off gets a warning
+
+
+def call_before_steps(optimizer: UserOptimizer, call: Callable[[], None]) -> list[RemovableHandle]:
+    """Register `call` as a step pre-hook of the first optimizer, and return the hooks' handles.
+
+    It is not called within a compiled step.
+    """
+
+    def hook(*_: object) -> None:
+        if not torch.compiler.is_compiling():  # each new count would compile the step again
+            call()
+
+    layers = layers_of(optimizer.stepping()[0])
+    hooked = (layer for layer in layers if "_optimizer_step_pre_hooks" in vars(layer))
+    return [layer.register_step_pre_hook(hook) for layer in hooked]
+
+
+def _has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
+    # `initial_lr` is no sign of one: loops that compute their rates set it too.
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched")
+
+
+def unpassed_warning(optimizer: UserOptimizer, passed: Iterable[object]) -> str | None:
+    """Return a warning if an optimizer has a scheduler of PyTorch that is not among `passed`."""
+    known = [getattr(scheduler, "optimizer", None) for scheduler in schedulers_in(passed)]
+    for layers in map(layers_of, optimizer.optimizers if None not in known else ()):
+        if any(map(_has_scheduler, layers)) and not any(
+            layers[0] in layers_of(scheduled) for scheduled in known
+        ):
+            return (
+                f"{type(layers[0]).__name__} has a scheduler that the run does not know, so the "
+                f"schedule would begin again after a restart; give it to `run.prepare`"
+            )
+    return None
+
+
+class DriftCheck:
+    """Detects a learning-rate schedule that follows the site's step count, not the run's.
+
+    Attributes:
+        is_over: the check has ended: it has warned, or the loop reads `Run.progress` to set its
+            learning rate.
+    """
+
+    def __init__(self, optimizer: UserOptimizer | None, schedule: PacedSchedule | None) -> None:
+        self._optimizer = optimizer
+        self._schedule = schedule
+        self._first: tuple[int, int, float] | None = None  # run step, site steps, learning rate
+        self.is_over = False
+
+    def begin_again(self) -> None:
+        """Restart the drift measurement, after a schedule was loaded from a checkpoint or peer."""
+        self._first = None
+
+    def warning(self, length: RunLength, position: int, own_steps: int) -> str | None:
+        """Return a warning, once, if the learning-rate schedule has drifted far from the run.
+
+        Args:
+            position: the run's global step, in the steps that the schedule counts.
+            own_steps: the steps that this process has done.
+        """
+        if self.is_over or self._optimizer is None:
+            return None
+        rate = self._optimizer.learning_rate
+        began, earlier, first_rate = self._first = self._first or (position, own_steps, rate)
+        own_steps -= earlier
+        is_near = abs(position - began - own_steps) <= DRIFT_SHARE * length.num_steps
+        if is_near or own_steps < 3:  # fewer do not show how the loop steps its schedulers
+            return None
+        if self._schedule is not None:
+            culprit = " and ".join(self._schedule.unmoved())
+        else:  # without tokens, a rate that the loop computes may go by `steps_completed`
+            has_scheduler = any(map(_has_scheduler, layers_of(self._optimizer.optimizers[0])))
+            is_off = rate != first_rate and (has_scheduler or length.tokens is not None)
+            culprit = "its learning-rate schedule" if is_off else ""
+        if not culprit:
+            return None
+        self.is_over = True
+        return (
+            f"the run has gone from step {began} to {position} of {length.num_steps} while this "
+            f"worker did {own_steps} steps, and {culprit} does not follow: pass a scheduler of "
+            f"PyTorch to `run.prepare` and step it with each step, or compute the rate from "
+            f"`run.progress`"
+        )

@@ -1,0 +1,171 @@
+"""Keeps a restart from losing model tensors that change without being averaged.
+
+A frozen parameter may still change, for example as a moving average of the trained ones, and a
+restart would lose its values. From the round in which it first changes it is therefore *kept*:
+saved in checkpoints and sent to joining workers, by name. It is not averaged, so the flat vectors
+keep their layout, and the workers need not agree on which tensors have changed.
+
+Small frozen parameters that a restarted program would draw anew are kept from the start.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.comm.manifest import is_sendable
+from gossamer.errors import ConfigError
+from gossamer.program.ranks.site import Site, named_parameters, notify_of_site, whole_of
+from gossamer.program.state.ema import Ema
+from gossamer.program.state.models import apart_from
+from gossamer.training.tensor_kinds import unusual_kind
+from gossamer.training.watch import StateWatch, Watched, warnings_of_averages
+
+_MOVES_ALLOWED = 1  # the steps before a parameter was frozen may still have to be averaged
+
+
+class KeptState:
+    """Finds, reads and writes the tensors that change in training but are not averaged.
+
+    These *kept* tensors (frozen parameters, some buffers, EMAs) go into checkpoints and to joining
+    workers. All ranks of a site must make the same calls.
+
+    Args:
+        exchanged: the names of the parameters and buffers that the workers do average.
+    """
+
+    def __init__(self, model: nn.Module, site: Site, exchanged: Collection[str], ema: Ema) -> None:
+        self._site, self._ema = site, ema
+        named = named_parameters(model)
+        ema.begin({name: weight for name, weight in named.items() if name in exchanged})
+        if ema.shapes:  # an EMA may be a frozen part of the model, and must not be kept twice
+            exchanged = {*exchanged, *named.keys() - apart_from(named, ema.kept().values()).keys()}
+        self._watch = StateWatch(model, exchanged)
+        self._shapes = {name: tuple(tensor.shape) for name, tensor in self._tensors().items()}
+        self._kept: set[str] = set()  # membership tests only
+        self._has_warned = False
+        self._lost_kinds: set[str] = set()  # membership tests only
+        for warning in warnings_of_averages(model):
+            notify_of_site(site, "averaged_state", warning)
+
+    @property
+    def numel_max(self) -> int:
+        """The number of elements in the largest non-averaged tensor that may have to be saved."""
+        return max(map(math.prod, (self._shapes | self._ema.shapes).values()), default=0)
+
+    def _tensors(self) -> dict[str, Tensor]:
+        """Return the model's non-averaged frozen parameters and buffers that can be serialized."""
+        return {
+            watched.name: watched.value
+            for watched in self._watch.values()
+            if watched.kind in ("frozen parameter", "buffer") and isinstance(watched.value, Tensor)
+            if unusual_kind(watched.value) is None and is_sendable(watched.value.dtype)
+        }
+
+    def include(self, names: Collection[str]) -> None:
+        """Keep these frozen parameters from now on, as far as they can be serialized."""
+        self._kept.update(self._shapes.keys() & names)
+
+    def take(self) -> dict[str, Tensor]:
+        """Return the non-averaged tensors that have changed so far, by name and not copied.
+
+        They include the EMAs. Only rank 0 gets them; the other ranks get an empty dict.
+        """
+        tensors = self._changed() | (self._ema.kept() if self._ema.steps else {})
+        kept = {name: whole_of(self._site, tensor) for name, tensor in tensors.items()}
+        return kept if self._site.is_leader else {}
+
+    def _changed(self) -> dict[str, Tensor]:
+        """Return the non-averaged tensors that have changed on any rank so far; warn once."""
+        changes = {change.name: change for change in self._watch.changes()}
+        counts = self._site.sum([name in changes for name in self._shapes]) if self._shapes else []
+        changed = [name for name, count in zip(self._shapes, counts, strict=True) if count]
+        if not (changes or changed or self._kept):
+            return {}
+        tensors = self._tensors().items()
+        fitting = {n: tensor for n, tensor in tensors if tensor.shape == self._shapes.get(n)}
+        self._warn_of_lost([change for name, change in changes.items() if name not in fitting])
+        new = [name for name in changed if name in fitting and name not in self._kept]
+        if new and not self._has_warned:
+            self._has_warned = True
+            notify_of_site(
+                self._site,
+                "state_not_averaged",
+                f"{new[0]!r} and {len(new) - 1} other tensors change, but are frozen or began "
+                f"with infinite values. They are saved in checkpoints and sent to workers that "
+                f"join, but each worker has its own: pass an EMA as `ema=`, and make others "
+                f"finite buffers",
+            )
+        self._kept.update(new)
+        return {name: tensor for name, tensor in fitting.items() if name in self._kept}
+
+    def _warn_of_lost(self, changes: Sequence[Watched]) -> None:
+        """Warn, once for each kind, of model state that changes but cannot be saved or sent."""
+        for change in changes:
+            if change.kind not in self._lost_kinds:
+                self._lost_kinds.add(change.kind)
+                notify_of_site(
+                    self._site,
+                    "state_not_kept",
+                    f"the model's {change} changes, and is neither averaged, saved nor sent to "
+                    f"workers that join. Unless it is a cache, keep its values in a dense, "
+                    f"persistent buffer that has its shape before `gm.join`",
+                )
+
+    def give(self, shapes: Mapping[str, Sequence[int]], wholes: Mapping[str, Tensor]) -> None:
+        """Load non-averaged tensors from a checkpoint or another worker into the model and EMAs.
+
+        Args:
+            shapes: the shapes of the tensors, by name, on all ranks.
+            wholes: the unsharded tensors, on rank 0.
+
+        Raises `ConfigError` if the model has no tensor of such a name and shape.
+        """
+        with self._ema.writing() as of_ema:
+            targets = self._tensors() | of_ema
+            for name, shape in shapes.items():
+                target = targets.get(name)
+                if target is None or target.is_meta or list(target.shape) != list(shape):
+                    raise ConfigError(
+                        f"the state to restore has {name!r} of shape {list(shape)}, which this "
+                        f"model lacks; all workers must build the same model"
+                    )
+                whole = [(wholes[name], (tuple(shape),))] if self._site.is_leader else []
+                (values,) = self._site.divide(whole)
+                self._site.write(target, values)
+        self._kept.update(shapes.keys() - of_ema.keys())
+
+
+class FrozenCheck:
+    """Detects that synchronization keeps changing parameters that were frozen during the run.
+
+    All tensor arguments are 1-D samples of those parameters.
+    """
+
+    def __init__(self) -> None:
+        self._last: Tensor | None = None
+        self._num_moves = 0
+        self._has_told = False
+
+    def trained(self, sample: Tensor) -> None:
+        """Record a sample of the frozen parameters after local training steps.
+
+        If the steps have changed them, they are not really frozen, and the count of moves restarts.
+        """
+        if self._last is None or not torch.equal(sample, self._last):
+            self._num_moves = 0
+        self._last = sample
+
+    def exchanged(self, sample: Tensor) -> bool:
+        """Record a sample of the frozen parameters after a synchronization between workers.
+
+        Returns True, only once, when synchronizations have changed them repeatedly.
+        """
+        self._num_moves += self._last is not None and not torch.equal(sample, self._last)
+        self._last = sample
+        is_news = self._num_moves > _MOVES_ALLOWED and not self._has_told
+        self._has_told |= is_news
+        return is_news

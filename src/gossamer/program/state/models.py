@@ -1,0 +1,181 @@
+"""Presents everything that a program trains as a single `nn.Module`.
+
+The flat parameter vector is laid out from one module, but a program may pass several models, and
+its optimizers may train parameters outside all of them. Container modules hold these together, and
+are taken apart again for saving.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.export import without_base
+from gossamer.errors import ConfigError
+from gossamer.program.ranks.site import Site, local_part, named_parameters
+from gossamer.program.state.optimizer import parameters_by_optimizer
+from gossamer.program.state.parameters import MasterWeights, WithOutside, sampled, unwrapped
+from gossamer.program.state.zero_engines import is_engine
+from gossamer.training.layout import plain_name
+from gossamer.training.tensor_kinds import exported_tensors, overlapping, unusual_kind
+from gossamer.utils.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
+
+K = TypeVar("K")
+Models = nn.Module | Mapping[str, nn.Module] | Sequence[nn.Module]
+
+
+class _ModelDict(nn.ModuleDict):
+    """Container for a dict of models that are saved separately, unlike a user's `ModuleDict`."""
+
+
+class _ModelList(nn.ModuleList):
+    """Container for a list of models that are saved separately, named by their indices."""
+
+
+def as_module(given: Models, site: Site | None) -> nn.Module:
+    """Return the `model=` argument (a module, or a dict or list of them) as one module.
+
+    Raises `ConfigError` for other values, invalid names, or a DeepSpeed engine among several.
+    """
+    if isinstance(given, nn.Module):
+        return given
+    is_list = isinstance(given, list | tuple)
+    named: Any = given
+    named = {str(index): model for index, model in enumerate(named)} if is_list else named
+    if not isinstance(named, Mapping) or not named:
+        raise ConfigError(
+            f"model: got {given!r:.60}; pass an `nn.Module`, or a dict or list of them"
+        )
+    container = _ModelList() if is_list else _ModelDict()
+    for name, model in named.items():
+        if not isinstance(model, nn.Module):
+            raise ConfigError(
+                f"model[{name!r}]: got {type(model).__name__}; pass an `nn.Module`. Other "
+                f"parameters need only be in `optimizer=`, and an EMA goes in `ema=`"
+            )
+        if is_engine(model):
+            raise ConfigError(
+                f"model[{name!r}]: a DeepSpeed engine must be the only model; give one module "
+                f"with all that is trained to `deepspeed.initialize`, and pass `model=engine`"
+            )
+        is_word = isinstance(name, str) and re.fullmatch(r"[\w-]+", name, re.ASCII)
+        if not is_word or hasattr(container, name) or name in (OUTSIDE_MODEL, EMA_WEIGHTS):
+            raise ConfigError(
+                f"model: {name!r} cannot name a model and its folder; choose another name, of "
+                f"letters, digits, _ and -"
+            )
+        container.add_module(name, unwrapped(as_module(model, site), site))
+    return container
+
+
+def models_by_folder(model: nn.Module) -> dict[str, nn.Module]:
+    """Return the program's models by the folders that they are saved in; a single one has ""."""
+    model = unwrapped(model, None)
+    if not isinstance(model, _ModelDict | _ModelList):
+        return {"": model}
+    return {name: part for name, part in model._modules.items() if part is not None}
+
+
+def tensors_to_save(model: nn.Module) -> dict[str, Tensor]:
+    """Return the tensors to export: the models', and the trained parameters outside the models.
+
+    Their names lack the prefixes of wrappers such as `torch.compile`.
+    """
+    parts = models_by_folder(model)
+    if isinstance(model, WithOutside):
+        parts[OUTSIDE_MODEL] = model.get_submodule(OUTSIDE_MODEL)
+    return {
+        plain_name(f"{folder}.{name}".removeprefix(".")): tensor
+        for folder, part in parts.items()
+        for name, tensor in without_base(part, exported_tensors(part)).items()
+    }
+
+
+@contextmanager
+def thawed(optimizer: object) -> Iterator[None]:
+    """Within the block, set `requires_grad` on the parameters of each wholly frozen optimizer.
+
+    This applies only with several optimizers, as in a GAN, which freezes one network while it
+    trains the other.
+    """
+    trained = parameters_by_optimizer(optimizer)
+    with ExitStack() as restore:
+        for tensors in trained if len(trained) > 1 else ():
+            if not any(tensor.requires_grad for tensor in tensors):
+                for tensor in filter(Tensor.is_floating_point, tensors):
+                    restore.callback(setattr, tensor.requires_grad_(), "requires_grad", False)
+        yield
+
+
+def outside_parameters(
+    model: nn.Module,
+    optimizer: object,
+    master_weights: MasterWeights | None = None,
+    state: Iterable[object] = (),
+) -> list[Tensor]:
+    """Return the optimizers' trained parameters that are not in the model, in optimizer order.
+
+    Master weights, which are copies of the model's parameters, are left out.
+
+    Args:
+        state: the objects of `state=`; their parameters stay local to each rank, and are left out.
+    """
+    if is_engine(model):  # whose optimizer has only master weights
+        return []
+    inside = dict.fromkeys(named_parameters(model).values())
+    local = {p for held in state if isinstance(held, nn.Module) for p in held.parameters()}
+    trained = dict.fromkeys(p for tensors in parameters_by_optimizer(optimizer) for p in tensors)
+    others = [
+        p for p in trained if p.requires_grad and not (p in inside or p in local or p.is_meta)
+    ]
+    if not others:
+        return []
+    masters = master_weights().values() if master_weights else ()
+    found = apart_from(dict(enumerate(others)), [*inside, *masters])
+    # Tensors count as master weights if they match, one to one, all of the model's trained
+    # parameters that no optimizer has.
+    unclaimed = {n: p for n, p in enumerate(inside) if p.requires_grad and p not in trained}
+    copies = originals_of(found, unclaimed)
+    are_masters = sorted(copies.values()) == list(unclaimed)
+    return [p for n, p in found.items() if not (are_masters and n in copies)]
+
+
+def with_outside(model: nn.Module, outside: Sequence[Tensor], site: Site | None) -> nn.Module:
+    """Return the model wrapped together with the `outside` parameters; unchanged if none."""
+    return WithOutside(unwrapped(model, site), outside) if outside else model
+
+
+def apart_from(tensors: Mapping[K, Tensor], others: Iterable[Tensor]) -> dict[K, Tensor]:
+    """Return the entries of `tensors` that share no memory with any tensor in `others`."""
+    known = {f"other {index}": local_part(other) for index, other in enumerate(others)}
+    pairs = overlapping(known | {repr(key): local_part(value) for key, value in tensors.items()})
+    shared = {name for pair in pairs if known.keys() & pair for name in pair}
+    return {key: value for key, value in tensors.items() if repr(key) not in shared}
+
+
+def originals_of(copies: Mapping[K, Tensor], originals: Mapping[K, Tensor]) -> dict[K, K]:
+    """Map the key of each copy to the key of an original with the same values, in any dtype.
+
+    Only samples are compared. Copies without a match are left out.
+    """
+
+    def samples_of(tensors: Mapping[K, Tensor]) -> dict[K, Tensor]:
+        dense = {k: t for k, t in tensors.items() if not (t.is_meta or unusual_kind(t))}
+        return {key: sampled(t).cpu() for key, t in dense.items() if t.is_floating_point()}
+
+    candidates = samples_of(originals)
+    pairs = {}
+    for key, sample in samples_of(copies).items():
+        for candidate, values in candidates.items():
+            narrow, wide = sorted((sample, values), key=Tensor.element_size)
+            is_alike = copies[key].numel() == originals[candidate].numel()
+            if is_alike and torch.equal(narrow, wide.to(narrow.dtype)):
+                pairs[key] = candidate
+                candidates[candidate] = candidates.pop(candidate)  # equal originals match in turn
+                break
+    return pairs

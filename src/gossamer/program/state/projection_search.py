@@ -1,0 +1,309 @@
+"""Finds and repeats the clamp, renormalisation or pruning of a loop that gives no `project=`.
+
+Such a loop enforces its bounds between `optimizer.step()` and `run.step`. So that part of it is
+recorded now and then (`projection_trace`), and rerun on the merged weights. So is the end of an
+optimizer's own `step` (`step_trace`), and what either does to master weights.
+
+A recorded change counts as a *projection* only while it leaves the site's own weights as they are
+(`projection_checks`). That also rules out masks or bounds that are out of date.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from threading import get_ident
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from gossamer.printing import tensors_named
+from gossamer.program.ranks.site import Site, local_part, notify_of_site
+from gossamer.program.state.parameters import UserParameters
+from gossamer.program.state.projection_checks import is_at_rest
+from gossamer.program.state.projection_trace import Projection, Recorder
+from gossamer.program.state.projections import Projections
+from gossamer.program.state.step_trace import StepRecorder, has_own_step
+
+# Older releases of PyTorch recompile a function in each call under a mode, and then give it up.
+_COMPILES_UNDER_MODES = hasattr(TorchDispatchMode, "ignore_compile_internals")
+_FIRST_STEPS = 2  # which are all recorded
+_SEARCH_EVERY_STEPS = 31  # a prime, so that a loop with several kinds of steps shows each
+_LAST_STEPS = 16  # in which the step before each merge is recorded
+
+
+class ProjectionSearch(Projections):
+    """The projections that a site's loop is seen to make.
+
+    Args:
+        ends_turn: returns whether the weights may be merged after the step under way.
+    """
+
+    def __init__(self, values: UserParameters, site: Site, ends_turn: Callable[[], bool]) -> None:
+        super().__init__(values)
+        self._site = site
+        self._ends_turn = ends_turn
+        self._weights: Mapping[int, Tensor] = {}
+        self._masters: Mapping[int, Tensor] = {}
+        self._hooks: list[Any] = []
+        self._thread = get_ident()
+        self._stepping: list[object] = []  # the optimizers in their steps, as one may wrap another
+        self._recorders: list[Recorder] = []  # of the weights, and perhaps of their masters
+        self._uncompiled = ExitStack()  # during a recording; see `_COMPILES_UNDER_MODES`
+        self._step_has_bounds = False  # an optimizer's own step has made a projection
+        self._step = 1  # the one under way, of this process's steps
+        self._searches = True  # this step is recorded in any case
+        self._is_near_end = False
+        self._needs_check = False
+        self._has_held = False  # some projection has passed a check
+        self._recorded: list[Projection] = []
+        self._recorded_at: dict[int, int] = {}  # the step, by slot
+        self._hidden: set[int] = set()  # slots with a change that cannot be repeated
+        self._ever_hidden: set[int] = set()  # at any rank
+        self._warned_of: set[int] = set()
+        self._merged: set[int] = set()
+
+    def begin(self) -> None:
+        """Hook into all optimizers' steps."""
+        self._thread = get_ident()
+        self._weights = self._values.tensors()
+        self._hooks.append(register_optimizer_step_pre_hook(self._before_step))
+        self._hooks.append(register_optimizer_step_post_hook(self._after_step))
+
+    def at_end(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+        self.stop_recording()
+
+    def close(self) -> None:
+        """Remove the hooks, and release the master weights."""
+        self.at_end()
+        self._recorded = []
+        self._masters = {}
+
+    @property
+    def _known(self) -> list[Projection]:
+        return [projection for projection in self._recorded if projection.is_checked]
+
+    @property
+    def slots(self) -> set[int]:
+        return _slots_of(self._known)
+
+    @property
+    def unrecorded_slots(self) -> set[int]:
+        return self._ever_hidden
+
+    # ------------------------------------------------------------------------------------ recording
+
+    def _is_in_loop(self) -> bool:
+        return not torch.compiler.is_compiling() and get_ident() == self._thread
+
+    def _before_step(self, optimizer: Any, args: Any, named: Any) -> tuple[Any, Any] | None:
+        if not self._is_in_loop():
+            return None
+        self.stop_recording()
+        self._stepping.append(optimizer)
+        self._precede_hooks(optimizer)
+        if not self._is_step_due():
+            return None
+        closure = named.get("closure")
+        if callable(closure):
+            return args, named | {"closure": partial(self._call_unrecorded, closure)}
+        if len(args) == 2 and callable(args[1]):
+            return (args[0], partial(self._call_unrecorded, args[1])), named
+        self._record(StepRecorder)
+        return None
+
+    def _precede_hooks(self, optimizer: Any) -> None:
+        """Have `_before_hooks` called before an optimizer's own hooks, as one of them may clamp."""
+        hooks = optimizer._optimizer_step_post_hooks
+        if hooks and self._before_hooks not in hooks.values():
+            self._hooks.append(optimizer.register_step_post_hook(self._before_hooks))
+            hooks.move_to_end(self._hooks[-1].id, last=False)
+
+    def _call_unrecorded(self, closure: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        """Call an optimizer's closure, which runs the model, and record the rest of the step."""
+        self.stop_recording()
+        loss = closure(*args, **named)
+        self.stop_recording()
+        self._record(StepRecorder)
+        return loss
+
+    def _before_hooks(self, *_: object) -> None:
+        if self._is_in_loop() and len(self._stepping) == 1:
+            self._record_if_due()
+
+    def _after_step(self, *_: object) -> None:
+        if not self._is_in_loop():
+            return
+        del self._stepping[-1:]
+        if not self._stepping:
+            self._record_if_due()
+        elif self._is_step_due():
+            self.stop_recording()
+            self._record(StepRecorder)
+
+    def _is_step_due(self) -> bool:
+        """Return whether to record the innermost step under way, which slows it down much."""
+        is_due = self._step <= _FIRST_STEPS or (self._step_has_bounds and self._searches)
+        return is_due and has_own_step(self._stepping[-1])
+
+    def _is_recording_step(self) -> bool:
+        return bool(self._recorders) and isinstance(self._recorders[0], StepRecorder)
+
+    def _record_if_due(self) -> None:
+        """Begin to record what follows an optimizer's step, if this step of the loop is due."""
+        if self._is_recording_step():
+            self.stop_recording()
+        expects_changes = self._has_held or self._is_near_end or bool(self._recorded)
+        is_due = self._searches or (expects_changes and self._ends_turn())
+        if is_due and not self._recorders:
+            self._record(Recorder)
+
+    def _record(self, kind: type[Recorder]) -> None:
+        self._recorders = [kind(self._weights)]
+        if self._masters:
+            self._recorders.append(kind(self._masters))
+        for recorder in self._recorders:
+            recorder.start()
+        if not _COMPILES_UNDER_MODES:
+            _outside_compiler(self._suspend_compiler)
+
+    def _suspend_compiler(self) -> None:
+        self._uncompiled.enter_context(torch.compiler.set_stance("force_eager"))
+
+    def stop_recording(self) -> None:
+        """End a recording that is under way, and keep the changes that it has seen."""
+        if not self._recorders:
+            return
+        is_of_step = self._is_recording_step()
+        traces = [recorder.stop() for recorder in self._recorders]
+        self._recorders = []
+        if not _COMPILES_UNDER_MODES:
+            _outside_compiler(self._uncompiled.close)
+        found = []
+        for trace in traces:
+            self._hidden.update(trace.hidden)
+            for projection in trace.projections:
+                projection.is_of_masters = trace is not traces[0]
+            found += [projection for projection in trace.projections if not projection.is_random]
+        if is_of_step and found:
+            self._step_has_bounds = True
+        slots = _slots_of(found)
+        self._recorded = [old for old in self._recorded if slots.isdisjoint(old.results)]
+        self._recorded_at |= dict.fromkeys(slots, self._step)
+        self._recorded += found
+
+    def after_step(self, run_step: int, steps_left: float) -> None:
+        """End a step's recording, if it has one, and plan the next."""
+        self.stop_recording()
+        self._thread = get_ident()
+        self._stepping = []  # also after a step that has raised an error
+        if self._searches or self._has_held or self._is_near_end:  # the same on all ranks
+            self._needs_check = True
+        self._is_near_end = steps_left < _LAST_STEPS
+        self._step += 1
+        self._searches = self._step <= _FIRST_STEPS or self._step % _SEARCH_EVERY_STEPS == 0
+        if self._searches:
+            self._masters = self._master_weights()
+
+    def _master_weights(self) -> dict[int, Tensor]:
+        """Return the master weights that have the shapes of their parameters, by slot."""
+        masters = self._values.master_tensors()
+        shapes = self._values.shapes
+        return {slot: master for slot, master in masters.items() if master.shape == shapes[slot]}
+
+    # ------------------------------------------------------------------------------------- checking
+
+    def before_merge(self) -> None:
+        """Drop the recordings that would change the site's own weights.
+
+        This waits for the device, but only if the loop changes its weights itself.
+        """
+        if not self._needs_check:
+            return
+        self._needs_check = False
+        if not self._site.sum([len(self._recorded) + len(self._hidden)])[0]:
+            return
+        hidden = self._ranks_with(self._hidden)
+        recorded = self._ranks_with(_slots_of(self._recorded))
+        # A rerun may have collectives, so all ranks must make it, in the same order.
+        failed = {slot for slot, num_ranks in recorded.items() if num_ranks < self._site.size}
+        self._recorded.sort(key=lambda projection: min(projection.results))
+        common = [own for own in self._recorded if failed.isdisjoint(own.results)]
+        moving = _slots_of([own for own in common if not self._holds(own)])
+        failed.update(self._ranks_with(moving))
+        self._recorded = [own for own in common if failed.isdisjoint(own.results)]
+        for projection in self._recorded:
+            projection.is_checked = True
+        if self._recorded:
+            self._has_held = True
+        # An older recording may only be out of date.
+        current = {slot for slot in failed if self._recorded_at.get(slot) == self._step - 1}
+        self._warn_of({*hidden, *current})
+        self._ever_hidden.update(hidden)
+        self._hidden.clear()
+
+    def _holds(self, projection: Projection) -> bool:
+        weights = self._masters if projection.is_of_masters else self._values.tensors()
+        return is_at_rest(projection, weights)
+
+    def _ranks_with(self, slots: Iterable[int]) -> dict[int, int]:
+        """Return, for each slot that some rank names, the number of those ranks."""
+        own = set(slots)
+        counts = self._site.sum([slot in own for slot in range(len(self._values.shapes))])
+        return {slot: round(count) for slot, count in enumerate(counts) if count}
+
+    def _warn_of(self, slots: set[int]) -> None:
+        if new := slots - self._warned_of:
+            self._warned_of |= new
+            names = tensors_named(self._names_of(new))
+            notify_of_site(
+                self._site,
+                "bound_not_kept",
+                f"the loop changes {names} after the optimizer's step, in a way that cannot be "
+                f"repeated after a merge. If that enforces a bound, such as a clamp, give "
+                f"`gm.join(project=function)`; if not, as with a weight decay, `project=False`",
+            )
+
+    # ----------------------------------------------------------------------------------- projecting
+
+    def after_merge(self, slots: Collection[int], *, trains_next: bool) -> None:
+        """Before a step, project the parameters that were written since the last one."""
+        if self._has_held:
+            self._merged.update(slots)
+        if self._merged and trains_next:
+            due = [own for own in self._known if not self._merged.isdisjoint(own.inputs)]
+            self._project([own for own in due if own.is_of_masters], self._masters)
+            self._project(due, self._values.tensors())
+            self._merged = set()
+
+    def project(self) -> None:
+        self._project(self._known, self._values.tensors())
+
+    def _project(self, projections: Sequence[Projection], weights: Mapping[int, Tensor]) -> None:
+        for projection in projections:
+            try:
+                results = projection(weights)
+            except (RuntimeError, IndexError):
+                self._warn_of(set(projection.results))
+                continue
+            for slot, values in results.items():
+                local_part(weights[slot]).copy_(values)
+
+
+def _outside_compiler(work: Callable[[], None]) -> None:
+    """Call `work` with the compiler off, as its stance cannot change within a compiled function."""
+    disable: Any = torch.compiler.disable
+    disable(work)()
+
+
+def _slots_of(projections: Iterable[Projection]) -> set[int]:
+    return {slot for projection in projections for slot in projection.results}

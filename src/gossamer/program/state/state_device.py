@@ -1,0 +1,96 @@
+"""Chooses between accelerator and host memory for the flat vector and the method's state.
+
+On the model's device the state is faster, as only outgoing messages are copied to host memory. But
+a program's activations are not known before it trains, and may fill the device. So by default the
+state goes there only if it takes a small fraction of the free memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import get_args
+
+import torch
+from torch import Tensor
+
+from gossamer.errors import ConfigError
+from gossamer.membership.settings import StateOn
+from gossamer.methods.base import Method
+from gossamer.program.ranks.site import Site, local_part
+from gossamer.runtime.memory import free_bytes
+from gossamer.utils.units import format_bytes
+
+STATE_VECTORS = 5  # the flat vector, anchor, momentum, scratch, and payloads
+TRAINING_VECTORS = 3  # that training has yet to allocate: a gradient and two moments
+ROOM_SHARE = 0.1  # of the remaining free memory; the rest is left for activations
+
+_HOST = torch.device("cpu")
+
+
+def checked_state_on(state_on: StateOn, method: Method) -> StateOn:
+    """Validate the `state_on` setting, and turn "auto" into "host" for a user-defined method.
+
+    Such a method may create tensors on the CPU. Raises `ConfigError` for an unknown value.
+    """
+    if state_on not in get_args(StateOn):
+        raise ConfigError(f'state_on: got {state_on!r}; allowed: "auto", "device", "host"')
+    return "host" if state_on == "auto" and not method.is_built_in else state_on
+
+
+def choose_state_device(
+    state_on: StateOn, parameters: Sequence[Tensor], vector_bytes: int, site: Site
+) -> tuple[torch.device, str | None]:
+    """Choose the model's device or host memory for the outer state, alike on all ranks of a site.
+
+    The outer state is the flat parameter vector, and the method's vectors of the same size.
+    Returns the device, and the reason for the user, which is None for a model on the CPU.
+
+    Args:
+        parameters: the model's trained parameters.
+        vector_bytes: the size of this rank's part of the flat vector.
+
+    Raises `ConfigError` if `state_on` is "device", and a rank's parameters are on several devices.
+    """
+    parts = [local_part(parameter) for parameter in parameters]
+    devices = list(dict.fromkeys(part.device for part in parts))
+    device = devices[0] if len(devices) == 1 else _HOST
+    obstacle = None
+    if len(devices) > 1:
+        obstacle = f"the model is on several devices ({', '.join(map(str, devices))})"
+    elif device.type in ("cpu", "meta"):
+        obstacle = "the model is on the CPU"
+    elif state_on == "host":
+        obstacle = 'state_on is "host", or the method is one of your own'
+    elif state_on == "auto":
+        training_bytes = TRAINING_VECTORS * sum(part.nbytes for part in parts)
+        obstacle = _lack_of_room(device, STATE_VECTORS * vector_bytes, training_bytes)
+    num_obstacles, num_spread = site.sum([obstacle is not None, len(devices) > 1])
+    if state_on == "device" and num_spread:
+        raise ConfigError(
+            'state_on: "device" needs all trained parameters of a process on one device, and they '
+            "are on several; leave `state_on=` out"
+        )
+    if all(device.type in ("cpu", "meta") for device in devices):
+        return _HOST, None
+    state = f"the outer state (about {format_bytes(STATE_VECTORS * vector_bytes)})"
+    if num_obstacles:
+        why = obstacle or "another process of the site has no room for its part on a device"
+        return _HOST, f"{state} is in host memory: {why}"
+    return device, (
+        f"{state} is on {device}, so that only payloads are copied to the host; "
+        f'`state_on="host"` (`gm.join`, [cluster]) leaves that memory to training'
+    )
+
+
+def _lack_of_room(device: torch.device, state_bytes: int, training_bytes: int) -> str | None:
+    """Return a reason why `state_bytes` may not fit on a device; None if there is ample room."""
+    free = free_bytes(device)[device.type]
+    if free is None:
+        return f"the free memory of {device} is not known"
+    room = max(0, free - training_bytes)
+    if state_bytes <= ROOM_SHARE * room:
+        return None
+    return (
+        f"it would take more than {ROOM_SHARE:.0%} of the {format_bytes(room)} that {device} has "
+        f'left for activations; `state_on="device"` (`gm.join`, [cluster]) is faster if it fits'
+    )

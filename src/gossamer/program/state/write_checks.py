@@ -1,0 +1,212 @@
+"""Detects two ways in which writing merged weights to a running model goes wrong.
+
+An optimizer with its own master weights may undo the write in its next step, and a write may keep
+moving parameters that the user has frozen. `AverageChecks` is for methods that write to the flat
+vector while the loop waits. In turns, waiting for the device would stall training, so `WriteChecks`
+samples the weights asynchronously, and compares them at the end of the round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from heapq import nlargest
+
+import torch
+from torch import Tensor
+
+from gossamer.program.ranks.site import (
+    Section,
+    Site,
+    elements_of,
+    local_part,
+    notify_of_site,
+    within_share,
+)
+from gossamer.program.state.kept_state import FrozenCheck
+from gossamer.program.state.master_weights import OverwriteCheck
+from gossamer.program.state.observer import WeightObserver
+from gossamer.program.state.parameters import SAMPLED, ParameterPart, UserParameters, sampled
+
+_TENSORS = 4  # tensors in a sample
+_SAMPLES = 4  # samples in a trial: before and after a write, and after each of the next two steps
+_TRIALS = 2  # trials in a round
+
+
+def _largest(parts: Iterable[ParameterPart]) -> list[ParameterPart]:
+    return nlargest(_TENSORS, parts, key=lambda part: part.numel)
+
+
+def _warn_of_moves(values: UserParameters, site: Site, frozen: int) -> None:
+    notify_of_site(
+        site,
+        "frozen_parameter_moves",
+        f"parameter {values.layout.names[frozen]!r} is frozen, and the method still moves it, "
+        f"through other workers' updates, outer momentum or compression. Freeze it on all "
+        f"workers at the same step, with diloco or local_sgd, or before `gm.join`",
+    )
+
+
+class AverageChecks(WeightObserver):
+    """Samples a rank's weights around writes to the flat vector, and judges them at once.
+
+    Attributes:
+        is_overwritten: a step of the current turn has undone a write.
+    """
+
+    def __init__(self, values: UserParameters, site: Site) -> None:
+        self._values = values
+        self._site = site
+        self._overwrites = OverwriteCheck()
+        self._moves = FrozenCheck()
+        self._watched: set[int] | None = None  # slots that the overwrite check samples; None: all
+        self.is_overwritten = False
+
+    def after_step(self, run_step: int, steps_left: float) -> None:
+        if self._overwrites.awaits_steps and self._overwrites.stepped(self._sample()):
+            self.is_overwritten = True
+
+    def before_merge(self) -> None:
+        self._moves.trained(self._values.sample(self._values.frozen()))
+
+    def after_merge(self, slots: Collection[int], *, trains_next: bool) -> None:
+        self.is_overwritten = False
+        frozen = self._values.frozen()
+        if frozen and self._moves.exchanged(self._values.sample(frozen)):
+            _warn_of_moves(self._values, self._site, frozen[0])
+        if self._overwrites.awaits_average:
+            self._overwrites.agreed(self._sample())
+
+    def before_write(self, slots: set[int], *, after_each_step: bool) -> None:
+        """Sample these parameters, to detect later if the optimizer overwrites their average.
+
+        Does nothing if that check has already passed, or is under way for other parameters.
+        """
+        check = self._overwrites
+        is_of_others = self._watched is not None and self._watched.isdisjoint(slots)
+        is_busy_with_others = check.awaits_steps and is_of_others
+        if check.is_over or is_busy_with_others:
+            return
+        if after_each_step and not check.awaits_steps:
+            return  # the next turn would begin it again before its second step
+        # A few values may return to their old ones by chance.
+        num_values = sum(self._values.layout.slots[index].numel for index in slots)
+        is_enough = num_values >= SAMPLED * self._site.size
+        self._watched = slots if is_enough else None
+        check.before(self._sample())
+
+    def _sample(self) -> Tensor:
+        return self._values.sample(self._watched)
+
+
+class WriteChecks(WeightObserver):
+    """Samples a rank's weights around merged updates, to find undone or unwanted writes.
+
+    A *trial* samples them before and after a write, and after the next two steps. `OverwriteCheck`
+    judges the trials, and `FrozenCheck` judges samples of the frozen parameters.
+
+    Args:
+        to_host: starts a copy to the CPU, which must be complete by the time of `judge`.
+    """
+
+    def __init__(
+        self, values: UserParameters, site: Site, to_host: Callable[[Tensor], Tensor]
+    ) -> None:
+        self._values = values
+        self._site = site
+        self._to_host = to_host
+        self._enough = SAMPLED * site.size  # fewer values may return to their old ones by chance
+        self._largest = _largest(values.parts_in([slice(0, values.layout.numel)]))
+        self._overwrites = OverwriteCheck()
+        self._moves = FrozenCheck()
+        self._frozen: list[int] = []  # the slots that were frozen at the end of the last round
+        self._trial: list[Tensor] = []  # the samples of an open trial
+        self._trials: list[list[Tensor]] = []
+        self._watched: dict[ParameterPart, Tensor] = {}
+        self._of_frozen: list[Tensor] = []  # before and after each write
+
+    def before_write(self, parts: Collection[ParameterPart]) -> None:
+        """Sample the weights before `parts` are written, to see later if a step undoes the write.
+
+        No new trial begins while one on other parts is open, or when the round has had enough.
+        """
+        if any(part.slot in self._frozen[:_TENSORS] for part in parts):
+            self._sample_frozen()
+        is_of_others = self._trial and self._watched.keys().isdisjoint(parts)
+        is_over = self._overwrites.is_over or len(self._trials) >= _TRIALS
+        if is_over or is_of_others:
+            return
+        chosen = _largest(parts)
+        tensors = self._values.tensors()
+        if sum(part.numel for part in chosen) < self._enough:
+            chosen += self._largest
+        self._watched = {part: tensors[part.slot] for part in chosen}
+        self._trial = [self._sample(map(self._weights_of, self._watched))]
+
+    def after_merge(self, slots: Collection[int], *, trains_next: bool) -> None:
+        if len(self._of_frozen) % 2:  # `before_write` has sampled them
+            self._sample_frozen()
+        if len(self._trial) == 1:
+            self._extend_trial()
+
+    def after_step(self, run_step: int, steps_left: float) -> None:
+        if self._trial:
+            self._extend_trial()
+
+    def cancel_trial(self) -> None:
+        """Drop the open trial, as something other than a step may change the weights next."""
+        self._trial = []
+
+    def judge(self) -> bool:
+        """Warn if writes move frozen parameters, and return whether a step has undone a write."""
+        if self._moves_frozen():
+            _warn_of_moves(self._values, self._site, self._frozen[0])
+        self._frozen = self._values.frozen()
+        return self._is_overwritten()
+
+    def _extend_trial(self) -> None:
+        self._trial.append(self._sample(map(self._weights_of, self._watched)))
+        if len(self._trial) == _SAMPLES:
+            self._trials.append(self._trial)
+            self._trial = []
+
+    def _is_overwritten(self) -> bool:
+        """Return whether samples since the last call show an optimizer step undoing a merge."""
+        trials, self._trials = self._trials, []
+        for before, agreed, *stepped in trials:
+            self._overwrites.before(before)
+            self._overwrites.agreed(agreed)
+            if any(map(self._overwrites.stepped, stepped)):
+                return True
+        return False
+
+    def _moves_frozen(self) -> bool:
+        """Return True, only once, if merged updates keep changing frozen parameters."""
+        samples, self._of_frozen = self._of_frozen, []
+        # A change between any two writes means that the loop trains them at times, as in a GAN.
+        if not samples or not all(map(torch.equal, samples[1::2], samples[2::2])):
+            return False
+        self._moves.trained(samples[0])
+        return self._moves.exchanged(samples[-1])
+
+    def _sample_frozen(self) -> None:
+        tensors = self._values.tensors()
+        self._of_frozen.append(self._sample(tensors[slot] for slot in self._frozen[:_TENSORS]))
+
+    def _weights_of(self, part: ParameterPart) -> Tensor:
+        """Return only the elements of a parameter that lie in `part`, on this rank.
+
+        The rest of a split tensor is not written, and would hide the write in a sample.
+        """
+        tensor = self._watched[part]
+        extent = part.extent
+        if not isinstance(extent, Section):
+            return tensor
+        local = local_part(tensor).reshape(-1)
+        is_sharded = local.numel() < tensor.numel()
+        elements = within_share(self._site, extent) if is_sharded else elements_of(extent)
+        return local[elements]
+
+    def _sample(self, tensors: Iterable[Tensor]) -> Tensor:
+        samples = [sampled(tensor) for tensor in tensors]
+        values = torch.cat([sample.to(samples[0].device) for sample in samples])
+        return self._to_host(values.to(self._values.flat.dtype))

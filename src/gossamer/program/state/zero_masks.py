@@ -1,0 +1,125 @@
+"""Keeps pruned weights at zero in the final model, by recording which weights are zero.
+
+This is for pruning that `projections` cannot repeat, as inside an optimizer or a compiled step.
+A merge moves such weights a little, and the loop's next step sets them to zero again. No step
+follows the last merge, so the run needs their masks (`gossamer.comm.held_zeros`). A site's last
+step is not known in advance, so the masks are renewed before each merge.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+from itertools import count
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossamer.program.ranks.partitioned import Partitioned
+from gossamer.program.ranks.site import Site, local_part, whole_of
+from gossamer.program.state.observer import WeightObserver
+from gossamer.utils.streams import mark_queued, queue_copy
+from gossamer.utils.tensors import as_one_call
+
+_SEARCH_EVERY_STEPS = 16
+_SAMPLE_VALUES = 4096
+
+
+class ZeroMasks(WeightObserver):
+    """Masks of the weights that are exactly zero after the latest step, as in a pruned model.
+
+    A parameter counts as pruned only if a sample has a zero that has had another value, or if the
+    loop changes it in a way that cannot be recorded. Otherwise its zeros may just be untrained, as
+    in an embedding, and hide what another site has learned.
+
+    Args:
+        weights: returns the parameters by slot.
+    """
+
+    def __init__(self, weights: Callable[[], Mapping[int, Tensor]]) -> None:
+        self._weights = weights
+        self._steps_to_search = 0
+        self._masks: dict[int, Tensor] = {}  # by slot
+        self._sparse_slots: list[int] = []
+        self._found: Tensor | None = None  # has-zeros flags by slot, being copied from the device
+        self._arrival: Any = None  # the device event that marks the end of that copy
+        self._is_pruned: dict[int, Tensor] = {}  # by slot of a mask; not read until the end
+        self._was_nonzero = {slot: _sample(weight) != 0 for slot, weight in weights().items()}
+        self._may_have_zeros = set(self._was_nonzero)  # slots
+
+    def after_step(self, run_step: int, steps_left: float) -> None:
+        self._steps_to_search -= 1
+        if steps_left <= _SEARCH_EVERY_STEPS:
+            self._steps_to_search = 0
+
+    @as_one_call
+    def before_merge(self) -> None:
+        """Record which elements of the parameters are zero now, without waiting for the device."""
+        weights = self._weights()
+        if self._steps_to_search <= 0 and self._found is None:
+            self._steps_to_search = _SEARCH_EVERY_STEPS
+            flags = [self._note_nonzeros(slot, weight).all() for slot, weight in weights.items()]
+            is_dense = torch.stack([flag.to(flags[0].device) for flag in flags])
+            self._found = queue_copy(~is_dense, torch.device("cpu"))
+            self._arrival = mark_queued(is_dense.device)
+        if self._found is not None and (self._arrival is None or self._arrival.query()):
+            self._sparse_slots, self._found = self._found.nonzero().view(-1).tolist(), None
+        self._masks.clear()
+        self._masks.update({slot: local_part(weights[slot]) == 0 for slot in self._sparse_slots})
+        self._is_pruned = {
+            slot: (_sample(mask) & self._was_nonzero[slot].to(mask.device)).any()
+            for slot, mask in self._masks.items()
+        }
+        self._may_have_zeros = set(self._masks)
+
+    @as_one_call
+    def after_merge(self, slots: Collection[int], *, trains_next: bool) -> None:
+        # Weights that were pruned before the run have other values only now.
+        if moved := self._may_have_zeros.intersection(slots):
+            weights = self._weights()
+            for slot in moved:
+                self._note_nonzeros(slot, weights[slot])
+
+    def _note_nonzeros(self, slot: int, weight: Tensor) -> Tensor:
+        """Record and return which values of a parameter's sample are not zero."""
+        is_nonzero = _sample(weight) != 0
+        self._was_nonzero[slot] = self._was_nonzero[slot].to(is_nonzero.device) | is_nonzero
+        return is_nonzero
+
+    def pruned(self, changed: Collection[int]) -> set[int]:
+        """Return the parameters that are pruned on this rank; see `collect`."""
+        return {slot for slot in self._masks if slot in changed or self._is_pruned[slot]}
+
+    def collect(self, site: Site, changed: Collection[int] = ()) -> dict[int, Tensor]:
+        """Gather uint8 masks of the zero weights on rank 0, by parameter index; a collective.
+
+        Args:
+            changed: the parameters that the loop changes in a way that cannot be recorded.
+        """
+        weights = self._weights()
+        masks = {}
+        pruned = self.pruned(changed)
+        for slot, ranks in enumerate(site.sum([slot in pruned for slot in weights])):
+            if ranks:
+                mask = _blank_mask(weights[slot])
+                local_part(mask).add_(self._masks.get(slot, 0))
+                masks[slot] = whole_of(site, mask)
+        return masks
+
+
+def _blank_mask(weight: Tensor) -> Tensor:
+    """Return a uint8 tensor of zeros with the shape and sharding of `weight`."""
+    if isinstance(weight, Partitioned):
+        return Partitioned(_blank_mask(weight.local), weight.shape, weight.ranges)
+    if hasattr(weight, "to_local"):
+        return torch.zeros_like(weight, dtype=torch.uint8)
+    return torch.zeros(weight.shape, dtype=torch.uint8, device=weight.device)
+
+
+def _sample(weight: Tensor) -> Tensor:
+    """Return a strided sample of this rank's shard of a parameter."""
+    values = local_part(weight).reshape(-1)
+    # A stride that shares a factor with the rows' length would miss whole columns.
+    strides = count(max(1, len(values) // _SAMPLE_VALUES))
+    return values[:: next(stride for stride in strides if math.gcd(stride, len(values)) == 1)]

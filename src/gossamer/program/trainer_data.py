@@ -1,0 +1,311 @@
+"""Divides the data of a framework's Trainer among the sites, and keeps its epochs in step.
+
+Where possible the Trainer's loader is replaced by one that reads the data order shared by all
+sites. Any other loader stays as it is, and is only reseeded.
+
+Without `shard=`, the sites compare samples of their data to find out whether they have the same
+dataset. Programs written for earlier releases, which shard their data by hand, rely on that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, cast
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from gossamer.errors import ConfigError
+from gossamer.membership.protocol import Declaration, Stage
+from gossamer.migrations.releases import is_before
+from gossamer.program.alone import AloneRun
+from gossamer.program.declaring import declare
+from gossamer.program.loaders.batch_division import BatchDivision
+from gossamer.program.loaders.comparison import sample_of, sample_of_loader
+from gossamer.program.loaders.equal_batches import batch_groups
+from gossamer.program.loaders.rank_parts import collate_differently
+from gossamer.program.loaders.streams import length_of
+from gossamer.program.loaders.user_loader import UserLoader
+from gossamer.program.loop import next_epoch
+from gossamer.program.ranks.site import notify_of_site
+from gossamer.program.run import Run
+from gossamer.program.site_run import SiteRun
+from gossamer.program.trainer_site import is_site
+
+
+class TrainerData:
+    """Fits a Trainer's data loader and epochs to the data order that all sites share.
+
+    Attributes:
+        epoch_steps: the Trainer's steps in an epoch; None if its loader is not in the shared order,
+            or has no length.
+        optimizer_steps: the Trainer's steps that make up one step of the run.
+        uncounted: the Trainer's steps since the run's last step.
+        epoch: the run's epoch that the Trainer is in.
+    """
+
+    def __init__(self, run: Run, shard: bool | None) -> None:
+        self._run = cast(SiteRun | AloneRun, run)
+        self._shard = shard
+        if shard is False:
+            self._run.inputs.declares_own_data = True
+        self._is_shared: bool | None = None  # the result of comparing the sites' data
+        self.epoch_steps: int | None = None
+        self.epoch: int | None = None
+        self.optimizer_steps = 1
+        self.uncounted = 0
+
+    def prepare(
+        self,
+        loader: Any,
+        accumulate: int = 1,
+        obstacle: str | None = None,
+        optimizer_steps: int = 1,
+        *,
+        by_epochs: bool | None = None,
+    ) -> Any:
+        """Return a loader of this rank's part of the data; None if the Trainer must keep `loader`.
+
+        Args:
+            obstacle: describes a setting of the Trainer that keeps the run from dividing the data.
+            optimizer_steps: the number of optimizer steps that reuse the same `accumulate` batches,
+                and count as one step of the run.
+            by_epochs: whether epochs give the Trainer's length. If it is given, the run may lower
+                the accumulation, and the Trainer must adopt the returned loader's `accumulate`.
+        """
+        run = self._run
+        if run.inputs.loader is None:  # otherwise the program has prepared it
+            if not is_site(run):
+                return None
+            if run.given.state.has_position_of(loader):
+                obstacle = "`state=` has the data's position"
+            elif any(hasattr(sampler, "repeat_count") for sampler in samplers_of(loader)):
+                obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
+            try:
+                user_loader = UserLoader(loader)
+                is_unsupported = user_loader.is_plain and (
+                    run.sites.began_before("0.7.0") or not _reads_one_loader(loader)
+                )
+            except ConfigError:
+                is_unsupported = True
+            if is_unsupported:
+                obstacle = obstacle or f"a {type(loader).__name__} is no single, plain DataLoader"
+            if obstacle:
+                run.inputs.unprepared = loader
+                run.inputs.implies_size = self._shard is False
+                self.warn_of_own_order(obstacle)
+                return None
+            is_declared = self._shard is not None or run.sites.has_data_weights
+            shard = self._shard if is_declared else self._has_shared(user_loader)
+            accumulate = self._lowered(accumulate, by_epochs, is_shared=shard is not False)
+            run.prepare(loader, shard=shard)
+            run.inputs.implies_size &= (
+                is_declared  # data that merely differ may be one dataset's shards
+            )
+        else:
+            accumulate = self._lowered(accumulate, by_epochs, is_shared=True)
+        prepared = run.inputs.loader
+        assert prepared is not None
+        prepared.accumulate = accumulate
+        self.optimizer_steps = optimizer_steps
+        prepared.optimizer_steps = optimizer_steps
+        steps = prepared.batching().epoch_steps * optimizer_steps
+        self.epoch_steps = None if length_of(prepared) is None else steps
+        return prepared
+
+    def _has_shared(self, user_loader: UserLoader) -> bool:
+        """Return whether all sites have this dataset; they compare it once."""
+        if self._is_shared is None:
+            assert is_site(self._run)
+            self._is_shared = is_shared(self._run, user_loader)
+        return self._is_shared
+
+    def _lowered(self, accumulate: int, by_epochs: bool | None, *, is_shared: bool) -> int:
+        """Return the site's accumulation, unless the Trainer cannot change its own, or has."""
+        asked = self.division.accumulation
+        is_lowered = asked is not None and asked.site == accumulate
+        if by_epochs is None or is_lowered:
+            return accumulate
+        return self._run.accumulation(accumulate, by_epochs=by_epochs and is_shared)
+
+    @property
+    def division(self) -> BatchDivision:
+        """The sizes of the program's batch that this site lowers."""
+        return self._run.sites.division
+
+    def divides_batch(self, loader: Any, *, by_epochs: bool) -> bool:
+        """Return whether a Trainer that lowers its own sizes should, before it calls `prepare`."""
+        if self.is_per_site or self._shard is False:
+            return self.division.divides(has_divided_epochs=False)
+        has_shared = self._shard or self._has_shared(UserLoader(loader))
+        return self.division.divides(has_divided_epochs=by_epochs and has_shared)
+
+    def keep_equal_batches(self, loader: Any) -> None:
+        """Make `prepare` give equal batches to ranks that get equal ones from `loader` itself.
+
+        `loader` is what the Trainer would iterate. All ranks must call this.
+        """
+        run = self._run
+        if not is_site(run) or run.inputs.loader is not None or run.sites.data_rank()[1] == 1:
+            return
+        try:
+            user = UserLoader(loader)
+        except ConfigError:  # `prepare` leaves it as it is
+            return
+        if user.is_plain or run.sites.began_before("0.7.0"):
+            return
+        _group_ranks(run, user)
+
+    def divide_over_ranks(self) -> None:
+        """Make `prepare` shard the loader over the ranks without comparing the ranks' data.
+
+        The Trainer would do the same with its `DistributedSampler`.
+        """
+        self._run.inputs.compares_ranks = False
+
+    @property
+    def began_before_0_7(self) -> bool:
+        """The former name of `TrainerRun.began_before("0.7.0")`."""
+        return is_before(self._run.sites.began_with(), "0.7.0")
+
+    def warn_of_own_order(self, obstacle: str) -> None:
+        """Warn that the run cannot divide the Trainer's data among the sites, due to `obstacle`."""
+        if is_site(self._run) and self._run.num_workers > 1:
+            notify_of_site(
+                self._run.site,
+                "order_not_guaranteed",
+                f"{obstacle}, so the run does not divide the data: each site reads all that it is "
+                f"given, and examples may be skipped and repeated when a site is lost",
+            )
+
+    @property
+    def is_ordered(self) -> bool:
+        """True if the Trainer's loader is prepared, and so follows the run's data order."""
+        return self._run.inputs.loader is not None
+
+    @property
+    def is_per_site(self) -> bool:
+        """Return whether the user has said that each site has data of its own."""
+        return self._run.sites.has_data_weights or self._run.inputs.implies_size
+
+    @property
+    def has_epoch_ended(self) -> bool:
+        """True if the run's next step no longer belongs to the Trainer's current epoch."""
+        return self.is_ordered and next_epoch(self._run) != self.epoch
+
+    @property
+    def steps_in_epoch(self) -> int:
+        """The Trainer's completed steps in the current epoch; without epochs, the run's steps."""
+        if self.epoch_steps is None or self.epoch is None:
+            return self._run.steps_completed
+        left = max(0, self._epoch_end - self._run.steps_completed) * self.optimizer_steps
+        return max(0, self.epoch_steps - left)
+
+    def begin_epoch(self) -> None:
+        """Set `epoch` to that of the run's next step, and prepare schedulers and RNGs for it."""
+        self.epoch = next_epoch(self._run)
+        queue = None if self.epoch is None else self._run.step_queue()
+        if self.epoch is not None and queue is not None:
+            self._epoch_end = queue.settings.division.end_of(self.epoch)
+            self._run.begin_pass(self.epoch)
+
+    def is_last_step(self) -> bool:
+        """Return True if the training step under way is the last of the current epoch."""
+        queue = self._run.step_queue()
+        if queue is not None:
+            queue.top_up(0)
+            after = queue.peek(1)
+            if after is not None:
+                return after.epoch != self.epoch
+        return self.steps_in_epoch + 1 == self.epoch_steps
+
+
+def _reads_one_loader(given: object) -> bool:
+    """Return True if an iterable wraps exactly one `DataLoader`, as a batch dispatcher does."""
+    loaders = [
+        part for part in getattr(given, "__dict__", {}).values() if isinstance(part, DataLoader)
+    ]
+    return len(loaders) == 1 and not isinstance(given, Iterator)
+
+
+def _group_ranks(run: SiteRun, loader: UserLoader) -> None:
+    """Let `prepare` give equal batches to the ranks that get equal ones from a loader."""
+    sites = run.sites
+    groups = batch_groups(loader, sites.of_all_ranks)
+    if len(set(groups)) >= sites.data_rank()[1]:
+        return
+    # Ranks that each collate their part of the same examples are left to `rank_parts`.
+    if not collate_differently(loader, sites.rank, sites.of_all_ranks):
+        run.inputs.batch_groups = groups
+
+
+def is_shared(run: SiteRun, user: UserLoader) -> bool:
+    """Compare data samples with the other sites, and return True if all have the same dataset.
+
+    This waits for the other sites, and warns if the result is False.
+    """
+    if run.num_workers == 1:
+        return True
+    if user.is_plain:
+        sample = sample_of(lambda: user.given)
+    else:
+        sample = sample_of_loader(user)
+    declaration = Declaration(worker=run.worker, stage=Stage.DATASET, sample=sample)
+    agreement = declare(declaration, run.options, run.site).agreement
+    is_same = agreement.has_one_dataset
+    if agreement.sites:
+        is_same = agreement.sites[0].is_shared
+    cause = "the sites' training data differs"
+    if is_same is None:  # programs up to 0.4.0 have shards and --rounds
+        is_same = not run.sites.has_given_rounds
+        cause = "no other site is there to compare data with"
+    if not is_same:
+        notify_of_site(
+            run.site,
+            "own_data",
+            f"{cause}, so each site trains on all of its own in every epoch. If it is meant to be "
+            f"one dataset, sort lists of files, seed each split and shuffle, and give the callback "
+            f"`shard=True`: after an unseeded `train_test_split`, sites train on each other's test "
+            f"rows, and the held-out loss is too low. If each has its own, give it `shard=False`",
+        )
+    return is_same
+
+
+def samplers_of(loader: Any) -> list[Any]:
+    """Return a loader's chain of nested batch samplers and samplers, outermost first."""
+    for name in ("batch_sampler", "sampler"):
+        inner = getattr(loader, name, None)
+        if inner is not None:
+            return [inner, *samplers_of(inner)]
+    return []
+
+
+def shuffle_anew(run: Run, loader: Any, step: int) -> None:
+    """Reseed PyTorch and the samplers of a loader that the run does not divide among sites.
+
+    The seeds depend on the worker index and on the starting `step`, so that sites shuffle
+    differently, and a resumed worker does not repeat its order. Nothing changes if `state=` saves
+    the loader's position.
+    """
+    if not is_site(run) or run.given.state.has_position_of(loader):
+        return
+    shift = step + (run.worker << 20)
+    if shift:
+        torch.manual_seed((torch.initial_seed() + shift) % (1 << 63))
+    for sampler in samplers_of(loader) if shift else ():
+        generator = getattr(sampler, "generator", None)
+        if hasattr(sampler, "initial_seed"):  # of Accelerate, which adds the epoch to it
+            sampler.initial_seed += shift
+        elif isinstance(generator, torch.Generator):
+            generator.manual_seed((generator.initial_seed() + shift) % (1 << 63))
+        elif isinstance(getattr(sampler, "seed", None), int):
+            sites_share_permutation = getattr(sampler, "num_replicas", 1) > run.site.size
+            sampler.seed += step if sites_share_permutation else shift
+    if step and isinstance(getattr(loader, "dataset", None), IterableDataset):
+        notify_of_site(
+            run.site,
+            "data_begins_anew",
+            f"this worker resumes at step {step}, and its stream of data begins anew: "
+            f"if it has trained before, it does so on the same data again. Keep its position "
+            f'with `gm.join(..., state={{"data": stream}})`',
+        )

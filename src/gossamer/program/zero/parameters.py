@@ -1,0 +1,201 @@
+"""Lets a method read and update the weights of a DeepSpeed engine, which keeps fp32 master copies.
+
+An update to the model alone would be lost at the next step. So values are copied between the
+method's flat vector and the partitioned master weights, and the model gets them rounded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossamer.membership.settings import StateOn
+from gossamer.program.ranks.partitioned import Partitioned
+from gossamer.program.ranks.site import Section, Shapes, Site, elements_of, local_part
+from gossamer.program.state.parameters import Slots, UserParameters, unwrapped
+from gossamer.program.zero.outline import Outline, is_partitioned
+from gossamer.program.zero.partitions import Partition
+from gossamer.training.layout import plain_name
+from gossamer.utils.heartbeat import beat
+from gossamer.utils.streams import queue_copy
+from gossamer.utils.tensors import as_one_call
+
+_BATCH_VALUES = 1 << 25  # that the ranks exchange between two heartbeats
+
+
+class ZeroParameters(UserParameters):
+    """Copies a DeepSpeed engine's master weights from and to the method's flat vector.
+
+    After each write, the model's weights are set to the master weights, rounded to their dtype.
+    """
+
+    _makes_views = False  # the weights are views of DeepSpeed's vectors
+
+    def __init__(
+        self, engine: Any, partitions: Mapping[str, Partition], site: Site, state_on: StateOn
+    ) -> None:
+        module = unwrapped(engine, site)
+        self._wrapper, self._outline = engine.optimizer, Outline(module, site)
+        self._is_partitioned = is_partitioned(module)
+        self._flats = [*dict.fromkeys(partition.flat for partition in partitions.values())]
+        super().__init__(self._outline.updated(), None, site, state_on)
+        self.engine = engine
+        self.runnable = module
+        named: dict[str, Any] = {plain_name(n): weight for n, weight in module.named_parameters()}
+        self._partitions = {
+            slot: partitions[name]
+            for slot, name in enumerate(self.layout.names)
+            if name in partitions and not _holds(partitions[name].flat, named[name])
+        }
+        self._parts = [named[name].ds_tensor for name in self.layout.names if self._is_partitioned]
+        self._addresses: list[int] = []
+        self._master_views: dict[int, Tensor] = {}
+
+    def _stepped(self) -> list[Tensor]:
+        return self._flats  # on the host, with offload
+
+    def _follow_moves(self) -> None:
+        """Rebuild the weights' views if DeepSpeed has moved them, as `offload_states` does."""
+        addresses = [tensor.data_ptr() for tensor in (*self._flats, *self._parts)]
+        if addresses != self._addresses:
+            self._addresses = addresses
+            self._master_views = {
+                slot: partition.view() for slot, partition in self._partitions.items()
+            }
+            self._look_up()
+
+    def _look_up(self) -> None:
+        if self._is_partitioned:
+            self._outline.updated()
+        super()._look_up()
+
+    def tensors(self) -> Mapping[int, Tensor]:
+        self._follow_moves()
+        return super().tensors()
+
+    def master_tensors(self) -> dict[int, Tensor]:
+        self._follow_moves()
+        return self._master_views
+
+    def read(self) -> None:
+        super().read()
+        self.take_parameters(self._partitions)
+
+    @as_one_call
+    def take_parameters(self, slots: Slots = None) -> None:
+        """Copy the selected master weights; those that change their rank arrive in place."""
+        wanted = set(range(len(self.shapes)) if slots is None else slots)
+        if not wanted:
+            return
+        masters = self.master_tensors()
+        moved = [slot for slot in sorted(wanted & masters.keys()) if self._is_moved(masters[slot])]
+        for batch in self._batches(moved):
+            shapes = tuple(self.shapes[slot] for slot in batch)
+            out = self.flat[self._offsets[batch[0]] : self._offsets[batch[-1] + 1]]
+            if self._site.read_into([masters[slot] for slot in batch], shapes, out):
+                wanted -= set(batch)
+            beat()
+        super().take_parameters(wanted)
+
+    def _is_moved(self, master: Tensor) -> bool:
+        """Return whether the flat vector gets a master weight from other ranks, unconverted."""
+        is_alike = master.device == self.flat.device and master.dtype is self.flat.dtype
+        return is_alike and self._site.moves_values(master)
+
+    def _batches(self, slots: Sequence[int]) -> list[list[int]]:
+        """Divide ascending slots into runs of neighbours, for each of which the ranks wait once."""
+        batches: list[list[int]] = []
+        end = 0
+        for slot in slots:
+            offset = self.layout.slots[slot].offset
+            if offset >= end or slot != batches[-1][-1] + 1:
+                batches.append([])
+                end = offset + _BATCH_VALUES
+            batches[-1].append(slot)
+        return batches
+
+    def rounded(self) -> set[int]:
+        return super().rounded() - self._partitions.keys()
+
+    def update(
+        self,
+        slots: Sequence[int],
+        shapes: Shapes,
+        sources: Sequence[Any],
+        shares: Tensor,
+        *,
+        replaces: bool,
+    ) -> None:
+        """Add the ranks' shards `shares` to the weights `sources`, or overwrite those weights.
+
+        In ZeRO stages 1 and 2 the values go straight to the ranks that own the master weights.
+        Reading the weights first, as the base class does, would double the traffic.
+
+        Args:
+            slots: the parameters' indices in the layout.
+            shapes: each parameter's shape, or the range of its elements that is updated.
+            replaces: overwrite the weights instead of adding to them.
+        """
+        if self._is_partitioned or not isinstance(sources[0], Partitioned):  # mostly cut by rows
+            super().update(slots, shapes, sources, shares, replaces=replaces)
+            return
+        targets = held = [
+            source.within(elements_of(shapes[0]), self._site.rank) for source in sources
+        ]
+        if not replaces:
+            targets = [Partitioned(torch.empty_like(s.local), s.shape, s.ranges) for s in held]
+        self._site.write_all(targets, shapes, queue_copy(shares, sources[0].device))
+        if not replaces:
+            torch._foreach_add_([s.local for s in held], [t.local for t in targets])
+        self._follow_masters(slots, shapes)
+
+    def _follow_masters(
+        self, slots: Sequence[int], shapes: Shapes, shares: Tensor | None = None
+    ) -> None:
+        """Set the parameters with the indices `slots` to their master weights, in their own dtype.
+
+        Each rank rounds the partition that it owns, so `shares` need not be sent again.
+        """
+        rounded = []
+        for slot, elements in zip(slots, map(elements_of, shapes), strict=True):
+            master = self._master_views[slot]
+            weight = local_part(self._by_slot[slot])
+            if self._is_partitioned or not isinstance(master, Partitioned):
+                if shares is not None and isinstance(shapes[0], Section):
+                    super()._follow_masters(slots, shapes, shares)
+                else:
+                    weight.copy_(local_part(master))
+                continue
+            master = master.within(elements, self._site.rank)
+            parts = [weight.view(-1)[part] for part in master.ranges]
+            parts[self._site.rank].copy_(master.local)
+            rounded += [(part, rank) for rank, part in enumerate(parts)]
+        self._site.copy_each(rounded)
+
+    def _restorer(self, slot: int) -> Callable[[], object]:
+        if slot in self.master_tensors():
+            return partial(self._follow_masters, [slot], (self.shapes[slot],))
+        return super()._restorer(slot)
+
+    def drop_stale_copies(self) -> None:
+        """Release the weights that ZeRO stage 3 has gathered, and regather the persistent ones.
+
+        The next forward pass then uses the values that have just been written.
+        """
+        if self._is_partitioned:
+            with torch.inference_mode(False), torch.no_grad():  # training will use them
+                self._wrapper.checkpoint_event_prologue()
+                self._wrapper.checkpoint_event_epilogue()
+
+
+def _holds(flat: Tensor, weight: Tensor) -> bool:
+    """Return True if `weight` shares its storage with `flat`, and so has no separate master copy.
+
+    That is the case in ZeRO stages 0 and 3 with fp32.
+    """
+    values = getattr(weight, "ds_tensor", weight)
+    return flat.untyped_storage().data_ptr() == values.untyped_storage().data_ptr()

@@ -1,0 +1,441 @@
+"""What a program does to its trained weights after its loop becomes the run's model."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import pickle
+import weakref
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from test_several_models import (
+    BOTH,
+    DILOCO,
+    at_two_sites,
+    coordinator_and_syncers,
+    descend,
+    layer,
+    saved,
+)
+from torch import Tensor, nn
+
+import gossamer as gm
+from gossamer.errors import ConfigError
+from gossamer.exporting import export_run
+
+Exits = list[Callable[[bool], None]]
+State = dict[str, Tensor]
+
+
+@pytest.fixture(autouse=True)
+def exits(monkeypatch: pytest.MonkeyPatch) -> Exits:
+    """Collect what the interpreter would call at its exit."""
+    calls: Exits = []
+    monkeypatch.setattr("gossamer.program.after_loop.call_at_exit", calls.append)
+    return calls
+
+
+def end(exits: Exits, *, is_well: bool = True) -> None:
+    while exits:
+        exits.pop()(is_well)
+
+
+def network() -> nn.Module:
+    return nn.Sequential(layer(0), nn.BatchNorm1d(3), layer(1).requires_grad_(False))
+
+
+def train(model: Any, folder: Path, inputs: Tensor | None = None) -> tuple[State, State]:
+    """Train alone, and return the states after the second step and after the last."""
+    _, states = run_alone(model, folder, inputs)
+    return states[1], states[-1]
+
+
+def run_alone(model: Any, folder: Path, inputs: Tensor | None = None) -> tuple[Any, list[State]]:
+    optimizer = torch.optim.SGD([own for own in model.parameters() if own.requires_grad], 0.1)
+    run, states = gm.join(model=model, optimizer=optimizer, folder=folder), []
+    for _ in run.steps(4):
+        output = model(torch.eye(3) if inputs is None else inputs)
+        descend(optimizer, getattr(output, "logits", output) - 1)
+        run.step(1.0)
+        states.append(copy.deepcopy(model.state_dict()))
+    return run, states
+
+
+def are_equal(one: State, other: State) -> bool:
+    return one.keys() == other.keys() and all(
+        one[name].dtype == other[name].dtype and one[name].equal(other[name]) for name in one
+    )
+
+
+def set_data(model: nn.Module, values: Callable[[Tensor], Tensor]) -> None:
+    for weight in model.parameters():
+        weight.requires_grad_(False).data = values(weight.data)
+
+
+def quantise(model: nn.Module) -> None:
+    torch.ao.quantization.quantize_dynamic(model, {nn.Linear}, inplace=True)
+
+
+def saliency(model: nn.Module) -> None:
+    for _ in range(5):
+        model.eval()(torch.eye(3)).sum().backward()
+
+
+def calibrate(model: nn.Module) -> None:
+    temperature = nn.Parameter(torch.ones(1))
+    optimizer = torch.optim.SGD([temperature], 0.1)
+    for _ in range(5):
+        descend(optimizer, model.eval()(torch.eye(3)) / temperature)
+
+
+HARMLESS: dict[str, Callable[[nn.Module], object]] = {
+    "nothing": lambda _: None,
+    "cast": lambda model: model.half(),
+    "cast and back": lambda model: model.bfloat16().float(),
+    "float8": lambda model: model.to(torch.float8_e4m3fn),
+    "meta": lambda model: model.to("meta"),
+    "emptied": lambda model: set_data(model, lambda own: own.new_empty(0)),
+    "int8": lambda model: set_data(model, lambda own: (own * 100).to(torch.int8)),
+    "quantised": quantise,
+    "saliency": saliency,
+    "calibrated": calibrate,
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*quantiz")
+@pytest.mark.parametrize("loads_best", [True, False])
+@pytest.mark.parametrize("then", HARMLESS)
+def test_the_loaded_state_is_the_model_whatever_follows(
+    then: str, loads_best: bool, tmp_path: Path, exits: Exits, notices: Any
+) -> None:
+    model = network()
+    best, last = train(model, tmp_path)
+    if loads_best:
+        model.load_state_dict(best)
+    HARMLESS[then](model)
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), best if loads_best else last)
+    assert ("model_revised" in notices.codes) is loads_best and not notices.problems
+    if loads_best:
+        assert are_equal(saved(tmp_path / "worker-000/last_merge"), last)
+
+
+def test_a_freed_model_is_read_and_its_memory_released(tmp_path: Path, exits: Exits) -> None:
+    model = network()
+    best, last = train(model, tmp_path)
+    mean = {name: (best[name] + last[name]).div(2).to(best[name].dtype) for name in best}
+    model.load_state_dict(mean, assign=True)
+    weight = weakref.ref(model[0].weight)
+    del model
+    gc.collect()
+    assert weight() is None
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), mean)
+
+
+def test_a_change_of_one_value_counts(tmp_path: Path, exits: Exits) -> None:
+    model = nn.Linear(3, 2000)
+    train(model, tmp_path)
+    model.weight.data[0, 1] = 7
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), model.state_dict())
+
+
+def test_an_adapter_that_is_merged_by_hand_keeps_its_training(tmp_path: Path, exits: Exits) -> None:
+    model = nn.Sequential(layer(0), layer(1).requires_grad_(False))
+    train(model, tmp_path)
+    model[1].weight.data += model[0].weight.data
+    model[0].weight.data.zero_()
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), model.state_dict())
+
+
+@pytest.mark.parametrize("case", ["failure", "nan", "second run"])
+def test_the_last_merge_stays_if_the_changes_are_no_result(
+    case: str, tmp_path: Path, exits: Exits, notices: Any
+) -> None:
+    model = network()
+    best, last = train(model, tmp_path)
+    model.load_state_dict(best)
+    if case == "nan":
+        model[0].bias.data[0] = torch.nan
+    if case == "second run":
+        train(model, tmp_path / "other")
+    end(exits, is_well=case != "failure")
+    assert are_equal(saved(tmp_path / "worker-000/model"), last)
+    assert ["'0.bias'" in text for text in notices.problems] == [True] * (case == "nan")
+
+
+def fold(model: Any) -> None:
+    fused = nn.utils.fuse_linear_bn_eval(model[0].eval(), model[1].eval())
+    model[0].load_state_dict(fused.state_dict())
+    model[1] = nn.Identity()
+
+
+def fold_and_remove(model: Any) -> None:
+    fold(model)
+    del model[1]
+
+
+def step_all(model: nn.Module) -> None:
+    descend(torch.optim.SGD(model.requires_grad_().parameters(), 0.1), model(torch.eye(3)))
+
+
+def step_by_hand(model: Any) -> None:
+    for _ in range(4):
+        (gradient,) = torch.autograd.grad(model(torch.eye(3)).sum(), model[1].bias)
+        model[1].bias.data -= 0.1 * gradient
+
+
+def narrow(model: Any) -> None:
+    model[1].bias.data += 1
+    set_data(model[2], lambda values: values[:2].clone())
+
+
+DOUBTFUL: dict[str, tuple[Callable[[Any], object], str]] = {
+    "folded": (fold, "modules have changed too, at '1'"),
+    "folded and removed": (fold_and_remove, "modules have changed"),
+    "narrowed": (narrow, "modules have changed too, at '2'"),
+    "one more step": (step_all, "trained them further"),
+    "steps by hand": (step_by_hand, "trained them further"),
+    "first weights": (lambda m: m.load_state_dict(network().state_dict()), "before the training"),
+}
+
+
+@pytest.mark.parametrize("loads_best", [True, False])
+@pytest.mark.parametrize("then", DOUBTFUL)
+def test_doubtful_changes_leave_the_last_merge_with_a_warning(
+    then: str, loads_best: bool, tmp_path: Path, exits: Exits, notices: Any
+) -> None:
+    change, reason = DOUBTFUL[then]
+    model = network()
+    best, last = train(model, tmp_path)
+    model.load_state_dict(best if loads_best else last)
+    change(model)
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), last)
+    (warning,) = notices.problems
+    assert reason in warning and "run.keep_model()" in warning
+
+
+@pytest.mark.parametrize("then", DOUBTFUL)
+def test_keep_model_saves_the_model_as_it_is_at_the_last_call(
+    then: str, tmp_path: Path, exits: Exits, notices: Any
+) -> None:
+    model = network()
+    run, states = run_alone(model, tmp_path)
+    model.load_state_dict(states[1])
+    run.keep_model()
+    assert are_equal(saved(tmp_path / "worker-000/model"), states[1])
+    DOUBTFUL[then][0](model)
+    kept = copy.deepcopy(model.state_dict())
+    run.keep_model()
+    model[0].bias.data += 1
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), kept) and not notices.problems
+    assert are_equal(saved(tmp_path / "worker-000/last_merge"), states[-1])
+
+
+def test_keep_model_saves_one_changed_value_of_a_layer_that_was_unfrozen(tmp_path: Path) -> None:
+    model = nn.Sequential(layer(0), nn.Linear(3, 5000).requires_grad_(False))
+    run, _ = run_alone(model, tmp_path)
+    model[1].requires_grad_(True).weight.data[0, 1] += 1
+    run.keep_model()
+    assert are_equal(saved(tmp_path / "worker-000/model"), model.state_dict())
+
+
+def test_keep_model_refuses_an_unfinished_or_broken_model(tmp_path: Path) -> None:
+    model = layer(0)
+    run = gm.join(model=model, folder=tmp_path)
+    for _ in run.steps(1):
+        with pytest.raises(ConfigError, match="the run is not over"):
+            run.keep_model()
+        run.step(1.0)
+    model.bias.data[0] = torch.nan
+    with pytest.raises(ConfigError, match="'bias' is not finite"):
+        run.keep_model()
+    assert are_equal(saved(tmp_path / "worker-000/model"), layer(0).state_dict())
+
+
+def test_the_watch_neither_holds_a_model_nor_enters_its_copies(
+    tmp_path: Path, exits: Exits, notices: Any
+) -> None:
+    model = network()
+    model[0].owners = [model]
+    train(model, tmp_path)
+    assert b"gossamer." not in pickle.dumps(model)
+    fold(model)
+    weight = weakref.ref(model[0].weight)
+    del model
+    gc.collect()
+    assert weight() is None
+    end(exits)
+    assert "modules have changed" in notices.problems[0]
+
+
+def test_a_step_behind_a_new_head_is_further_training(
+    tmp_path: Path, exits: Exits, notices: Any
+) -> None:
+    model, head = layer(0), layer(1)
+    _, last = train(model, tmp_path)
+    groups = [{"params": head.parameters()}, {"params": model.parameters()}]
+    descend(torch.optim.SGD(groups, 0.1), head(model(torch.eye(3))))
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), last)
+    (warning,) = notices.problems
+    assert "trained them further" in warning
+
+
+def test_the_loops_own_last_steps_are_no_further_training(tmp_path: Path, exits: Exits) -> None:
+    model = layer(0)
+    run = gm.join(model=model, folder=tmp_path)
+    for _ in run.steps(2):
+        run.step(1.0)
+        step_all(model)
+    model.load_state_dict(layer(5).state_dict())
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), model.state_dict())
+
+
+def test_several_models_and_their_ema_keep_their_folders(tmp_path: Path, exits: Exits) -> None:
+    models, ema = {"actor": layer(0), "critic": layer(1)}, layer(2)
+    run = gm.join(model=models, ema=ema, folder=tmp_path)
+    for _ in run.steps(2):
+        run.step(1.0)
+    models["actor"].load_state_dict(ema.state_dict())
+    end(exits)
+    for name, expected in {"actor": ema, "critic": layer(1), "ema_weights": ema}.items():
+        assert are_equal(saved(tmp_path / "worker-000/model" / name), expected.state_dict())
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("has_adapter", [False, True])
+def test_from_pretrained_loads_the_best_state(
+    has_adapter: bool, tmp_path: Path, exits: Exits
+) -> None:
+    transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "vocab_size": 16}
+    config = transformers.LlamaConfig(num_hidden_layers=1, tie_word_embeddings=True, **sizes)
+    base, tokens = transformers.LlamaForCausalLM(config), torch.arange(6)[None]
+    model = copy.deepcopy(base)
+    if has_adapter:
+        adapter = peft.LoraConfig(r=2, target_modules=["v_proj"], modules_to_save=["mlp"])
+        model = peft.get_peft_model(model, adapter)
+    best, _ = train(model, tmp_path, tokens)
+    model.load_state_dict(best)
+    expected = model(tokens).logits
+    model = model.merge_and_unload() if has_adapter else model
+    model.half()
+    end(exits)
+    folder = tmp_path / "worker-000/model"
+    if has_adapter:
+        loaded = peft.PeftModel.from_pretrained(base, folder)
+    else:
+        loaded = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    assert torch.equal(loaded(tokens).logits, expected)
+
+
+def best_of_site(join: Callable[..., Any], worker: int, dtype: torch.dtype) -> tuple[Any, State]:
+    model = layer(0).to(dtype)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with join(model=model, optimizer=optimizer) as run:
+        while not run.over:
+            descend(optimizer, model.weight - worker)
+            run.step(1.0)
+        last = copy.deepcopy(model.state_dict())
+        model.load_state_dict(layer(5 + worker).state_dict())
+    return model, last
+
+
+@pytest.mark.extended
+@BOTH
+def test_exports_and_load_give_the_first_sites_weights(
+    method: gm.Method, tmp_path: Path, exits: Exits, notices: Any
+) -> None:
+    run = tmp_path / "run"
+    run.mkdir()
+    (first, last), _ = at_two_sites(
+        run, method, lambda *given: best_of_site(*given, torch.bfloat16)
+    )
+    end(exits)
+    selection = export_run(run, tmp_path / "newest").selection
+    assert "after its loop" in selection.used_line() and not selection.left_out
+    assert are_equal(saved(tmp_path / "newest"), first.state_dict())
+    for record in gm.load(run):
+        assert are_equal(record.folder.averaged_model(), first.state_dict())
+    export_run(run, tmp_path / "merged", which=selection.rounds)
+    assert are_equal(saved(tmp_path / "merged"), last)
+    assert "worker 0" in notices.texts("changes_not_saved")[0]
+
+
+@pytest.mark.extended
+def test_a_finished_run_keeps_its_model_until_it_trains_on(tmp_path: Path, exits: Exits) -> None:
+    def program(join: Callable[..., Any], worker: int, changes: bool) -> State:
+        model, last = best_of_site(join, worker, torch.float32)
+        model.load_state_dict(layer(9).state_dict() if changes else last)
+        return last
+
+    def start(program: Callable[..., Any], rounds: int) -> Any:
+        for path in tmp_path.glob("run.sqlite*"):  # or the coordinator would end at once
+            path.unlink()
+        first, _ = at_two_sites(tmp_path, DILOCO, program, rounds)
+        end(exits)
+        return first
+
+    own = tmp_path / "worker-000"
+    start(lambda *given: best_of_site(*given, torch.float32), rounds=2)
+    start(lambda *given: program(*given, changes=True), rounds=2)
+    assert are_equal(saved(own / "model"), layer(5).state_dict())
+    last = start(lambda *given: program(*given, changes=False), rounds=3)
+    assert are_equal(saved(own / "model"), last) and not (own / "last_merge").exists()
+
+
+@pytest.mark.extended
+def test_an_earlier_models_changes_do_not_replace_a_run_that_has_trained_on(
+    tmp_path: Path, exits: Exits
+) -> None:
+    """One program resumes its run with a new model, and both are read at its exit."""
+
+    def changing(join: Callable[..., Any], worker: int) -> tuple[Any, State]:
+        return best_of_site(join, worker, torch.float32)
+
+    at_two_sites(tmp_path, DILOCO, changing, rounds=2)
+    for path in tmp_path.glob("run.sqlite*"):  # or the coordinator would end at once
+        path.unlink()
+    (model, last), _ = at_two_sites(tmp_path, DILOCO, changing, rounds=3)
+    model.load_state_dict(last)
+    end(exits)
+    assert are_equal(saved(tmp_path / "worker-000/model"), last)
+
+
+@pytest.mark.extended
+def test_a_finished_run_is_not_joined_with_another_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.program.finished_runs._finished", {})
+
+    def start(model: nn.Module, name: str, rounds: int = 2) -> str:
+        for path in tmp_path.glob("run.sqlite*"):  # or the coordinator would end at once
+            path.unlink()
+        with coordinator_and_syncers(tmp_path, DILOCO, workers=1, rounds=rounds) as address:
+            with gm.join(address, method=DILOCO, model=model, folder=tmp_path / name) as run:
+                while not run.over:
+                    step_all(model)
+                    run.step(1.0)
+            return address
+
+    first, second = layer(0), layer(1)
+    start(first, "run")
+    with pytest.raises(ConfigError, match="already finished this run with another model"):
+        start(second, "run")
+    assert are_equal(second.state_dict(), layer(1).state_dict())
+    start(first, "run")
+    start(second, "other")
+    address = start(layer(2), "run", rounds=3)
+    monkeypatch.setenv("GOSSAMER_COORDINATOR", address)  # as by a launcher, whose run has ended
+    with pytest.raises(ConfigError, match="already finished"):
+        gm.join(model=layer(3))
