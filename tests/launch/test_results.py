@@ -1,15 +1,24 @@
-"""`write_results` replaces only its own model, and tells of one that it could not write."""
+"""A launched run's model and summary, when files are in the way, missing or incomplete."""
 
 from __future__ import annotations
 
+import json
+import shutil
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from gossamer.launch.results import Export, write_results
+from gossamer.errors import RunFailed
+from gossamer.launch.results import Export, export_newest, write_results
+from gossamer.launch.summary import summary_of
+from gossamer.membership.protocol import Status
+from gossamer.report.followed import stored_history
 from harnesses.notices import Notices
 from harnesses.ssh_hosts import put
+
+FINISHED = Path(__file__).parents[1] / "releases/stored/1e1035d4/join"  # one site, three rounds
 
 
 def exporting(weights: str) -> Export:
@@ -37,3 +46,29 @@ def test_a_full_disk_keeps_the_earlier_model_and_says_so(tmp_path: Path, notices
     assert write_results(tmp_path, {"rounds": 2}, full).model is None
     assert (tmp_path / "model/weights").read_text() == "first"
     assert notices.texts("model_outdated")
+
+
+def test_a_checkpoint_is_the_model_of_a_stopped_run_only(tmp_path: Path) -> None:
+    checkpoint = "worker-000/round-000002"
+    shutil.copytree(FINISHED / checkpoint, tmp_path / checkpoint)
+    export = partial(export_newest, tmp_path)
+    with pytest.raises(RunFailed, match="only checkpoints"):
+        write_results(tmp_path, {"rounds": 3}, export, needs_model=True)
+    assert not (tmp_path / "model").exists()
+    assert not (tmp_path / "summary.json").exists()
+    write_results(tmp_path, {}, partial(export, is_final=False), needs_model=True)
+    assert (tmp_path / "model/model.safetensors").exists()
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_delivered_totals_count_only_if_they_cover_the_run(
+    tmp_path: Path, has_restarted: bool
+) -> None:
+    store = Path(shutil.copy(FINISHED / "coordinator.sqlite", tmp_path))
+    status = Status.model_validate_json(json.dumps(stored_history(store).stored))
+    trained = json.loads((FINISHED / "worker-000/summary.json").read_text())["samples"]
+    last_process = {"samples": trained // 3 if has_restarted else trained, "train_time_s": 7.0}
+    put(tmp_path, {"delivered/worker-000/summary.json": json.dumps(last_process)})
+    summary = summary_of(tmp_path, status)
+    assert summary["samples"] == trained
+    assert summary["train_time_s"] == (None if has_restarted else 7.0)
