@@ -1,6 +1,6 @@
 """The README's commands as a new user runs them, with the newest packages.
 
-    python tests/stress/readme_commands.py [--installed]
+    python tests/stress/readme_commands.py
 
 It installs the last commit by the README's lines, in an empty home and without `constraints.txt`.
 Then it runs each `gossamer` command that needs no other host.

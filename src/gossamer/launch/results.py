@@ -9,6 +9,10 @@ From a run's last step to `model/`:
 3. `cluster.storage.selection` chooses the files that are the run's model. A launcher over SSH
    downloads only those (`commands.hosts_ending`).
 4. The launcher calls `write_results`, which exports them as `gossamer export` would.
+
+A worker judges in step 1 whether its model is sound, and gives any `failure` in its summary and to
+the coordinator. One failure spoils the run. The model is still written, from the sound workers if
+there are any, and then the launcher raises `Spoilt`.
 """
 
 from __future__ import annotations
