@@ -36,7 +36,9 @@ def merge_seconds() -> float:
         weights, torch.zeros(VALUES), plain, Occasion(steps=40), rule=IntervalRule(0.5)
     )
     rules = SimpleNamespace(encodes_differences=True)
-    context = SimpleNamespace(continues=True, encoding=ENCODING, rules=rules)
+    context = SimpleNamespace(
+        continues=True, encoding=ENCODING, rules=rules, update_log=None, pending_weights=()
+    )
     state = SimpleNamespace(point=weights, residuals={}, versions=[0])
     sender = UpdateSender(context, state, [], step)
     fragment = SimpleNamespace(index=0, numel=VALUES, slices=[slice(0, VALUES)])

@@ -35,7 +35,9 @@ FORM = PartialFormat(rank=32, num_slices=40)
 
 def new_syncer(numel: int) -> UpdateSender:
     encoding = Encoding(codec_down=DENSE.name, has_points=True, keeps_error_down=True)
-    ctx = SimpleNamespace(encoding=encoding, rules=Rules(), continues=False)
+    ctx = SimpleNamespace(
+        encoding=encoding, rules=Rules(), continues=False, update_log=None, pending_weights=()
+    )
     state = SimpleNamespace(point=torch.zeros(numel), versions=[0], residuals={})
     given = state.point, torch.zeros(numel), OuterValues(1, 0), Occasion(steps=100)
     return UpdateSender(ctx, state, [], IntervalOuterStep(*given, rule=IntervalRule(0.5)))

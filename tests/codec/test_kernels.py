@@ -181,7 +181,9 @@ def syncer_merges(case: Case, merge: Merge, spoil: float = 0.0) -> list[Any]:
     outer = merge.outer(weights, momentum, merge.values)
     codec_down = merge.codec_down or case.name
     encoding = Encoding(codec_down=codec_down, has_points=True, keeps_error_down=merge.keeps_error)
-    ctx: Any = SimpleNamespace(encoding=encoding, rules=Rules(), continues=False)
+    ctx: Any = SimpleNamespace(
+        encoding=encoding, rules=Rules(), continues=False, update_log=None, pending_weights=()
+    )
     state: Any = SimpleNamespace(point=weights, versions=[0], residuals={})
     part: Any = SimpleNamespace(index=0, slices=case.slices, numel=case.numel)
     sender = UpdateSender(ctx, state, [part], outer)

@@ -56,7 +56,9 @@ def test_a_learner_needs_only_its_payload(name: str, slices: tuple[slice, ...]) 
 def test_a_syncer_adds_its_error_to_the_next_step(name: str, slices: tuple[slice, ...]) -> None:
     expected, indices = normal(NUMEL, 0), indices_of(slices)
     encoding = Encoding(codec_down=name, has_points=True, keeps_error_down=True)
-    ctx: Any = SimpleNamespace(encoding=encoding, rules=Rules(), continues=False)
+    ctx: Any = SimpleNamespace(
+        encoding=encoding, rules=Rules(), continues=False, update_log=None, pending_weights=()
+    )
     state: Any = SimpleNamespace(point=expected.clone(), versions=[0], residuals={})
     part: Any = SimpleNamespace(index=0, slices=slices, numel=len(indices))
     plain = OuterValues(1.0, 0.0)
