@@ -13,6 +13,7 @@ from gossamer.membership.persistence import begun, dump, take_lineage
 from gossamer.membership.protocol import JoinRequest, ReassignRequest, Report, Saving, WatchRequest
 from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
+from gossamer.membership.views import note_of
 from gossamer.methods import DecoupledDiLoCo
 
 RUN, ROUNDS, SYNCER = "0" * 32, 10, 2
@@ -54,14 +55,22 @@ def test_nothing_is_lent_after_the_last_round() -> None:
     assert run.seats[1].phase == "waiting"
 
 
-@pytest.mark.parametrize("cause", ["asked for", "away", "lost meanwhile", "declined"])
-def test_a_donor_steps_in(cause: str) -> None:
-    run = without_worker_1(4, 4, needs_donor=cause == "asked for")
+@pytest.mark.parametrize("cause", ["away", "lost meanwhile"])
+def test_a_joiner_waits_for_its_syncer_and_copies_no_whole_state(cause: str) -> None:
+    run = without_worker_1(4, 4)
     if cause == "away":
         run.remove(SYNCER, "crash", "killed", 0)
     returns(run)
     if cause == "lost meanwhile":
         run.remove(SYNCER, "crash", "killed", 0)
+    assert run.seats[1].phase == "waiting"
+    assert "waits for a syncer" in note_of(run)
+
+
+@pytest.mark.parametrize("cause", ["asked for", "declined"])
+def test_a_donor_steps_in(cause: str) -> None:
+    run = without_worker_1(4, 4, needs_donor=cause == "asked for")
+    returns(run)
     if cause == "declined":
         who: dict[str, Any] = {"worker": 1, "run_id": RUN, "incarnation": 2}
         run.reassign(ReassignRequest(joiner=1, attempt=1, reason="silent", **who), 0)

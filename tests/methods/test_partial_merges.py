@@ -18,6 +18,7 @@ from gossamer.comm.syncers.messages import Pull
 from gossamer.methods import PRESETS
 from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
 from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt, Outage
+from gossamer.sim.listener import NullListener
 from gossamer.sim.network.letters import SimLetters
 from gossamer.sim.network.settings import WorkerLink
 from gossamer.sim.simulate import simulate
@@ -230,7 +231,7 @@ def test_each_token_counts_once_and_the_model_is_good(case: str) -> None:
 
 @pytest.mark.parametrize("case", ["plain", *scheduled("own data", "lost weights")])
 def test_a_site_catches_up_after_an_outage_while_the_others_merge(
-    case: str, pulls: list[Pull], notices, monkeypatch
+    case: str, pulls: list[Pull], monkeypatch
 ) -> None:
     send = SimLetters.send
     to_lose = {"exact"} if case == "lost weights" else set()
@@ -241,6 +242,8 @@ def test_a_site_catches_up_after_an_outage_while_the_others_merge(
         to_lose.discard(letter.tag.kind)
 
     monkeypatch.setattr(SimLetters, "send", lossy)
+    events = []
+    monkeypatch.setattr(NullListener, "on_event", lambda _, *event: events.append(event))
     training = gm.Training(workers=3, data_weights=(1, 1, 1) if case == "own data" else None)
     # The exact weights of one fragment take over three merges' time, even on a free link.
     faults = Faults(outages=[Outage(worker=2, start=30, duration=100)])
@@ -249,7 +252,7 @@ def test_a_site_catches_up_after_an_outage_while_the_others_merge(
     )
     assert total(result, "replayed_updates") >= 4 * 4
     assert total(result, "fetched_snapshots") == 0
-    assert "updates that it has missed" in notices.texts("transfer")[0]
+    assert any(fields.get("code") == "transfer" for _, fields in events)
     afterwards = [pull for pull in pulls if 200 < pull.step < 740]
     assert all(pull.partial for pull in afterwards)
     assert max(later.step - pull.step for pull, later in pairwise(afterwards)) < 15

@@ -67,11 +67,13 @@ class Disk:
 
     Args:
         every: rounds between them; 0: none.
+
+    Attributes:
         updates: the files of its update log.
     """
 
-    def __init__(self, every: int, updates: SimUpdateStore) -> None:
-        self.updates = updates
+    def __init__(self, every: int) -> None:
+        self.updates = SimUpdateStore()
         self._every = every
         self.saving = Saving(every=every)
         self._saved: dict[int, MemoryCheckpoint] = {}

@@ -47,7 +47,6 @@ from gossamer.sim.network.links import Network, SimNetwork
 from gossamer.sim.network.messages import SimMessages
 from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.trace import Trace
-from gossamer.sim.update_store import SimUpdateStore
 from gossamer.training.engine import Engine
 from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import WORKERS_MAX, check_limit
@@ -210,8 +209,9 @@ class RunState:
         dtype = settings.timing.payload_dtype
         self._bytes_per_value = None if dtype is None else BYTES_PER_VALUE[dtype]
         self.size_scale = (settings.timing.parameters or engine.layout.numel) / engine.layout.numel
-        stores = [SimUpdateStore(self.loop.time, self.size_scale) for _ in range(num_peers)]
-        self.disks = [Disk(settings.own_checkpoint_every, store) for store in stores]
+        self.disks = [Disk(settings.own_checkpoint_every) for _ in range(num_peers)]
+        for disk in self.disks:
+            disk.updates.size_scale = self.size_scale
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)

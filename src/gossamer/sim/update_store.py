@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
 from dataclasses import dataclass, field
 
 from torch import Tensor
 
 from gossamer.comm.syncers.update_log import LogEntry
 from gossamer.mixing.costs import DISK_BYTE_S
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
 
 
 @dataclass
@@ -19,8 +23,7 @@ class SimUpdateStore:
         size_scale: the size of the model that the run is timed as, over the trained one's.
     """
 
-    now_s: Callable[[], float]
-    size_scale: float
+    size_scale: float = 1.0
     busy_until_s: float = 0.0
     contents: dict[str, Tensor] = field(default_factory=dict)  # by the entries' names
 
@@ -28,14 +31,14 @@ class SimUpdateStore:
         return list(map(LogEntry.named, self.contents))
 
     def accepts(self, entry: LogEntry) -> bool:
-        backlog_s = self.busy_until_s - self.now_s()
+        backlog_s = self.busy_until_s - _now_s()
         return bool(entry.num_updates) or backlog_s < self._write_s(entry) / 2
 
     def _write_s(self, entry: LogEntry) -> float:
         return entry.num_bytes * self.size_scale * DISK_BYTE_S
 
     def write(self, entry: LogEntry, content: Tensor) -> None:
-        self.busy_until_s = max(self.busy_until_s, self.now_s()) + self._write_s(entry)
+        self.busy_until_s = max(self.busy_until_s, _now_s()) + self._write_s(entry)
         self.contents[entry.name] = content
 
     def read(self, entry: LogEntry) -> Tensor | None:
