@@ -53,9 +53,8 @@ class Stream(IterableDataset[int]):
 
 
 def test_a_worker_that_comes_back_reads_other_batches_or_is_told() -> None:
-    run: Any = SimpleNamespace(
-        is_alone=False, worker=0, saves_position_of=lambda _: False, site=ALONE
-    )
+    given = SimpleNamespace(state=SimpleNamespace(has_position_of=lambda _: False))
+    run: Any = SimpleNamespace(is_alone=False, worker=0, given=given, site=ALONE)
     orders = []
     for steps_completed in (4, 8):
         torch.manual_seed(0)
