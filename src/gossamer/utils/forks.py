@@ -15,21 +15,21 @@ import ctypes
 import mmap
 import os
 import sys
-from threading import get_ident
+from threading import Thread, current_thread
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import torch
 from torch import Tensor, UntypedStorage
 
 _BYTES_LEAST = 16 * mmap.PAGESIZE
-_loops = WeakKeyDictionary[object, int]()  # the thread of each run's loop
+_loops = WeakKeyDictionary[object, Thread]()  # of each run's loop; an ended one's id is reused
 _private = WeakValueDictionary[int, UntypedStorage]()
 _inherited = WeakValueDictionary[int, UntypedStorage]()
 
 
 def note_loop(run: object) -> None:
     """Note that this thread has a run's training loop."""
-    _loops[run] = get_ident()
+    _loops[run] = current_thread()
 
 
 def forget_loop(run: object) -> None:
@@ -68,7 +68,7 @@ def inherited(tensor: Tensor) -> Tensor:
 
 def _is_in_loop() -> bool:
     runs = (reference() for reference in _loops.keyrefs())  # a copy: other threads may add one
-    return any(run is not None and _loops.get(run) == get_ident() for run in runs)
+    return any(run is not None and _loops.get(run) is current_thread() for run in runs)
 
 
 def _drop_private_pages() -> None:
