@@ -27,7 +27,8 @@ import signal, sys, time
 signal.signal(signal.SIGINT, signal.default_int_handler)  # tests in the background ignore it
 {before}
 print("ready", flush=True)
-time.sleep(600)
+for _ in range(6000):  # a signal that comes just before a sleep is handled only after it
+    time.sleep(0.1)
 """
 
 
