@@ -40,7 +40,7 @@ Export = Callable[[Path], str | None]
 
 @dataclass(frozen=True)
 class RunResults:
-    """What `write_results` has written; `note` is about the model."""
+    """The summary and the paths that `write_results` has written; `note` is about the model."""
 
     summary: dict[str, Any]
     model: Path | None

@@ -22,7 +22,7 @@ Kind = Literal[
 
 
 class Facts(NamedTuple):
-    """What is known of a cause, and decides which remedies apply.
+    """The facts about a cause that decide which remedies apply.
 
     Args:
         can_divide: see `Workload`.

@@ -26,7 +26,7 @@ _STARTED = -1  # what a loop yields first, once the run has started
 
 
 class LoopDriver(Protocol):
-    """What a loop, or a Trainer in its place, asks of a run."""
+    """The interface of a run for a loop, or for a Trainer in its place."""
 
     def check_new(self) -> None:
         """Raise `ConfigError` if the run has already started."""

@@ -31,7 +31,7 @@ def whole_count(name: str, given: object) -> int:
 
 @dataclass(eq=False)
 class ProgramInputs:
-    """What a program, or its Trainer, has told the run about its data and schedules."""
+    """The data and schedules that a program, or its Trainer, has declared to the run."""
 
     loader: PreparedLoader | None = None
     schedules: ProgramSchedules = field(default_factory=ProgramSchedules)

@@ -70,7 +70,7 @@ class _Offer(BaseModel):
 
 
 class _Wants(BaseModel):
-    """What a worker lacks: the size of the parameters, pieces of buffers, and frozen tensors."""
+    """The missing parts at a worker: the parameters' size, buffer pieces and frozen tensors."""
 
     parameter_bytes: NonNegativeInt = 0
     buffers: list[int] = []
