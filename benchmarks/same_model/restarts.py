@@ -1,11 +1,14 @@
 """The cost of restarts on slow links, for four simulated sites with 8B parameters.
 
     python benchmarks/same_model/restarts.py events
-    python benchmarks/same_model/restarts.py hourly --hours 10
+    python benchmarks/same_model/restarts.py hourly --hours 10 [--links F] [--bound]
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/restarts.py loss
 
 `events` and `hourly` are only timed. A program trains the examples of lost steps again, which a
 simulated recipe does not, so that time is added in a second figure. `loss` trains `bert_w128`.
+
+A simulated hour takes about two CPU minutes. `--bound` saves the undisturbed run: it compares with
+the time of the steps alone, so the true share is higher.
 """
 
 from __future__ import annotations
@@ -107,9 +110,9 @@ def _timed_job(job: Job, steps: int, faults: gm.Faults) -> Timed:
     return timed(method, job.sites, steps, **given)
 
 
-def print_events() -> None:
+def print_events(links: dict[str, str]) -> None:
     print_head("link", "event", "adds", "with lost steps", "fetched")
-    for link, label in LINKS.items():
+    for link, label in links.items():
         job = JOBS[link]
         calm_s = _timed_job(job, STEPS, gm.Faults()).time_s
         print_row(label, f"none: the run takes {calm_s:.0f} s", "", "", "")
@@ -119,25 +122,26 @@ def print_events() -> None:
             print_row(label, event, *added, f"{run.fetched_bytes / 1e9:.1f} GB")
 
 
-def print_hourly(hours: int) -> None:
-    print_head("link", "share of the undisturbed speed", "with lost steps")
-    for link, label in LINKS.items():
+def print_hourly(links: dict[str, str], hours: int, *, is_bound: bool) -> None:
+    reference = "the steps' own speed" if is_bound else "the undisturbed speed"
+    print_head("link", f"share of {reference}", "with lost steps")
+    for link, label in links.items():
         job = JOBS[link]
         steps = round(hours * HOUR_S / _step_s(job))
         crashes = [
             CrashAt(worker=n % job.sites, start=(n + 0.5) * HOUR_S / job.sites, return_after=AWAY_S)
             for n in range(hours * job.sites)
         ]
-        calm_s = _timed_job(job, steps, gm.Faults()).time_s
+        calm_s = steps * _step_s(job) if is_bound else _timed_job(job, steps, gm.Faults()).time_s
         run = _timed_job(job, steps, gm.Faults(crashes=crashes))
         print_row(label, *(f"{calm_s / seconds:.1%}" for seconds in run[:2]))
 
 
-def print_losses() -> None:
+def print_losses(links: dict[str, str]) -> None:
     results = Results(trains=True)
     rate = results.best_rate("bert_w128", SEEDS[:1])
     print_head("link", "undisturbed", "with a restart")
-    for link, label in LINKS.items():
+    for link, label in links.items():
         cells = []
         for case in link, f"restarted site on {link}":
             runs = (Run("bert_w128", 4, DEFAULT, rate=rate, case=case, seed=seed) for seed in SEEDS)
@@ -149,13 +153,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("table", choices=["events", "hourly", "loss"])
     parser.add_argument("--hours", type=int, default=10)
+    parser.add_argument("--links", nargs="+", choices=LINKS, default=LINKS)
+    parser.add_argument("--bound", action="store_true")
     given = parser.parse_args()
+    links = {link: LINKS[link] for link in given.links}
     if given.table == "events":
-        print_events()
+        print_events(links)
     elif given.table == "hourly":
-        print_hourly(given.hours)
+        print_hourly(links, given.hours, is_bound=given.bound)
     else:
-        print_losses()
+        print_losses(links)
 
 
 if __name__ == "__main__":

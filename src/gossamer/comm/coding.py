@@ -282,6 +282,8 @@ class EncodedVector:
     def round_step(self, start: Tensor) -> Tensor:
         """Return the payload of `start - values`, and set `values` to `start` minus its values."""
         values = self.values
+        if values.is_meta:  # whose arithmetic is slow
+            return self.encode(values)
         codec = self._block_codec
         if codec is None or not self.goes_by_blocks:
             payload = self.encode(torch.sub(start, values, out=values))

@@ -661,6 +661,8 @@ class WorkerContext(Outlet, Mail):
         return self._taped("step", self._endpoint.newest_step(key))
 
     def _recorded_keys(self, name: str, keys: tuple[LetterKey, ...]) -> tuple[LetterKey, ...]:
+        if self.recorder is None:
+            return keys
         return tuple((src, kind, part) for src, kind, part in self._taped(name, keys))
 
     async def mail(self, seen: int, timeout: float | None = None) -> int:

@@ -267,10 +267,12 @@ class DefaultLearner(Learner):
         """Map each fragment with unmerged steps and a connected syncer to its current version."""
         state = self.state
         present = set(self.ctx.present_syncers())
+        versions = state.versions.tolist()
+        tokens = state.tokens.tolist()
         return {
-            part.index: int(state.versions[part.index])
+            part.index: versions[part.index]
             for part in self.fragments
-            if state.tokens[part.index] > 0 and present.intersection(self._syncers_of(part))
+            if tokens[part.index] > 0 and present.intersection(self._syncers_of(part))
         }
 
     def _ask_for_merges(self, versions: list[tuple[int, int]]) -> None:

@@ -129,7 +129,9 @@ class SimLetters:
             return
         if letter.traffic.is_checked and not is_finite(letter.payload):
             return
-        received = Letter(src, letter.tag.step, letter.note or (), letter.payload.clone())
+        has_values = letter.payload.numel() and not letter.payload.is_meta
+        payload = letter.payload.clone() if has_values else letter.payload
+        received = Letter(src, letter.tag.step, letter.note or (), payload)
         self.boxes[dst].put(sent.key, received)
 
     def _measure(self, flow: Flow) -> None:

@@ -5,11 +5,12 @@ Source: D. Bertsekas and R. Gallager, "Data Networks", 2nd ed., 1992, section 6.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 import numpy as np
 
-_VECTORISE_ABOVE = 32  # flows; below, plain Python is faster than numpy
+_VECTORISE_ABOVE = 32  # distinct paths; below, plain Python is faster than numpy
 
 
 def max_min_rates(links: Sequence[tuple[int, ...]], capacity: Sequence[int]) -> list[int]:
@@ -25,34 +26,30 @@ def max_min_rates(links: Sequence[tuple[int, ...]], capacity: Sequence[int]) -> 
     """
     if len(links) <= 1:
         return [min(capacity[link] for link in used) for used in links]
-    if len(links) > _VECTORISE_ABOVE:
+    if len(set(links)) > _VECTORISE_ABOVE:
         return _max_min_rates_vectorised(links, capacity)
     return _max_min_rates_scalar(links, capacity)
 
 
 def _max_min_rates_scalar(links: Sequence[tuple[int, ...]], capacity: Sequence[int]) -> list[int]:
+    rising = Counter(links)  # flows on the same path get the same rate
     count: dict[int, int] = {}
-    for used in links:
-        for link in used:
-            count[link] = count.get(link, 0) + 1
+    for path, flows in rising.items():
+        for link in path:
+            count[link] = count.get(link, 0) + flows
     left = {link: capacity[link] for link in count}
-    rates = [0] * len(links)
-    rising = list(range(len(links)))
+    rates = {}
     while rising:
-        shares = {link: left[link] // count[link] for link in count}
+        shares = {link: left[link] // flows for link, flows in count.items() if flows}
         level = min(shares.values())
-        still_rising = []
-        for flow in rising:
-            if all(shares[link] > level for link in links[flow]):
-                still_rising.append(flow)
-                continue
-            rates[flow] = level
-            for link in links[flow]:
-                left[link] -= level
-                count[link] -= 1
-        rising = still_rising
-        count = {link: number for link, number in count.items() if number}
-    return rates
+        full = {link for link, share in shares.items() if share == level}
+        for path in [path for path in rising if not full.isdisjoint(path)]:
+            flows = rising.pop(path)
+            rates[path] = level
+            for link in path:
+                left[link] -= level * flows
+                count[link] -= flows
+    return [rates[path] for path in links]
 
 
 def _max_min_rates_vectorised(
