@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load_file
 
 from harnesses.polling import wait_until
-from harnesses.ssh_hosts import ACTIVATE, NAMES, PATIENCE_S, Command, SshHosts, put
+from harnesses.ssh_hosts import ACTIVATE, PATIENCE_S, Command, SshHosts, put
 
 EXAMPLES = 300
 INPUTS = 16
@@ -23,6 +23,8 @@ _TRAIN = f"""
 import os, sys, time, torch, gossamer as gm
 
 root, seed = sys.argv[1], int(sys.argv[2])
+with open(f"{{root}}/starts", "a") as starts:
+    print(os.environ["MY_HOST"], file=starts)
 generator = torch.Generator().manual_seed(seed)
 inputs = torch.randn({EXAMPLES}, {INPUTS}, generator=generator)
 targets = inputs.sum(1) + torch.randn({EXAMPLES}, generator=generator)
@@ -49,7 +51,7 @@ torch.save(model.state_dict(), "own.pt")
 
 def address_of(hosts: SshHosts, name: str) -> str:
     """Return a host's name for --hosts, which unlike gpu1 needs no jump host."""
-    return hosts.network.address(NAMES.index(name))
+    return hosts.network.address(hosts.names.index(name))
 
 
 def check_namespace(hosts: SshHosts) -> None:
@@ -66,6 +68,12 @@ def launch(hosts: SshHosts, names: tuple[str, ...], *options: str, seed: int = 0
     addresses = ",".join(address_of(hosts, name) for name in names)
     words = ["launch", f"--hosts={addresses}", "--tunnel", "--out=run", *ACTIVATE, *options]
     return hosts.gossamer(*words, "--", "python", "train.py", str(hosts.root), str(seed))
+
+
+def remove(hosts: SshHosts, name: str) -> None:
+    """Take a host away as a provider does: its connections fall silent."""
+    hosts.network.cut(hosts.names.index(name))
+    hosts.power_off(name)
 
 
 def seen(hosts: SshHosts, name: str = "*") -> list[str]:

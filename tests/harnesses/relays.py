@@ -47,6 +47,7 @@ class Sites:
     editions: dict[str, int] = field(default_factory=dict)
     ends: list[GrpcTransport] = field(default_factory=list)
     addresses: list[str] = field(default_factory=list)
+    listening: list[str] = field(default_factory=list)
     relay: RelayService = field(init=False)
     _server: aio.Server = field(init=False)
 
@@ -104,6 +105,7 @@ class Sites:
             other.set_peer(worker, advertise or address)
             end.set_peer(other.worker, known)
         self.ends.append(end)
+        self.listening.append(address)
         self.addresses.append(advertise or address)
         return end
 

@@ -29,6 +29,7 @@ from harnesses.polling import wait_until
 
 SSHD = "/usr/sbin/sshd"
 NAMES = ("gpu1", "gpu2", "gpu3")
+FOUR_NAMES = (*NAMES, "gpu4")
 FIRST_ADDRESS = "10.78.0.1"
 ACTIVATE = ("--activate", "source 'my env'")
 SOURCES = str(Path(gossamer.__file__).parents[1])
@@ -121,7 +122,8 @@ class Command:
 class SshHosts:
     """The hosts, and the laptop with its working folder `work`."""
 
-    def __init__(self, root: Path, network: namespaces.Hosts) -> None:
+    def __init__(self, root: Path, network: namespaces.Hosts, names: tuple[str, ...]) -> None:
+        self.names = names
         self.root, self.network, self.work = root, network, root / "my $work"
         self._path = ""  # of logins, if not the default of sshd
         self.started: list[subprocess.Popen[bytes]] = []
@@ -139,7 +141,7 @@ class SshHosts:
         ssh = root / "bin" / "ssh"
         ssh.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {root}/ssh_config "$@"\n')
         ssh.chmod(0o755)
-        for name in (*NAMES, "laptop"):
+        for name in (*self.names, "laptop"):
             (root / name).mkdir()
             (root / name / ".bashrc").write_text(f"echo Welcome; printf 'to {name}'\n")
             (root / name / "my env").write_text(
@@ -154,7 +156,7 @@ class SshHosts:
 
     def boot(self, name: str, *options: str, home: str | None = None) -> None:
         """Start a host's sshd, perhaps with another host's `home`."""
-        index, log = NAMES.index(name), self.root / f"{name}.log"
+        index, log = self.names.index(name), self.root / f"{name}.log"
         inside = self.network.inside(index)
         address = ["ip", "address", "replace", f"10.78.0.{index + 1}/24", "dev", "eth0"]
         subprocess.run([*inside, *address], check=True)
@@ -181,7 +183,7 @@ class SshHosts:
     def rent(self, python: Path) -> None:
         """Let the hosts send nothing but SSH, and give their logins the programs in `python`."""
         self._path = f"PATH={python}:/usr/bin:/bin"
-        for index, name in enumerate(NAMES):
+        for index, name in enumerate(self.names):
             for rule in ("dport 2222 pref 1", "sport 2222 pref 1", "prohibit pref 2"):
                 words = ["ip", "rule", "add", "ipproto", "tcp", *rule.split()]
                 subprocess.run([*self.network.inside(index), *words], check=True)
@@ -193,7 +195,7 @@ class SshHosts:
         line = f"{TENANT}:*:{_TENANT_ID}:{_TENANT_ID}::/nonexistent:/bin/bash\n"
         (self.root / "passwd").write_text(Path("/etc/passwd").read_text() + line)
         self.root.chmod(0o755)
-        for name in NAMES:
+        for name in self.names:
             os.chown(self.root / name, _TENANT_ID, _TENANT_ID)
 
     def break_tunnel(self, name: str) -> None:
@@ -205,7 +207,11 @@ class SshHosts:
 
     def processes(self, name: str) -> dict[int, str]:
         """Return the command lines on a host, or on the "laptop", by process id."""
-        space = self.network.name(NAMES.index(name)) if name in NAMES else self.network.hub_name
+        space = (
+            self.network.name(self.names.index(name))
+            if name in self.names
+            else self.network.hub_name
+        )
         found = {}
         for pid in subprocess.check_output(["ip", "netns", "pids", space], text=True).split():
             with suppress(OSError):
@@ -234,7 +240,9 @@ class SshHosts:
         """Wait until no process is left but the listening sshds."""
 
         def left() -> str:
-            lines = (line for name in (*NAMES, "laptop") for line in self.processes(name).values())
+            lines = (
+                line for name in (*self.names, "laptop") for line in self.processes(name).values()
+            )
             return "\n".join(line for line in lines if SSHD not in line)
 
         wait_until(lambda: not left(), left, pause_max_s=0.5, timeout_s=PATIENCE_S)
@@ -260,20 +268,22 @@ class SshHosts:
 
 
 @contextmanager
-def ssh_hosts(root: Path, *, mbit: float = 10_000, round_trip_s: float = 0) -> Iterator[SshHosts]:
+def ssh_hosts(
+    root: Path, names: tuple[str, ...] = NAMES, *, mbit: float = 10_000, round_trip_s: float = 0
+) -> Iterator[SshHosts]:
     """Yield the running hosts, with their files in `root`."""
     if round_trip_s:
-        links = namespaces.distant_hosts(len(NAMES), mbit=mbit, round_trip_s=round_trip_s)
+        links = namespaces.distant_hosts(len(names), mbit=mbit, round_trip_s=round_trip_s)
     else:
-        links = namespaces.shaped_hosts(len(NAMES), mbit=mbit)
+        links = namespaces.shaped_hosts(len(names), mbit=mbit)
     with links as network:
-        hosts = SshHosts(root, network)
+        hosts = SshHosts(root, network, names)
         try:
-            for name in NAMES:
+            for name in names:
                 hosts.boot(name)
             yield hosts
         finally:
-            for name in ("laptop", *NAMES):
+            for name in ("laptop", *names):
                 hosts.power_off(name)
             for process in hosts.started:
                 process.wait()

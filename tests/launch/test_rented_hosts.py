@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import sys
 from collections.abc import Iterator
@@ -83,6 +84,25 @@ def test_the_other_lines_of_authorized_keys_stay_whole(
     assert (tmp_path / "real").read_bytes().splitlines() == [*before.splitlines(), b"later"]
 
 
+def test_nodes_that_share_a_home_share_a_line_until_the_last_has_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def permitted() -> list[list[str]]:
+        lines = (tmp_path / ".ssh/authorized_keys").read_text().splitlines()
+        return [sorted(re.findall(r'permitopen="127.0.0.1:(\d+)"', line)) for line in lines]
+
+    monkeypatch.setenv("HOME", str(tmp_path))
+    run = tmp_path / "gossamer-runs/p/run"
+    authorized_keys.permit(run / "site-3", "ssh-ed25519 FORMER", [9])
+    for node, ports in (("coordinator", [1]), ("site-1", [2, 3]), ("site-1", [1, 4])):
+        authorized_keys.permit(run / node, "ssh-ed25519 AAAA", ports)
+    assert permitted() == [["1", "1", "4"]]
+    authorized_keys.withdraw(run / "site-1")
+    assert permitted() == [["1"]]
+    authorized_keys.withdraw(run / "coordinator")
+    assert permitted() == []
+
+
 @pytest.mark.parametrize(("exit_code", "stays"), [("0", False), ("3", False), ("137", True)])
 def test_only_the_key_of_a_killed_coordinator_stays_for_its_restart(
     exit_code: str, stays: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -91,7 +111,7 @@ def test_only_the_key_of_a_killed_coordinator_stays_for_its_restart(
     folder = tmp_path / "gossamer-runs/p/run/coordinator"
     put(folder, {"exit": exit_code})
     authorized_keys._add("gossamer:p/run", "ssh-ed25519 AAAA", 7700)
-    authorized_keys._main(folder)
+    authorized_keys.withdraw_at_end(folder)
     assert ("gossamer:p/run" in (tmp_path / ".ssh/authorized_keys").read_text()) == stays
 
 

@@ -512,7 +512,7 @@ def test_clean_leaves_the_key_of_a_run_that_trains(work: Path) -> None:
         ({"a": "running"}, [], []),
         ({"a": "running", "b": "stopped"}, [], []),
         ({"b": "stopped"}, ["a"], []),
-        ({"a": "killed"}, [], ["a"]),
+        ({"a": "killed"}, [], ["a", "b"]),
     ],
 )
 def test_clean_takes_no_key_through_a_host_that_may_share_its_home(

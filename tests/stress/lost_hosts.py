@@ -33,6 +33,7 @@ from harnesses.lost_hosts import (
     keys_on,
     launch,
     loss_of,
+    remove,
     seen,
     train_until,
 )
@@ -43,12 +44,6 @@ DEADLINE = "--set=network.deadline=20s"
 MOMENTS = {"early": EXAMPLES // 10, "late": EXAMPLES * 8 // 10, "last_merge": EXAMPLES}
 OF_REPORTS = ("bokeh.embed", "bokeh.plotting")  # which each launcher would import
 SEEDS = range(5)
-
-
-def remove(hosts: SshHosts, name: str) -> None:
-    """Take a host away as a provider does: its connections fall silent."""
-    hosts.network.cut(NAMES.index(name))
-    hosts.power_off(name)
 
 
 def undisturbed(seed: int, hosts: SshHosts) -> None:

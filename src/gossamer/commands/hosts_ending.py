@@ -10,7 +10,7 @@ from gossamer.commands.ending import note_results, note_verdict
 from gossamer.commands.options import print_json
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.launch.site_file import STORE_FILE
-from gossamer.launch.ssh import fencing, results, startup
+from gossamer.launch.ssh import fencing, results, startup, tunnels
 from gossamer.launch.ssh.access import answering_hosts
 from gossamer.launch.ssh.host import holdings, processes
 from gossamer.launch.ssh.host.folders import LOG
@@ -52,6 +52,7 @@ def follow(
         if unstarted:
             bill.enter(folder, "running", len(nodes) - 1)
         startup.start(unstarted)
+        tunnels.introduce(nodes)
         if unlock:
             unlock()
         print_note(f"the run in {folder} goes on if this machine disconnects; Ctrl-C stops it")

@@ -12,7 +12,9 @@ import torch
 
 from gossamer.cluster.net.addresses import BULK_VARIABLE
 from gossamer.cluster.net.certs import Credentials, issue
+from gossamer.cluster.relay import tunnels
 from gossamer.cluster.relay.dialer import Dialer, Target
+from gossamer.cluster.relay.forwards import FORWARDS_VARIABLE
 from gossamer.cluster.relay.listener import PortListener
 from gossamer.cluster.relay.pipes import Tasks
 from gossamer.cluster.relay.protocol import Server, ServerAway, TunnelSettings
@@ -101,6 +103,30 @@ def test_payloads_take_the_second_ssh_tunnel_and_control_messages_the_first(
                     before = proxy.bytes_by_target[bulk]
                     await arrives(*ends, size)
                     assert proxy.bytes_by_target[bulk] - before > 2 * 4 * size  # up, and down
+
+    run(main())
+
+
+@pytest.mark.extended
+def test_a_relayed_pair_moves_to_ssh_forwards_once_they_open(
+    certs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(FORWARDS_VARIABLE, str(tmp_path))
+    monkeypatch.setattr(tunnels, "_FORWARD_REVIEW_S", 0.1)
+    (tmp_path / "first-host").write_text("coordinator worker-0")
+
+    async def main() -> None:
+        async with relayed_sites(certs) as sites:
+            ends = [await sites.add_closed() for _ in range(3)]
+            await exchange(ends)
+            relayed = {pair for pair, kind in paths(ends).items() if kind == "relayed"}
+            assert relayed == {(1, 2), (2, 1)}
+            for worker, traffic in itertools.product((1, 2), ("control", "bulk")):
+                (tmp_path / f"worker-{worker}.{traffic}").write_text(sites.listening[worker])
+            while set(paths(ends).values()) != {"tunnel"}:
+                await exchange(ends[1:])
+            await sites.stop_relay()
+            await exchange(ends[1:])
 
     run(main())
 

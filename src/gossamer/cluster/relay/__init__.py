@@ -5,8 +5,8 @@ connection. That one has its own TLS, from end to end. A process reaches a port 
 first of these paths that works (`dialer`):
 
     direct     it dials the port
-    tunnel     it dials the peer's gRPC server, through its proxy if it has one; or it asks the
-               peer, through a relay, to dial back
+    tunnel     it dials the peer's gRPC server, through an SSH forward (`forwards`) or its proxy if
+               it has one; or it asks the peer, through a relay, to dial back
     relayed    both dial a relay (`server`), which joins the two tunnels
 
 Each process tells the relays which ports it has (`listener`), so a relay never dials anything.

@@ -20,6 +20,7 @@ from gossamer.cluster.net.addresses import split_address
 from gossamer.cluster.net.channels import caller_of, cancellable
 from gossamer.cluster.net.keepalive import growing_timeout, grown
 from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
+from gossamer.cluster.relay.forwards import Forwards
 from gossamer.cluster.relay.listener import PortListener
 from gossamer.cluster.relay.pipes import CalledPipe, Pipe, ServedPipe, SocketPipe, Tasks
 from gossamer.cluster.relay.protocol import (
@@ -68,9 +69,9 @@ class Target(NamedTuple):
 
 
 class Path(NamedTuple):
-    """A way to a port: dialling it, its owner's server, a call back by a relay, or that relay."""
+    """A way to a port: direct, its owner's server or a forward to that, a call back, a relay."""
 
-    kind: Literal["direct", "server", "callback", "relay"]
+    kind: Literal["direct", "forward", "server", "callback", "relay"]
     relay: Server | None = None
 
     def __str__(self) -> str:
@@ -78,6 +79,7 @@ class Path(NamedTuple):
 
 
 DIRECT = Path("direct")
+_FORWARD = Path("forward")
 
 
 @dataclass(eq=False)
@@ -121,6 +123,7 @@ class Dialer:
         self._awaited: dict[str, _Awaited] = {}  # by ticket
         self._searches: WeakValueDictionary[Target, _Search] = WeakValueDictionary()
         self.address = ""
+        self.forwards = Forwards.of_this_process()
         self.paths: dict[Target, Path] = {}
 
     async def open(self, target: Target, *, is_bulk: bool) -> tuple[Path, Pipe]:
@@ -158,6 +161,8 @@ class Dialer:
     async def _try_all(self, target: Target, relays: tuple[Server, ...]) -> Path:
         """Try all paths at the same time. Returns and raises as `find` does."""
         paths = [DIRECT, Path("server")]
+        if self.forwards.lead_to(target.port.owner):
+            paths.insert(1, _FORWARD)
         paths += [Path(kind, relay) for kind in ("callback", "relay") for relay in relays]
         tasks = Tasks()
         try:
@@ -209,7 +214,7 @@ class Dialer:
 
     async def _try(self, path: Path, target: Target) -> NoPath | None:
         """Return why a path does not work; None if it does."""
-        keepalives = CONNECT_KEEPALIVES if path.kind == "relay" else _NEAR_KEEPALIVES
+        keepalives = CONNECT_KEEPALIVES if path.kind in ("relay", "forward") else _NEAR_KEEPALIVES
         try:
             if path == DIRECT:
                 await self._shake_hands(target)
@@ -254,6 +259,8 @@ class Dialer:
             async with self._timeout(keepalives):
                 if path == DIRECT:
                     return await SocketPipe.to(port.address)
+                if path == _FORWARD:
+                    return await self._open_forward(target, is_bulk=is_bulk)
                 if path.relay is None:
                     return await CalledPipe.to(target.server, f"/{TUNNEL}/Connect", port, settings)
                 if path.kind == "callback":
@@ -266,6 +273,13 @@ class Dialer:
         except (OSError, UnicodeError) as error:
             where = (path.relay or port).address
             raise ServerAway(f"{where}: {_cause_of(error)}") from None
+
+    async def _open_forward(self, target: Target, *, is_bulk: bool) -> Pipe:
+        address = self.forwards.address_of(target.port.owner, is_bulk=is_bulk)
+        if not address:
+            raise NoPath(f"the SSH tunnel to {target.port.owner} is down")
+        server = Server(address=address, tls_name=target.server.tls_name)
+        return await CalledPipe.to(server, f"/{TUNNEL}/Connect", target.port, self._settings)
 
     async def _be_called_back(self, relay: Server, port: MemberPort) -> Pipe:
         if not self._settings.may_dial(self.address):

@@ -23,6 +23,7 @@ from gossamer.notices import notify
 PathKind = Literal["direct", "tunnel", "relayed"]  # the best first
 
 _REVIEW_S = 600.0  # after which a better path is sought for what is relayed
+_FORWARD_REVIEW_S = 10.0  # likewise, if an SSH forward leads there
 _FLUSH_S = 1.0  # for the last answers of a process that ends
 
 
@@ -55,6 +56,11 @@ class Tunnels:
         self._reached_at: dict[str, float] = {}  # by owner
         self._is_closed = False
 
+    @property
+    def uses_ssh(self) -> bool:
+        """True if they run through SSH connections, which may break and come back."""
+        return self._dialer.forwards.folder is not None
+
     def handlers(self) -> grpc.GenericRpcHandler:
         """Return the service that this process's gRPC server must have, when that starts."""
         self._loop = asyncio.get_running_loop()
@@ -75,6 +81,8 @@ class Tunnels:
             self.offer(address, local)
         self._dialer.address = address
         self._tasks.start(self._review())
+        if self.uses_ssh:
+            self._tasks.start(self._return_to_forwards())
 
     def offer(self, address: str, local: str, port_id: bytes = b"") -> None:
         """Let peers reach a port of this process, which it dials itself at `local`. Thread-safe."""
@@ -210,12 +218,12 @@ class Tunnels:
 
     def _note_path(self, target: Target, path: Path) -> None:
         port = target.port
-        kind: PathKind = "relayed" if path.kind == "relay" else "tunnel"
+        kind: PathKind = "relayed" if self._passes_third_host(target, path) else "tunnel"
         if path == DIRECT:
             kind = "direct"
         self._kinds.setdefault(port.owner, {})[bool(port.port_id)] = kind
         is_closed = bool(port.port_id) and not target.is_behind_server
-        if path.kind == "relay" and path.relay is not None:
+        if kind == "relayed" and path.relay is not None:
             self._say_once(
                 f"{label_of(port.owner)} is reached through the relay at {path.relay.address}, as "
                 f"neither side can dial the other"
@@ -226,6 +234,13 @@ class Tunnels:
                 "that a site's rank 0 listens at, which takes more CPU time; on links above "
                 "about 500 Mbit/s, let the machines of all sites connect to any port of each other"
             )
+
+    def _passes_third_host(self, target: Target, path: Path) -> bool:
+        if path.kind != "relay":
+            return False
+        ends = (self.settings.credentials.name, target.port.owner)
+        has_end_on_first_host = any(map(self._dialer.forwards.is_on_first_host, ends))
+        return path.relay != self.settings.first_relay or not has_end_on_first_host
 
     def _say_once(self, message: str) -> None:
         if message not in self._said and not self._is_quiet:
@@ -240,13 +255,26 @@ class Tunnels:
                 async with asyncio.timeout(_REVIEW_S):
                     await self._is_review_due.wait()
             self._is_review_due.clear()
-            paths = self._dialer.paths
-            servers = {target.server for target, _ in self._open.values()}
-            relayed = [t for t in paths if paths[t].kind == "relay" and t.server in servers]
-            await asyncio.gather(*map(self._dialer.find, relayed), return_exceptions=True)
-            for copying, (target, path) in list(self._open.items()):
-                if path.kind == "relay" and path != paths[target]:
-                    copying.cancel()  # the transport connects again, and loses nothing
+            await self._improve(self._relayed_targets())
+
+    async def _return_to_forwards(self) -> None:
+        """Move relayed connections to the SSH forwards that have opened since."""
+        forwards = self._dialer.forwards
+        while True:
+            await asyncio.sleep(_FORWARD_REVIEW_S)
+            relayed = self._relayed_targets()
+            await self._improve([each for each in relayed if forwards.lead_to(each.port.owner)])
+
+    def _relayed_targets(self) -> list[Target]:
+        paths = self._dialer.paths
+        servers = {target.server for target, _ in self._open.values()}
+        return [t for t in paths if paths[t].kind == "relay" and t.server in servers]
+
+    async def _improve(self, targets: list[Target]) -> None:
+        await asyncio.gather(*map(self._dialer.find, targets), return_exceptions=True)
+        for copying, (target, path) in list(self._open.items()):
+            if path.kind == "relay" and path != self._dialer.paths[target]:
+                copying.cancel()  # the transport connects again, and loses nothing
 
 
 def _pass_on(done: asyncio.Task[Any], result: concurrent.futures.Future[Any]) -> None:

@@ -189,7 +189,7 @@ class Receiver:
 
     def _await_retry(self, box: Box, entry: IncomingMessage) -> None:
         route = self.route_to(entry.header.sender)
-        keepalives = _REROUTE_KEEPALIVES if route.path == "relayed" else 1
+        keepalives = _REROUTE_KEEPALIVES if route.has_intermediary else 1
         box.broken(entry, RetryWait(keepalives * route.keepalive.seconds, route.is_restored_soon))
 
     def _box_of(self, header: Header) -> Box:

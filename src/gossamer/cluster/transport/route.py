@@ -110,6 +110,12 @@ class Route:
         return worst_path([own, self.ranks_path])
 
     @property
+    def has_intermediary(self) -> bool:
+        """Return whether the path needs a relay or an `ssh`, which may fail without the peer."""
+        uses_ssh = self._tunnels is not None and self._tunnels.uses_ssh
+        return self.path == "relayed" or (uses_ssh and self.path == "tunnel")
+
+    @property
     def server(self) -> Server:
         """Return the peer's gRPC server."""
         return Server(address=self.address or "", tls_name=host_name(self.name, self.edition))

@@ -165,7 +165,7 @@ class Inventory:
 
         if run.state == "unknown" or "running" in run.coordinators.values():
             return []  # on no host, as hosts may share their ~/.ssh
-        logins = [self._logins[host, run.host_folder] for host in run.coordinators]
+        logins = [self._logins[host, run.host_folder] for host in run.parts]
         return failures_of(revoke, logins)
 
     def remove(self, run: RunOnHosts) -> list[str]:

@@ -63,7 +63,8 @@ class UnknownHostKey(LoginRefused):
 
 def ssh_settings(host: str) -> dict[str, str]:
     """Return the settings with which ssh connects to a host, by their names in lower case."""
-    output = subprocess.check_output(["ssh", "-TG", *destination_of(host)], text=True)
+    words = ["ssh", "-TG", *destination_of(host)]
+    output = subprocess.check_output(words, text=True, start_new_session=True)  # spared by Ctrl-C
     pairs = (line.partition(" ") for line in output.splitlines())
     return {name: value for name, _, value in pairs}
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.ssh import console, results
+from gossamer.launch.ssh import console, results, tunnels
 from gossamer.launch.ssh.host import processes
 from gossamer.launch.ssh.host.processes import ENDED, FAILED, State
 from gossamer.launch.ssh.host_watch import Change, HostWatch
@@ -266,6 +266,7 @@ class Monitor:
         notify("host_back", f"{node.label}: {cause}; {then}")
         node.start()
         self.states[node] = "running"
+        tunnels.introduce(self._sites)
         time.sleep(RECONNECT_S)
         return "running"
 

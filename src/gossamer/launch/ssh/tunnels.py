@@ -1,10 +1,12 @@
-"""`--tunnel`: the other hosts reach the coordinator through the first host's sshd.
+"""`--tunnel`: the hosts reach the coordinator and each other through their sshds.
 
-The launcher finds a route and makes a key for the run. The hosts keep the tunnels open themselves
-(`host.tunnel`), and the first one limits and removes the key (`host.authorized_keys`).
+The launcher finds a route to the first host, makes a key for the run, and tells the other sites of
+each other. The hosts keep the tunnels open themselves (`host.tunnel`, `host.site_tunnels`), and
+limit and remove the key (`host.authorized_keys`).
 """
 
 import secrets
+import threading
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,14 +17,18 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from gossamer.cluster.net.addresses import join_address
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.launch.site_file import holders_at, read_site_file
 from gossamer.launch.ssh import address
-from gossamer.launch.ssh.host import authorized_keys, ports, tunnel
-from gossamer.launch.ssh.login import ssh_settings
-from gossamer.launch.ssh.node import Node, failures_of
+from gossamer.launch.ssh.host import authorized_keys, ports, site_tunnels, tunnel
+from gossamer.launch.ssh.login import LOCALHOST, ssh_settings
+from gossamer.launch.ssh.node import Node, failures_of, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
+from gossamer.notices import notify
 from gossamer.utils.files import write_atomically
 
 _KEY_FILE = "certs/tunnel-key"  # in the run's folder
+
+_introducing = threading.Lock()  # or an older list of peers could replace a newer one
 
 
 class _KeyPair(NamedTuple):
@@ -82,20 +88,65 @@ def make_key(folder: Path, record: HostsRecord) -> None:
         record.public_key = key.public
 
 
-def install(folder: Path, site: Node) -> None:
-    """Give a site what its tunnel needs, if it has one."""
-    if site.is_tunnelled:
-        site.call(tunnel.store, _route_of(site.record), (folder / _KEY_FILE).read_text("ascii"))
+def install(folder: Path, node: Node) -> None:
+    """Give a node what the run's tunnels need, if it has any."""
+    if node.record.tunnel:
+        node.call(site_tunnels.prepare, _members_on_first_host(folder, node.record))
+    if node.is_tunnelled:
+        node.call(tunnel.store, _route_of(node.record), (folder / _KEY_FILE).read_text("ascii"))
+
+
+def introduce(nodes: list[Node]) -> None:
+    """Have the running sites beyond the first host open tunnels to each other where they can."""
+    sites = [node for node in nodes if node.is_tunnelled]
+    if len({site.host for site in sites}) < 2:
+        return
+    peers: dict[Node, site_tunnels.Peer | None] = {}
+
+    def admit(site: Node) -> None:
+        peers[site] = _admit_peers(site)
+
+    def tell(site: Node) -> None:
+        others = [other for other in sites if other.host != site.host]
+        site.call(site_tunnels.set_peers, {other.name: peers.get(other) for other in others})
+
+    with _introducing:
+        for step in (admit, tell):  # in this order, so that no login is refused
+            for failure in failures_of(step, [site for site in sites if site.is_connected]):
+                notify("slower_path", f"{failure}; its traffic may pass through the first host")
+
+
+def _admit_peers(site: Node) -> site_tunnels.Peer | None:
+    """Let the run's key reach a site's ports, and return the ways there; None if there are none."""
+    listening = site.call(site_tunnels.begin)
+    if listening is None or site.host == LOCALHOST:
+        return None
+    logins = _logins_at(site)
+    if not logins:
+        return None
+    assert site.record.public_key
+    site.call(authorized_keys.permit, site.record.public_key, list(listening["ports"].values()))
+    return site_tunnels.Peer(**listening, host=site.host, logins=logins)
+
+
+def _members_on_first_host(folder: Path, record: HostsRecord) -> list[str]:
+    members = []
+    for node in nodes_of(record):
+        if node.host == record.first_host:
+            file = read_site_file(folder / f"{node.name}.json")
+            members += holders_at(file.worker, file.syncers)
+    return members
 
 
 def revoke(node: Node) -> None:
-    """Remove a node's half of the run's key from its host, unless the node runs."""
+    """Remove what a node has of the run's key from its host, unless the node runs."""
     if not node.record.public_key or not node.is_connected or node.state() == "running":
         return
     if node.index is None:
         node.call_host(authorized_keys.revoke, node.record.remote)
     else:
         node.call(tunnel.remove_key)
+        node.call(authorized_keys.withdraw)
 
 
 def _route_of(record: HostsRecord) -> tunnel.Route:
@@ -104,16 +155,24 @@ def _route_of(record: HostsRecord) -> tunnel.Route:
 
 def _routes_to(first: Node, port: int) -> list[tunnel.Route]:
     """Return the routes that may lead to a port of the first host, the likeliest first."""
-    about = first.about
+    logins = _logins_at(first, first.record.coordinator)
+    if not logins:
+        raise ConfigError(f"--tunnel needs a first host with an sshd, unlike {first.host}")
+    return [tunnel.Route(**login, port=port) for login in logins]
+
+
+def _logins_at(node: Node, given: str | None = None) -> list[tunnel.SshLogin]:
+    """Return the logins that other hosts may have at a node's sshd, or at its `given` address."""
+    about = node.about
     assert about
     if not about["server_address"] or not about["server_port"]:
-        raise ConfigError(f"--tunnel needs a first host with an sshd, unlike {first.host}")
+        return []
     own_port = int(about["server_port"])
     # They come through the user's login, for which ssh has checked the host.
-    user, keys = first.call_host(authorized_keys.login_here, about["server_address"], own_port)
-    settings = ssh_settings(first.host)
+    user, keys = node.call_host(authorized_keys.login_here, about["server_address"], own_port)
+    settings = ssh_settings(node.host)
     public_port = int(settings["port"])
-    given_host, given_port = address.split_given(first.record.coordinator)
+    given_host, given_port = address.split_given(given)
     if given_host and given_port:
         places = [(given_host, given_port)]
     elif given_host:
@@ -122,7 +181,7 @@ def _routes_to(first: Node, port: int) -> list[tunnel.Route]:
         places = [(settings["hostname"], public_port)]
         places += [(about["server_address"], own_port), (about["name"], own_port)]
     return [
-        tunnel.Route(user=user, host=host, ssh_port=ssh_port, host_keys=keys, port=port)
+        tunnel.SshLogin(user=user, host=host, ssh_port=ssh_port, host_keys=keys)
         for host, ssh_port in dict.fromkeys(places)
     ]
 

@@ -7,9 +7,10 @@ caller knows that it has reached this host, and to which port a provider has map
 import socket
 import ssl
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 DEFAULT_PORTS = list(range(7700, 7800))
+_SEARCHED_PORTS = 1000
 _DIAL_S = 5.0
 _HANDSHAKE_S = 15.0  # on a link that the run keeps busy
 _GREETING_BYTES_MAX = 200
@@ -33,6 +34,24 @@ def reserve(ports: list[int]) -> int | None:
         _locks[port] = lock
         return port
     return None
+
+
+def reserve_consecutive(lowest: int, count: int) -> int:
+    """Reserve so many consecutive free ports, and return the first. Raises `OSError`."""
+    for first in range(lowest, lowest + _SEARCHED_PORTS, count):
+        reserved = [port for port in range(first, first + count) if reserve([port])]
+        if len(reserved) == count:
+            return first
+        for port in reserved:
+            _locks.pop(port).close()
+    raise OSError(f"no {count} consecutive ports from {lowest} on are free")
+
+
+def any_free(count: int) -> list[int]:
+    """Return so many ports that are free at the moment."""
+    with ExitStack() as stack:
+        held = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [server.getsockname()[1] for server in held]
 
 
 def hand_over() -> list[socket.socket]:

@@ -17,13 +17,16 @@ from gossamer.launch.ssh.host import environment, gpus, ports, tunnel
 from gossamer.launch.ssh.host.folders import (
     CODE,
     EXIT,
+    FORWARDS,
     HOST_NAME,
     LOCK,
     LOG,
+    MEMBER_PORTS,
     OUTCOMES,
     end_launch,
     is_running,
     try_lock,
+    write_private,
 )
 
 State = Literal[
@@ -50,6 +53,8 @@ cd "$1" && shift && "$@"
 echo $? 1<> "$0/{EXIT}"  # in place, which also works on a full disk
 """
 _TAIL_BYTES = 2000
+_FIRST_MEMBER_PORT = 7800
+_PORTS_PER_SITE = 3  # one of its worker, and two of its syncer
 
 
 class Command(TypedDict):
@@ -83,6 +88,10 @@ def start(folder: Path, command: Command) -> int:
         bulk_port = _tunnel_port()
         words.append(f"--coordinator=127.0.0.1:{control_port}")
         variables["GOSSAMER_COORDINATOR_BULK"] = f"127.0.0.1:{bulk_port}"
+        if not is_running(folder):  # or the ports of another launcher's start would be forgotten
+            words += _fix_member_ports(folder)
+    if (folder / FORWARDS).exists():
+        variables["GOSSAMER_FORWARDS"] = str(folder / FORWARDS)
     words += command["words"]
     with ExitStack() as stack:
         # Only the keeper may hold them: the agent of a laptop that has vanished can stay for hours.
@@ -92,6 +101,8 @@ def start(folder: Path, command: Command) -> int:
             raise OSError(f"{folder} is in use; end its `gossamer start`")
         locks.append(stack.enter_context(own_lock).fileno())
         (folder / EXIT).write_text("\n")  # takes the room for the exit code
+        for outdated in (folder / FORWARDS).glob("*.*"):
+            outdated.unlink()
         log = stack.enter_context((folder / LOG).open("ab"))
         offset = log.tell()
         keeper = subprocess.Popen(
@@ -113,6 +124,22 @@ def _tunnel_port() -> int:
     if port is None:
         raise OSError(f"no port from {ports.DEFAULT_PORTS[0]} on is free for the tunnel")
     return port
+
+
+def _fix_member_ports(folder: Path) -> list[str]:
+    """Choose the ports to which `site_tunnels` may lead, and return the options that set them."""
+    site = json.loads((folder / f"{folder.name}.json").read_bytes())
+    # Peers first dial these ports on their own hosts, where they should find nobody.
+    lowest = _FIRST_MEMBER_PORT + _PORTS_PER_SITE * site["worker"]
+    first = ports.reserve_consecutive(lowest, 1 + 2 * len(site["syncers"]))
+    by_member = {f"worker-{site['worker']}": first}
+    for position, index in enumerate(site["syncers"]):
+        by_member[f"syncer-{index}"] = first + 1 + 2 * position
+    write_private(folder / MEMBER_PORTS, json.dumps(by_member))
+    words = [f"--listen=127.0.0.1:{first}"]
+    if site["syncers"]:
+        words.append(f"--syncer-port={first + 1}")
+    return words
 
 
 def run_beside(folder: Path, module: str, *arguments: str) -> None:

@@ -25,7 +25,7 @@ _TRIAL_S = 30.0
 _ROUTE = "tunnel.json"
 _KEY = "tunnel-key"
 _KNOWN_HOSTS = "tunnel-known-hosts"
-_ALIAS = "first-host"
+_ALIAS = "first-host"  # in a file of known hosts, which has only one
 # The names of files are relative, as ssh gives spaces, `%` and `$` in paths a meaning.
 _SSH_OPTIONS = (
     f"-F{os.devnull}",
@@ -39,18 +39,22 @@ _SSH_OPTIONS = (
     "-oIdentityAgent=none",
     "-oStrictHostKeyChecking=yes",
     f"-oHostKeyAlias={_ALIAS}",
-    f"-oUserKnownHostsFile={_KNOWN_HOSTS}",
     f"-oGlobalKnownHostsFile={os.devnull}",
 )
 
 
-class Route(TypedDict):
-    """The login at the first host's sshd, that sshd's public keys, and the coordinator's port."""
+class SshLogin(TypedDict):
+    """A login at a host's sshd, and that sshd's public keys."""
 
     user: str
     host: str
     ssh_port: int
     host_keys: list[str]
+
+
+class Route(SshLogin):
+    """The login at the first host, and the coordinator's port."""
+
     port: int
 
 
@@ -62,15 +66,20 @@ def is_refusal(said: str) -> bool:
 def store(folder: Path, route: Route, key: str) -> None:
     """Write what the tunnel needs into a site's folder; `key` is the run's private one."""
     write_private(folder / _KEY, key)
-    write_private(folder / _KNOWN_HOSTS, "".join(f"{_ALIAS} {k}\n" for k in route["host_keys"]))
+    store_host_keys(folder / _KNOWN_HOSTS, route)
     write_private(folder / _ROUTE, json.dumps(route))
+
+
+def store_host_keys(path: Path, login: SshLogin) -> None:
+    """Write the file of known hosts for a login."""
+    write_private(path, "".join(f"{_ALIAS} {key}\n" for key in login["host_keys"]))
 
 
 def failure_of(route: Route, key: str) -> str | None:
     """Try the way to the coordinator's port once; return why it fails, or None."""
     with tempfile.TemporaryDirectory() as folder:
         store(Path(folder), route, key)
-        words = _ssh(route, f"-W127.0.0.1:{route['port']}")
+        words = _ssh(route, _KNOWN_HOSTS, f"-W127.0.0.1:{route['port']}")
         try:
             done = subprocess.run(
                 words, cwd=folder, input=b"", capture_output=True, timeout=_TRIAL_S, check=False
@@ -79,7 +88,7 @@ def failure_of(route: Route, key: str) -> str | None:
             return "no answer"
         except FileNotFoundError:
             return "this host has no `ssh`"
-    return _last_line(done.stderr) if done.returncode else None
+    return last_line(done.stderr) if done.returncode else None
 
 
 def is_passable(folder: Path) -> bool:
@@ -93,28 +102,34 @@ def remove_key(folder: Path) -> None:
     (folder / _KEY).unlink(missing_ok=True)
 
 
-def _ssh(route: Route, *options: str) -> list[str]:
-    login = [f"-l{route['user']}", f"-p{route['ssh_port']}", "--", route["host"]]
-    return ["ssh", *_SSH_OPTIONS, *options, *login]
+def forwarding(login: SshLogin, ports: dict[int, int], known_hosts: str) -> list[str]:
+    """Return the command that forwards local ports to a host's, from a site's folder."""
+    options = [f"-L127.0.0.1:{local}:127.0.0.1:{remote}" for local, remote in ports.items()]
+    # Without a session, as with -N, OpenSSH leaves Nagle's algorithm on, which delays each message
+    # by up to a round trip. This session does nothing, and lasts while its input is open.
+    return [*_ssh(login, known_hosts, *options), IDLE_COMMAND]
 
 
-def _last_line(output: bytes) -> str:
+def _ssh(login: SshLogin, known_hosts: str, *options: str) -> list[str]:
+    destination = [f"-l{login['user']}", f"-p{login['ssh_port']}", "--", login["host"]]
+    return ["ssh", *_SSH_OPTIONS, f"-oUserKnownHostsFile={known_hosts}", *options, *destination]
+
+
+def last_line(output: bytes) -> str:
+    """Return why ssh has ended, given its output."""
     return output.decode(errors="replace").strip().rpartition("\n")[2] or "ssh has ended"
 
 
 def _keep_open(folder: Path, local_port: int, name: str) -> None:
     route = json.loads((folder / _ROUTE).read_bytes())
-    words = _ssh(route, f"-L127.0.0.1:{local_port}:127.0.0.1:{route['port']}")
-    # Without a session, as with -N, OpenSSH leaves Nagle's algorithm on, which delays each message
-    # by up to a round trip. This session does nothing, and lasts while its input is open.
-    words.append(IDLE_COMMAND)
+    words = forwarding(route, {local_port: route["port"]}, _KNOWN_HOSTS)
     open_input, _ = os.pipe()
     told = None
     while True:
         began_s = time.monotonic()
         done = subprocess.run(words, cwd=folder, stdin=open_input, capture_output=True, check=False)
         was_open = time.monotonic() - began_s > _TRIAL_S
-        said = _last_line(done.stderr)
+        said = last_line(done.stderr)
         pause_s = REFUSED_RETRY_S if is_refusal(said) else RETRY_S
         if was_open or said != told:
             line = f"the {name} to the first host is down ({said}); trying every {pause_s:.0f} s"
