@@ -245,18 +245,11 @@ def pytest_runtest_teardown() -> None:
 
 
 @pytest.fixture
-def undrawn_figures(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leave the figures of pages empty, as Bokeh takes seconds for them."""
-    monkeypatch.setattr("gossamer.report.page._item", lambda plot: {})
-
-
-@pytest.fixture
 def warm_python(monkeypatch: pytest.MonkeyPatch) -> Path:
     """Make `sys.executable` and `gossamer` start at once in this test; see `warm_python.py`."""
     python = Path(warm.program())
     monkeypatch.setenv("PATH", os.pathsep.join([str(python.parent), os.environ["PATH"]]))
     monkeypatch.setattr(sys, "executable", str(python))
-    monkeypatch.setattr("gossamer.launch.results.Page", warm.page_without_figures())
     return python
 
 

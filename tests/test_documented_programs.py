@@ -117,7 +117,6 @@ def test_the_trained_llama_is_loaded_as_written(
 
 
 @pytest.mark.standard
-@pytest.mark.usefixtures("undrawn_figures")
 def test_the_tutorial_can_be_followed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

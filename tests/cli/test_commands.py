@@ -227,7 +227,6 @@ def test_the_simulator_is_given_the_whole_recipe(
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("undrawn_figures")
 def test_json_is_all_that_is_on_stdout(gossamer: Gossamer, folder: Path, simulation: Any) -> None:
     trained = gossamer("train", "recipe.toml", "--out", "o", "--json")
     assert trained.json["method"] == "diloco"
@@ -285,7 +284,6 @@ def test_plan_time_trains_nothing(gossamer: Gossamer, folder: Path, simulation: 
     assert "left out" not in nowhere.err and "worker 77" in nowhere.error_line
 
 
-@pytest.mark.usefixtures("undrawn_figures")
 def test_the_demo_compares_four_methods_with_one_worker_alone(
     gossamer: Gossamer, folder: Path, simulation: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -463,7 +461,6 @@ def test_a_second_ctrl_c_aborts_at_once(gossamer: Gossamer, folder: Path, simula
     assert outcome.err.endswith("aborted; no checkpoint was saved in o\n")
 
 
-@pytest.mark.usefixtures("undrawn_figures")
 def test_a_stopped_comparison_goes_on_where_it_was(
     gossamer: Gossamer, folder: Path, simulation: Any
 ) -> None:
@@ -548,7 +545,6 @@ def test_a_folder_that_cannot_be_filled_is_left_as_it_was(
     assert simulation.calls == []
 
 
-@pytest.mark.usefixtures("undrawn_figures")
 def test_a_run_whose_folder_cannot_be_written_to_has_a_table(
     gossamer: Gossamer, folder: Path, simulation: Any
 ) -> None:
@@ -631,7 +627,6 @@ def test_a_group_without_a_command_says_that_one_is_missing(gossamer: Gossamer) 
     assert "time" in outcome.out
 
 
-@pytest.mark.usefixtures("undrawn_figures")
 @pytest.mark.parametrize("out", ["recipe.toml", "recipe.toml/below"])
 def test_a_report_refuses_a_folder_that_cannot_be(
     gossamer: Gossamer, folder: Path, simulation: Any, out: str

@@ -24,7 +24,6 @@ def test_every_shipped_recipe_is_understood(name: str) -> None:
 
 
 @pytest.mark.standard
-@pytest.mark.usefixtures("undrawn_figures")
 @pytest.mark.slow
 def test_digits_are_trained_compared_and_reported(gossamer: Any, digits: Path) -> None:
     trained = gossamer("train", digits, *SHORT, "--set", "method.alpha=0.5", "--json")

@@ -27,7 +27,6 @@ PROMISED = {
 
 @pytest.mark.extended
 @pytest.mark.slow
-@pytest.mark.usefixtures("undrawn_figures")
 def test_train_sample_report_and_sensitivity_fit_together(gossamer: Gossamer, folder: Path) -> None:
     trained = gossamer(
         "train", "recipe.toml", "--out", "o", "--set", "method.name=GlobalM1", "--json"

@@ -95,7 +95,6 @@ def test_single_runs_stay_what_they_are() -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("undrawn_figures")
 def test_a_sweep_runs_every_combination_with_every_seed(
     gossamer: Gossamer, folder: Path, simulation: Any
 ) -> None:
@@ -288,7 +287,6 @@ def test_a_diverged_run_exits_with_3(gossamer: Gossamer, folder: Path, simulatio
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("undrawn_figures")
 def test_tuning_finds_the_same_when_it_is_stopped(
     gossamer: Gossamer, folder: Path, simulation: Any
 ) -> None:

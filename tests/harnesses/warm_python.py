@@ -101,15 +101,6 @@ def spare_deepspeed_import() -> None:
     other.is_deepspeed_available = lambda: "deepspeed" in sys.modules
 
 
-def page_without_figures() -> type:
-    """Return a `Page` for launchers, at whose every end Bokeh would take two seconds."""
-    import bokeh.resources  # noqa: F401
-
-    from gossamer.report.page import Page
-
-    return type("PageWithoutFigures", (Page,), {"plots": ()})
-
-
 def _import_all() -> None:
     """Import what the program's processes do, and what torch does when it is first used."""
     if "gossamer.cli" in sys.modules:
@@ -133,7 +124,6 @@ def _import_all() -> None:
         if module.name not in left_out:
             importlib.import_module(module.name)
     spare_deepspeed_import()
-    gossamer.launch.results.Page = page_without_figures()
     torch.set_num_threads(1)
     engine = Job(DiLoCo(), TinyMLP(), Training(workers=1, rounds=1)).build_engine()
     engine.train(engine.new_replicas(1)[1][0], 1)

@@ -88,7 +88,7 @@ for _ in run.epochs({}):
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("warm_python", "undrawn_figures")
+@pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(
     "method", ["recommended", *scheduled("gasloc-auto", "factored_gossip-auto")]
 )

@@ -601,7 +601,7 @@ def command(*arguments: str) -> int:
 
 
 @pytest.mark.standard
-@pytest.mark.usefixtures("warm_python", "undrawn_figures")
+@pytest.mark.usefixtures("warm_python")
 def test_a_launched_run_leaves_what_the_simulated_one_does(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -34,7 +34,7 @@ for step in run.steps({}):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("warm_python", "undrawn_figures")
+@pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("method", ["recommended", *scheduled("diloco")])
 def test_a_launched_run_follows_its_edited_program(tmp_path, monkeypatch, capsys, method):
     def answer(*words):
@@ -93,7 +93,7 @@ def test_status_and_page_say_that_the_length_is_awaited(tmp_path, capsys):
 
 
 @pytest.mark.scheduled
-@pytest.mark.usefixtures("warm_python", "undrawn_figures")
+@pytest.mark.usefixtures("warm_python")
 def test_a_spoilt_result_stays_spoilt_until_the_run_trains_on(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(PROGRAM.format(10))

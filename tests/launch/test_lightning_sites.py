@@ -30,7 +30,7 @@ trainer.fit(Model(), torch.utils.data.DataLoader(range(16)))
 
 
 @pytest.mark.standard
-@pytest.mark.usefixtures("warm_python", "undrawn_figures")
+@pytest.mark.usefixtures("warm_python")
 def test_two_sites_divide_the_epochs_and_save_one_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ from harnesses.recorded_run import ROUNDS, Scenario
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("warm_python", "undrawn_figures")
+@pytest.mark.usefixtures("warm_python")
 def test_a_run_with_a_death_and_a_resume_has_one_record(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -50,7 +50,6 @@ def start_and_kill(
 
 
 @pytest.mark.standard("ways0")
-@pytest.mark.usefixtures("undrawn_figures")
 @pytest.mark.processes
 @pytest.mark.parametrize("ways", [("trainer", "trainer"), ("loop", "accelerate", "fabric")])
 def test_a_loop_trains_a_model_that_transformers_loads(

@@ -121,7 +121,6 @@ def test_form_b_is_refused_where_workers_drift_apart() -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("undrawn_figures")
 def test_flags_of_report(tmp_path: Path) -> None:
     run = shutil.copytree(Path(__file__).parent / "stored/dc24eb6f/train-diloco", tmp_path / "run")
     assert cli.run(["report", str(run), "--no-plots"]) == 0

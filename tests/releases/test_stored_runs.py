@@ -123,7 +123,6 @@ def test_a_simulation_with_syncers_goes_on_from_the_pause_of_its_checkpoint(tmp_
 
 
 @pytest.mark.standard
-@pytest.mark.usefixtures("undrawn_figures")
 @each_release
 def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
     runs = [str(copy(release, run.name, tmp_path)) for run in (STORED / release).glob("*-*")]

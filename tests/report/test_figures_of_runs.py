@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bokeh.models import ColumnDataSource, DataRange1d
 from rich.color import Color, ColorSystem
 
 from gossamer.commands.report import picture_of
@@ -109,7 +108,6 @@ def test_results_are_drawn_against_the_swept_setting(is_tuned: bool) -> None:
     assert not swept_settings(records[1:3])  # two methods, each with settings of its own
 
 
-@pytest.mark.usefixtures("undrawn_figures")
 def test_the_timeline_opens_on_the_run_that_shows_most() -> None:
     def timed(label: str, *lengths: float) -> Record:
         event = {"kind": "activity", "worker": 0, "time_s": sum(lengths), "sent_to": [1]}
@@ -150,7 +148,6 @@ def test_the_recipe_of_digits_is_evaluated_often_enough_for_a_curve() -> None:
     assert recipe.train.rounds // recipe.measure.every >= 10
 
 
-@pytest.mark.usefixtures("undrawn_figures")
 def test_a_long_timeline_opens_on_rounds_that_can_be_told_apart() -> None:
     def opened(rounds: int, *more: dict[str, Any]) -> tuple[Any, str]:
         event = {"kind": "activity", "worker": 0, "sent_to": [], "hidden_s": 0.0}
@@ -158,10 +155,10 @@ def test_a_long_timeline_opens_on_rounds_that_can_be_told_apart() -> None:
         events = [{**event, "time_s": 0.5 * (index + 1)} for index in range(rounds)]
         page = Page("x", [replace(run("a"), events=[*events, *more])])
         (plot,) = (plot for plot in page.plots if plot.name == "timeline-0")
-        sources = {name: ColumnDataSource(dict(data)) for name, data in plot.columns.items()}
-        return plot.draw(sources).x_range, page.html()
+        return plot.draw().x.range, page.html()
 
     shown, html = opened(100)
-    assert (shown.start, shown.end, shown.reset_end) == (0, 6, 50) and "first 12 rounds" in html
+    assert (shown["start"], shown["end"], shown["reset_end"]) == (0, 6, 50)
+    assert "first 12 rounds" in html
     for shown, html in (opened(20), opened(100, {"kind": "lost", "worker": 1, "time_s": 40.0})):
-        assert isinstance(shown, DataRange1d) and "first 12 rounds" not in html
+        assert shown == {"model": "DataRange1d"} and "first 12 rounds" not in html

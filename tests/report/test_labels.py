@@ -83,7 +83,7 @@ def test_the_names_of_a_task_are_text_in_tables_and_figures(
     records = [renamed(record) for record in read_records(two_runs(gossamer, "other"))]
     assert "F{1}" in table_cells(table_rows(records))[0]
     items = items_of(Page("title", records).html())
-    assert re.search(r'"PlainText", "id": "\w+", "attributes": {"text": "\$\${x}\$\$ train', items)
+    assert '"label": "$${x}$$ train' in items
 
 
 def test_a_label_of_a_comparison_is_text(gossamer: Gossamer, folder: Path, simulation: Any) -> None:

@@ -139,7 +139,6 @@ def test_a_difference_that_is_next_to_nothing_is_no_lead() -> None:
     ]
 
 
-@pytest.mark.usefixtures("undrawn_figures")
 def test_a_diverged_run_is_marked_by_every_command_that_shows_it(
     gossamer: Gossamer, folder: Path, simulation: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

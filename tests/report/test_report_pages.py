@@ -37,6 +37,7 @@ from gossamer.report.records import (
 )
 from gossamer.report.run_folder import RunFolder
 from gossamer.report.serving import PageServer
+from harnesses.drawings import check_drawings
 
 Gossamer = Callable[..., Any]
 
@@ -179,7 +180,6 @@ def test_the_page_needs_no_network_and_escapes_what_it_shows(crashed: Record) ->
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("undrawn_figures")
 def test_seeds_are_one_curve_with_a_range(folder: Path, gossamer: Gossamer) -> None:
     for seed in (1, 2, 3):  # from commands with other threads, as `compare --jobs` has
         settings = ("--set", f"seed={seed}", "--set", f"run.threads={1 + seed // 3}")
@@ -315,13 +315,8 @@ def test_a_live_page_gets_what_is_new_and_shows_nobody_else(crashed: Record) -> 
 
 
 @pytest.mark.extended
-def test_each_update_of_a_live_page_names_one_part_of_its_figure(crashed: Record) -> None:
-    """Bokeh raises an error for a name that two parts have, and the page then stands still."""
-    page = Page("x", [crashed], live=True)
-    items = json.loads(page.html().split('id="items">')[1].split("</script>")[0])
-    for figure, sources in json.loads(page.news())["columns"].items():
-        for name in sources:
-            assert json.dumps(items[figure]).count(f'"name": "{items["source"]}{name}"') == 1
+def test_bokeh_knows_all_parts_of_the_figures(crashed: Record) -> None:
+    check_drawings(Page("x", [crashed], live=True))
 
 
 def test_a_lost_syncer_is_not_called_a_worker(crashed: Record) -> None:

@@ -42,7 +42,7 @@ from harnesses.ssh_hosts import NAMES, PATIENCE_S, SSHD, SshHosts, missing, ssh_
 
 DEADLINE = "--set=network.deadline=20s"
 MOMENTS = {"early": EXAMPLES // 10, "late": EXAMPLES * 8 // 10, "last_merge": EXAMPLES}
-OF_REPORTS = ("bokeh.embed", "bokeh.plotting")  # which each launcher would import
+OF_REPORTS = ("bokeh.resources",)  # which each launcher would import
 SEEDS = range(5)
 
 

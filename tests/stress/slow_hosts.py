@@ -177,7 +177,7 @@ def main() -> None:
         sys.exit(reason)
     root = Path(tempfile.mkdtemp(prefix="slow-hosts-"))
     print(f"in {root}, which is kept after a failure", flush=True)
-    with warm_python.also_importing("bokeh.embed", "bokeh.plotting") as python:
+    with warm_python.also_importing("bokeh.resources") as python:
         sys.executable = python
         with ssh_hosts(root, mbit=MBIT) as hosts:
             phases = train(hosts, reboots=not given.undisturbed)

@@ -7,12 +7,13 @@ figures (`gossamer watch`).
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
+from gossamer.report.drawing import Drawing, DrawnAxis, between, columns_as, model
 from gossamer.report.gaps import without_gaps
 from gossamer.report.loss_marks import Mark, draw_marks, mark_columns, marks_of
 from gossamer.report.plots import (
@@ -42,11 +43,6 @@ from gossamer.report.records import (
 )
 from gossamer.report.swept import Swept
 from gossamer.report.tables import BYTE_UNITS, TIME_UNITS, Unit, literal, unit_for
-
-if TYPE_CHECKING:
-    from bokeh.models import ColumnDataSource
-    from bokeh.models.renderers import DataRenderer
-    from bokeh.plotting import figure as Figure
 
 _TRAINED: Final = "train_loss"
 _EVALUATED: Final = "eval_loss"
@@ -81,7 +77,7 @@ class Plot:
         name: its element's id.
         columns: the columns of each of its sources, by name; figures with the same names are
             interchangeable.
-        draw: makes the figure from these sources.
+        draw: describes the figure of these sources.
         about: what it shows, for people who cannot see it too. It names units and numbers that are
             drawn once, so that a live page is loaded again where they change.
         legend: the page draws it, as text that wraps. A click on a name hides the parts of the
@@ -94,7 +90,7 @@ class Plot:
 
     name: str
     columns: Mapping[str, Columns]
-    draw: Callable[[Mapping[str, ColumnDataSource]], Figure]
+    draw: Callable[[], Drawing]
     about: str
     legend: Mapping[str, Look] = field(default_factory=dict)
     zooms: Mapping[str, Zoom] = field(default_factory=dict)
@@ -172,20 +168,15 @@ def _loss_plot(
         columns[f"marks {name}"] = mark_columns(found, line, is_labelled=len(marks) == 1)
     label = axis.label.format(unit.name)
 
-    def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
-        from bokeh.models import PlainText
-
+    def draw() -> Drawing:
         zoom = next(iter(zooms.values()))
-        plot = _figure(
-            y_axis_label="loss (lower is better)",
-            y_axis_type="log" if is_logarithmic else "linear",
-            x_range=zoom.x,
-            y_range=zoom.y,
+        y = DrawnAxis(
+            "loss (lower is better)", between(*zoom.y), is_logarithmic=bool(is_logarithmic)
         )
-        plot.xaxis.axis_label = PlainText(text=label)  # Bokeh looks for TeX in a string
-        _draw_losses(plot, evaluated, sources)
+        plot = Drawing(DrawnAxis(label, between(*zoom.x)), y)
+        _draw_losses(plot, evaluated, columns)
         for name in marks:
-            draw_marks(plot, sources[f"marks {name}"], name, trained[name].look.colour)
+            draw_marks(plot, f"marks {name}", name, trained[name].look.colour)
         _draw_targets(plot, targets_of(evaluated), first.free_side(evaluated))
         return plot
 
@@ -196,43 +187,37 @@ def _loss_plot(
     return Plot(f"loss-{title}", columns, draw, about, legend, zooms)
 
 
-def _draw_losses(
-    plot: Figure, curves: Mapping[str, Curve], sources: Mapping[str, ColumnDataSource]
-) -> None:
+def _draw_losses(plot: Drawing, curves: Mapping[str, Curve], sources: Container[str]) -> None:
     """Draw each run's losses, their range over seeds, and a ring where it meets its target."""
-    from bokeh.models import HoverTool
-
-    measured: list[DataRenderer] = []
+    measured = []
     for name, curve in curves.items():
-        trained, evaluated = sources[f"{_TRAINED} {name}"], sources[f"{_EVALUATED} {name}"]
-        own: dict[str, Any] = {"color": curve.look.colour, "name": name}
+        trained = f"{_TRAINED} {name}"
+        evaluated = f"{_EVALUATED} {name}"
+        own = {"color": curve.look.colour, "name": name}
+        band = columns_as(x="x", y1="low", y2="high") | own
+        points = columns_as(x="x", y="loss") | own
         dashes = [2 * length for length in curve.look.dashes]
         is_curve = len(curve) > 2
-        plot.varea("x", "low", "high", source=evaluated if is_curve else trained, alpha=0.15, **own)
+        plot.add("varea", evaluated if is_curve else trained, alpha=0.15, **band)
         alpha = 0.3 if is_curve else 0.8  # faint only next to the evaluations
-        plot.line("x", "loss", source=trained, line_alpha=alpha, line_dash=dashes, **own)
-        plot.line("x", "loss", source=evaluated, line_width=2, line_dash=dashes, **own)
+        plot.add("line", trained, line_alpha=alpha, line_dash=dashes, **points)
+        plot.add("line", evaluated, line_width=2, line_dash=dashes, **points)
         size = 6 if len(curve) <= 30 else 3
-        measured.append(plot.scatter("x", "loss", source=evaluated, size=size, **own))
-        if (arrival := sources.get(f"arrival {name}")) is not None:
-            plot.scatter("x", "loss", source=arrival, size=13, fill_alpha=0, line_width=2, **own)
-    tooltips = [("", "$name"), ("round", "@round"), ("evaluation loss", "@loss{0.0000}")]
-    plot.add_tools(HoverTool(renderers=measured, tooltips=tooltips))
+        measured.append(plot.add("scatter", evaluated, size=size, **points))
+        if f"arrival {name}" in sources:
+            plot.add("scatter", f"arrival {name}", size=13, fill_alpha=0, line_width=2, **points)
+    plot.hover(measured, [("", "$name"), ("round", "@round"), ("evaluation loss", "@loss{0.0000}")])
 
 
-def _draw_targets(plot: Figure, targets: Sequence[float], side: Literal["left", "right"]) -> None:
+def _draw_targets(plot: Drawing, targets: Sequence[float], side: Literal["left", "right"]) -> None:
     """Draw the final loss of one worker alone as a line with its name."""
-    from bokeh.models import Node
-    from bokeh.models.annotations.geometry import Span
-    from bokeh.models.annotations.labels import Label
-
     for target in targets:
-        plot.add_layout(Span(location=target, line_color=INK, line_dash="dotted", line_width=2))
-        label = Label(y=target, y_offset=-8, text=f"{TARGET}: {target:.3g}")
-        label.update(x=Node(target="frame", symbol=side), text_align=side)
+        line = model("Span", location=target, line_color=INK, line_dash=[2, 4], line_width=2)
+        label = model("Label", y=target, y_offset=-8, text=f"{TARGET}: {target:.3g}")
+        label.update(x=model("Node", target="frame", symbol=side), text_align=side)
         label.update(x_offset=6 if side == "left" else -6)
         label.update(text_baseline="top", text_color=INK, text_font_size="13px")
-        plot.add_layout(label)
+        plot.annotations += [line, label]
 
 
 def sweep_plots(swept: Swept, looks: Mapping[str, Look], name: str) -> list[Plot]:
@@ -268,27 +253,24 @@ def _sweep_plot(
     # A line joins several runs, so it has no run's colour: its dots have.
     legend = dict(zip(columns, (Look(INK, d) for d in itertools.cycle(DASHES)), strict=False))
 
-    def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
-        from bokeh.models import HoverTool, PlainText
-
-        plot = _figure(y_axis_label=label, x_range=(-0.4, len(swept.values) - 0.6))
-        plot.xaxis.axis_label = PlainText(text=swept.key)
-        plot.xaxis.ticker = list(range(len(swept.values)))
-        plot.xaxis.major_label_overrides = {
-            place: PlainText(text=value) for place, value in enumerate(swept.values)
-        }
+    def draw() -> Drawing:
+        places = list(range(len(swept.values)))
+        x = DrawnAxis(swept.key, between(-0.4, len(places) - 0.6), places, swept.values)
+        plot = Drawing(x, DrawnAxis(label))
         if key == "time_s":  # or a thousandth of a difference would fill the plot
-            plot.y_range.update(start=0, range_padding=0.1)
-        dots: list[DataRenderer] = []
-        for (title, source), marker in zip(sources.items(), itertools.cycle(_MARKERS)):
-            own: dict[str, Any] = {"source": source, "name": title}
+            plot.y.range.update(start=0, range_padding=0.1)
+        points = columns_as(x="place", y="value")
+        bars = columns_as(x0="place", y0="low", x1="place", y1="high", color="colour")
+        coloured = points | columns_as(color="colour")
+        dots = []
+        for title, marker in zip(columns, itertools.cycle(_MARKERS)):
             dashes = [2 * length for length in legend[title].dashes]
-            plot.line("place", "value", color=INK, line_width=1.5, line_dash=dashes, **own)
-            plot.segment("place", "low", "place", "high", color="colour", line_width=2, **own)
-            dots.append(
-                plot.scatter("place", "value", color="colour", marker=marker, size=11, **own)
+            plot.add(
+                "line", title, name=title, color=INK, line_width=1.5, line_dash=dashes, **points
             )
-        plot.add_tools(HoverTool(renderers=dots, tooltips=[("", "@run"), (label, "@value")]))
+            plot.add("segment", title, name=title, line_width=2, **bars)
+            dots.append(plot.add("scatter", title, name=title, marker=marker, size=11, **coloured))
+        plot.hover(dots, [("", "@run"), (label, "@value")])
         return plot
 
     about = f"{label} against {swept.key}: {', '.join(swept.values)}"
@@ -312,11 +294,11 @@ def timeline_plot(record: Record, name: str) -> Plot:
             else:
                 drawn.append([span.worker, span.start_s, span.end_s])
         cells = np.array(drawn, dtype=np.float64).reshape(-1, 3)
-        columns[activity] = {
+        columns[activity] = {  # further digits would only enlarge the page
             "worker": cells[:, 0],
-            "start": cells[:, 1] / unit.size,
-            "end": cells[:, 2] / unit.size,
-            "seconds": cells[:, 2] - cells[:, 1],
+            "start": (cells[:, 1] / unit.size).round(7),
+            "end": (cells[:, 2] / unit.size).round(7),
+            "seconds": (cells[:, 2] - cells[:, 1]).round(9),
         }
     workers = sorted({span.worker for span in spans})
     label = f"{'' if record.is_real else 'virtual '}time ({unit.name})"
@@ -325,31 +307,17 @@ def timeline_plot(record: Record, name: str) -> Plot:
     is_cut = is_routine and len(ends) > 2 * _ROUNDS_SHOWN
     note = f"The first {_ROUNDS_SHOWN} rounds. The button Reset shows all." if is_cut else ""
 
-    def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
-        from bokeh.models import HoverTool, Range1d
-
-        plot = _figure(x_axis_label=label, y_axis_label="worker")
+    def draw() -> Drawing:
+        plot = Drawing(DrawnAxis(label), _workers_downwards("worker", workers))
         if is_cut:
-            shown = ends[_ROUNDS_SHOWN - 1]
-            plot.x_range = Range1d(start=0, end=shown, reset_start=0, reset_end=end_s / unit.size)
-        for activity, source in sources.items():
-            plot.hbar(
-                y="worker",
-                left="start",
-                right="end",
-                height=0.8,
-                source=source,
-                color=_ACTIVITY_COLOURS[activity],
-                line_width=0,
-                name=activity,
-            )
-        plot.add_tools(
-            HoverTool(
-                tooltips=[("worker", "@worker"), ("is", "$name"), ("for", "@seconds{0.00} s")]
-            )
-        )
-        plot.yaxis.ticker = workers
-        plot.y_range = Range1d(start=max(workers, default=0) + 0.6, end=-0.6)  # the first is on top
+            plot.x.range = between(0, ends[_ROUNDS_SHOWN - 1])
+            plot.x.range.update(reset_start=0, reset_end=end_s / unit.size)
+        shape = columns_as(y="worker", left="start", right="end") | {"height": 0.8, "line_width": 0}
+        bars = [
+            plot.add("hbar", activity, name=activity, color=_ACTIVITY_COLOURS[activity], **shape)
+            for activity in columns
+        ]
+        plot.hover(bars, [("worker", "@worker"), ("is", "$name"), ("for", "@seconds{0.00} s")])
         return plot
 
     about = f"Timeline of {len(workers)} workers against {label}: {', '.join(ACTIVITIES)}"
@@ -373,23 +341,13 @@ def exchange_plot(record: Record, name: str, look: Look) -> Plot:
         }
     }
 
-    def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
-        from bokeh.models import HoverTool, Range1d
-
-        plot = _figure(x_axis_label="to worker", y_axis_label="from worker", max_width=460)
-        plot.rect(
-            "receiver",
-            "sender",
-            0.92,
-            0.92,
-            source=sources["exchanges"],
-            color=look.colour,
-            fill_alpha="share",
-            line_alpha=0.4,
-        )
-        plot.add_tools(HoverTool(tooltips=[("", "@sender to @receiver in @rounds rounds")]))
-        plot.xaxis.ticker = plot.yaxis.ticker = ticks
-        plot.y_range = Range1d(start=ticks[-1] + 0.6 if ticks else 1, end=-0.6)
+    def draw() -> Drawing:
+        x = DrawnAxis("to worker", ticks=ticks)
+        plot = Drawing(x, _workers_downwards("from worker", ticks), max_width=460)
+        cell = columns_as(x="receiver", y="sender", fill_alpha="share")
+        cell.update(width=0.92, height=0.92, color=look.colour, line_alpha=0.4)
+        cells = plot.add("rect", "exchanges", **cell)
+        plot.hover([cells], [("", "@sender to @receiver in @rounds rounds")])
         return plot
 
     about = f"Rounds in which each of {len(ticks)} workers has sent something to another"
@@ -428,23 +386,18 @@ def _disagreement_plot(records: Sequence[Record], key: str, label: str) -> Plot:
                 "value": np.array([p.value for p in found], dtype=np.float64),
             }
 
-    def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
-        from bokeh.models import HoverTool
-
-        plot = _figure(x_axis_label="round", y_axis_label=label)
-        dots: list[DataRenderer] = []
+    def draw() -> Drawing:
+        plot = Drawing(DrawnAxis("round"), DrawnAxis(label))
+        dots = []
         for run, name in names.items():
-            own: dict[str, Any] = {"color": looks[name].colour, "name": name}
+            own = columns_as(x="round", y="value") | {"color": looks[name].colour, "name": name}
             dashes = [2 * length for length in looks[name].dashes]
-            if (source := sources.get(run)) is not None:
-                plot.line("round", "value", source=source, line_width=1.5, line_dash=dashes, **own)
-                dots.append(plot.scatter("round", "value", source=source, size=4, **own))
-            if (jumps := sources.get(_SPIKES + run)) is not None:
-                plot.scatter(
-                    "round", "value", source=jumps, marker="x", size=14, line_width=3, **own
-                )
-        tooltips = [("", "$name"), ("round", "@round"), ("", "@value{0.0000}")]
-        plot.add_tools(HoverTool(renderers=dots, tooltips=tooltips))
+            if run in columns:
+                plot.add("line", run, line_width=1.5, line_dash=dashes, **own)
+                dots.append(plot.add("scatter", run, size=4, **own))
+            if _SPIKES + run in columns:
+                plot.add("scatter", _SPIKES + run, marker="x", size=14, line_width=3, **own)
+        plot.hover(dots, [("", "$name"), ("round", "@round"), ("", "@value{0.0000}")])
         return plot
 
     return Plot(f"disagreement-{key}", columns, draw, f"{label} against rounds", legend, height=400)
@@ -466,46 +419,22 @@ def bytes_plot(records: Sequence[Record]) -> Plot | None:
     }
     legend = dict(zip(kinds, map(Look, itertools.cycle(_KIND_COLOURS)), strict=False))
 
-    def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
-        from bokeh.models import HoverTool
-
-        plot = _figure(x_axis_label=f"sent by all workers ({unit.name})", y_range=list(sent)[::-1])
-        colours = [look.colour for look in legend.values()]
-        plot.hbar_stack(kinds, y="run", height=0.7, source=sources["bytes"], color=colours)
-        plot.add_tools(
-            HoverTool(tooltips=[("", "@run"), ("kind", "$name"), (unit.name, "@$name{0,0.000}")])
-        )
+    def draw() -> Drawing:
+        runs = DrawnAxis(range=model("FactorRange", factors=list(sent)[::-1]))
+        plot = Drawing(DrawnAxis(f"sent by all workers ({unit.name})"), runs)
+        bars = []
+        for index, kind in enumerate(kinds):
+            bar = columns_as(y="run")
+            bar["left"] = {"expr": model("Stack", fields=kinds[:index])}
+            bar["right"] = {"expr": model("Stack", fields=kinds[: index + 1])}
+            bar.update(name=kind, color=legend[kind].colour, height=0.7)
+            bars.append(plot.add("hbar", "bytes", **bar))
+        plot.hover(bars, [("", "@run"), ("kind", "$name"), (unit.name, "@$name{0,0.000}")])
         return plot
 
     about = f"Sent by all workers ({unit.name}), by kind of message"
     return Plot("bytes", columns, draw, about, legend, height=110 + 34 * len(sent))
 
 
-def figure_over_rounds(*, is_logarithmic: bool) -> Figure:
-    """Return an empty figure with the rounds on its x axis."""
-    return _figure(x_axis_label="round", y_axis_type="log" if is_logarithmic else "linear")
-
-
-def _figure(**options: Any) -> Figure:
-    """Return an empty figure as large as its container, readable on white and on black."""
-    from bokeh.plotting import figure
-
-    plot = figure(
-        sizing_mode="stretch_both",
-        tools="pan,box_zoom,wheel_zoom,reset,save",
-        active_drag=None,  # a finger that goes over the page scrolls it
-        toolbar_location="above",
-        background_fill_color=None,
-        border_fill_color=None,
-        outline_line_color=None,
-        **options,
-    )
-    plot.toolbar.logo = None
-    for axis in plot.axis:
-        axis.axis_label_text_color = axis.major_label_text_color = INK
-        axis.axis_line_color = axis.major_tick_line_color = axis.minor_tick_line_color = INK
-        axis.axis_label_text_font_style = "normal"
-        axis.axis_label_text_font_size, axis.major_label_text_font_size = "14px", "12px"
-    plot.grid.grid_line_color = INK
-    plot.grid.grid_line_alpha = 0.25
-    return plot
+def _workers_downwards(label: str, workers: Sequence[int]) -> DrawnAxis:
+    return DrawnAxis(label, between(max(workers, default=0) + 0.6, -0.6), workers)

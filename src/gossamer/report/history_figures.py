@@ -4,20 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from gossamer.metrics import EFFECTIVE_STEPS, METRICS, logged_names
-from gossamer.report.figures import Plot, figure_over_rounds
+from gossamer.report.drawing import Drawing, DrawnAxis, columns_as
+from gossamer.report.figures import Plot
 from gossamer.report.history import RunHistory
 from gossamer.report.plots import INK, Columns, Look, looks
 from gossamer.report.records import Event
 from gossamer.utils.shell import printable
-
-if TYPE_CHECKING:
-    from bokeh.models import ColumnDataSource
-    from bokeh.plotting import figure as Figure
 
 _HELD_OUT = "Held-out loss"
 _OF_RUN = {  # title: the kind of event, and its field
@@ -144,32 +141,28 @@ def _plot(
     legend = dict(zip(curves, looks(), strict=False))
     legend |= {label: look for label, look in _MARKS.values() if label in marks}
 
-    def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
-        from bokeh.core.property.vectorization import value
-        from bokeh.models import HoverTool
-
-        plot = figure_over_rounds(is_logarithmic=is_logarithmic)
-        plot.xaxis.formatter.update(use_scientific=False)
+    def draw() -> Drawing:
+        rounds = DrawnAxis("round", has_exponents=False)
+        plot = Drawing(rounds, DrawnAxis(is_logarithmic=is_logarithmic))
         if from_zero:
-            plot.y_range.update(start=0)
-        lines: list[Any] = []
-        spans: list[Any] = []
+            plot.y.range.update(start=0)
+        points = columns_as(x="round", y="value")
+        steps = columns_as(x0="x", y0="y", x1="round", y1="value")
+        lines = []
+        spans = []
         for label, look in legend.items():
-            own: dict[str, Any] = {"line_color": look.colour, "name": label, "line_width": 1.5}
-            own["source"] = sources[label]
-            dashes: Any = list(look.dashes)
+            own = {"line_color": look.colour, "name": label, "line_width": 1.5}
             if label in marks:
-                spans.append(plot.vspan(x="round", line_dash=value(dashes), **own))
+                dashes = {"value": look.dashes}  # a plain list would have one value for each mark
+                spans.append(plot.add("vspan", label, x=points["x"], line_dash=dashes, **own))
                 continue
-            lines.append(plot.line("round", "value", line_dash=dashes, **own))
+            lines.append(plot.add("line", label, line_dash=look.dashes, **points, **own))
             if has_dots:
-                plot.scatter("round", "value", size=3, fill_color=look.colour, **own)
-            if _ABANDONED + label in sources:
-                own["source"] = sources[_ABANDONED + label]
-                plot.segment("x", "y", "round", "value", line_alpha=0.3, **own)
-        tooltips = [("", "$name"), ("round", "@round{0}"), ("", "@value")]
-        plot.add_tools(HoverTool(renderers=lines, tooltips=tooltips, visible=False))
-        plot.add_tools(HoverTool(renderers=spans, tooltips=[("", "@text")], visible=False))
+                plot.add("scatter", label, size=3, fill_color=look.colour, **points, **own)
+            if _ABANDONED + label in columns:
+                plot.add("segment", _ABANDONED + label, line_alpha=0.3, **steps, **own)
+        plot.hover(lines, [("", "$name"), ("round", "@round{0}"), ("", "@value")], has_button=False)
+        plot.hover(spans, [("", "@text")], has_button=False)
         return plot
 
     about = f"{title} against rounds" + "; logarithmic" * is_logarithmic + "; with dots" * has_dots

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 
+from gossamer.report.drawing import Drawing, columns_as, model
 from gossamer.report.event_lines import IN_ORDER
 from gossamer.report.plots import Columns
 from gossamer.report.records import RETURNS, Record
-
-if TYPE_CHECKING:
-    from bokeh.models import ColumnDataSource
-    from bokeh.plotting import figure as Figure
 
 Mark = tuple[float, str]  # the rounds done by then, with a fraction, and what happened
 
@@ -50,13 +45,13 @@ def mark_columns(marks: list[Mark], curve: Columns, *, is_labelled: bool) -> Col
     return {"x": xs, "text": texts, "label": labels}
 
 
-def draw_marks(plot: Figure, source: ColumnDataSource, name: str, colour: str) -> None:
+def draw_marks(plot: Drawing, source: str, name: str, colour: str) -> None:
     """Draw the marks of the run with this name."""
-    from bokeh.models import HoverTool
-    from bokeh.models.annotations.labels import LabelSet
-
-    lines = plot.vspan(x="x", source=source, line_color=colour, line_dash="dashed", name=name)
-    plot.add_tools(HoverTool(renderers=[lines], tooltips=[("", "$name: @text")], visible=False))
-    labels = LabelSet(x="x", y=6, y_units="screen", text="label", source=source)
+    at = columns_as(x="x")
+    lines = plot.add("vspan", source, line_color=colour, line_dash={"value": [6]}, name=name, **at)
+    plot.hover([lines], [("", "$name: @text")], has_button=False)
+    labels = model(
+        "LabelSet", source=source, y=6, y_units="screen", **at, **columns_as(text="label")
+    )
     labels.update(angle=np.pi / 2, x_offset=-2, text_color=colour, text_font_size="13px")
-    plot.add_layout(labels)
+    plot.annotations.append(labels)

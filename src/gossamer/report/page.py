@@ -6,7 +6,7 @@ import hashlib
 import json
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from importlib import resources
 from typing import Any
@@ -27,7 +27,7 @@ from gossamer.report.figures import (
 from gossamer.report.history import RunHistory
 from gossamer.report.history_figures import history_plots, site_plots
 from gossamer.report.pair_rates import RateTable, rate_table
-from gossamer.report.plots import Look, looks_of
+from gossamer.report.plots import INK, Look, looks_of
 from gossamer.report.records import (
     DEAD,
     Record,
@@ -50,7 +50,6 @@ from gossamer.utils.units import format_duration
 
 _FAULTS_SHOWN = 200
 _MATRIX_MAX = 32  # processes in a table of all their pairs
-_SOURCE = "source "  # before the names that a live page looks up; curves have the plain ones
 _THINNED = "a long run, so the curves of older rounds are thinned, and there is no timeline."
 _TERMS = {  # by the heading of a column
     "utilisation": "the share of the time in which the workers train, and do not wait",
@@ -141,11 +140,17 @@ class Page:
             from bokeh.resources import Resources
         from markupsafe import Markup
 
-        items = {plot.name: _item(plot) for plot in self.plots}
-        about = {"shape": self._shape, "live": self.live, "pause_ms": _PAUSE_MS, **items}
-        about |= {"source": _SOURCE, "zooms": self._zooms}
+        about = {
+            "shape": self._shape,
+            "live": self.live,
+            "pause_ms": _PAUSE_MS,
+            "ink": INK,
+            "drawings": {plot.name: asdict(plot.draw()) for plot in self.plots},
+            "columns": self._columns,
+            "zooms": self._zooms,
+        }
         timed = [record for record in self.records if record.label in self._runs]
-        script = "\n".join(Resources(mode="inline", components=["bokeh"]).js_raw)
+        script = "\n".join(Resources(mode="inline", components=["bokeh", "bokeh-api"]).js_raw)
         return _rendered(
             "report.html",
             title=printable(self.title),
@@ -164,7 +169,7 @@ class Page:
             labels=[record.label for record in self.records],
             differing=differing_settings(self.records),
             settings=self.records[0].settings,
-            items=Markup(json.dumps(about).replace("<", "\\u003c")),  # "<!--" counts, too
+            items=Markup(to_json(about).replace("<", "\\u003c")),  # "<!--" counts, too
             style=Markup(_text("report.css")),
             bokeh=Markup(script.replace("</script", "<\\/script")),
             script=Markup(_text("report.js")),
@@ -172,21 +177,25 @@ class Page:
 
     def news(self) -> str:
         """Return an update for a live page, as JSON: its texts, and the columns of its figures."""
-        columns = {
+        return to_json(
+            {
+                "shape": self._shape,
+                **self._parts(),
+                "columns": self._columns,
+                "zooms": self._zooms,
+            }
+        )
+
+    @property
+    def _columns(self) -> dict[str, Any]:
+        """Return the values of all columns, by figure, source and column."""
+        return {
             plot.name: {
                 name: {key: np.asarray(values).tolist() for key, values in found.items()}
                 for name, found in plot.columns.items()
             }
             for plot in self.plots
         }
-        return to_json(
-            {
-                "shape": self._shape,
-                **self._parts(),
-                "columns": columns,
-                "zooms": self._zooms,
-            }
-        )
 
     @property
     def _zooms(self) -> dict[str, list[dict[str, Any]]]:
@@ -305,17 +314,6 @@ def _without_empty_columns(table: RateTable) -> RateTable:
     kept = [index for index, cells in columns if set(cells) - {"", "-"}]
     headings, *rows = ([row[index] for index in kept] for row in (table.headings, *table.rows))
     return table._replace(headings=headings, rows=rows)
-
-
-def _item(plot: Plot) -> dict[str, Any]:
-    """Return a figure as JSON that Bokeh's script draws."""
-    from bokeh.embed import json_item
-    from bokeh.models import ColumnDataSource
-
-    sources = {
-        name: ColumnDataSource(dict(c), name=_SOURCE + name) for name, c in plot.columns.items()
-    }
-    return dict(json_item(plot.draw(sources)))
 
 
 def _rendered(name: str, **values: Any) -> str:

@@ -31,6 +31,7 @@ from gossamer.report.history_figures import history_plots
 from gossamer.report.page import Page
 from gossamer.report.records import BLOCKED, HIDDEN, TRAINING
 from harnesses.coordinators import RECIPE, Worker, running
+from harnesses.drawings import check_drawings
 from harnesses.programs import make_job, warm_up
 
 RUN = "5" * 32
@@ -189,10 +190,7 @@ def test_abandoned_rounds_stay_visible_and_do_not_count(run: Run) -> None:
     page = Page("x", [history.record()], histories=[history], live=True)
     html = page.html()
     assert "&lt;script&gt;alert(1)" in html and "<script>alert(1)" not in html
-    items = json.loads(html.split('id="items">')[1].split("</script>")[0])
-    for figure, sources in json.loads(page.news())["columns"].items():
-        for name in sources:  # or a live page stands still
-            assert json.dumps(items[figure]).count(f'"name": "{items["source"]}{name}"') == 1
+    check_drawings(page)
 
 
 @pytest.mark.extended

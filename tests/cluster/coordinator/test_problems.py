@@ -36,7 +36,6 @@ def counts(address: str, capsys: pytest.CaptureFixture[str]) -> dict[tuple[int |
     return {(row.get("worker"), row["code"]): row["count"] for row in rows}
 
 
-@pytest.mark.usefixtures("undrawn_figures")
 def test_two_sites_in_one_process_each_report_their_own_problems(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], notices: Notices
 ) -> None:

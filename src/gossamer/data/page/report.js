@@ -1,22 +1,88 @@
 "use strict";
 // Draws each figure when it is first seen, and gives the figures of a live page their new columns.
 const items = JSON.parse(document.getElementById("items").textContent);
-const drawn = new Map(); // by id: the figure's document
+const drawn = new Map(); // by id: the figure and its sources
+
+function mapValues(object, change) {
+  return Object.fromEntries(Object.entries(object).map(([key, value]) => [key, change(value)]));
+}
+
+// JSON has no NaN, and Bokeh would draw null as 0.
+function withGaps(columns) {
+  return mapValues(columns, (values) => values.map((value) => value ?? NaN));
+}
+
+// Returns a part of a `Drawing` (report/drawing.py), with Bokeh's objects for models and sources.
+function built(part, sources) {
+  if (part?.constructor !== Object) return part;
+  const { model, ...properties } = mapValues(part, (value) => built(value, sources));
+  if ("source" in properties) properties.source = sources[properties.source];
+  return model ? new Bokeh[model](properties) : properties;
+}
+
+function drawAxis(axis, grid, given) {
+  const plain = (text) => new Bokeh.PlainText({ text }); // Bokeh looks for TeX in a string
+  axis.setv({
+    axis_label: given.label ? plain(given.label) : null,
+    axis_label_text_font_style: "normal",
+    axis_label_text_font_size: "14px",
+    major_label_text_font_size: "12px",
+    major_label_overrides: new Map(given.tick_names.map((name, n) => [given.ticks[n], plain(name)])),
+  });
+  for (const part of ["axis_label_text", "major_label_text", "axis_line", "major_tick_line", "minor_tick_line"]) {
+    axis[part + "_color"] = items.ink;
+  }
+  if (given.ticks) axis.ticker = new Bokeh.FixedTicker({ ticks: given.ticks });
+  if (!given.has_exponents) axis.formatter.use_scientific = false;
+  grid.setv({ ticker: axis.ticker, grid_line_color: items.ink, grid_line_alpha: 0.25 });
+}
+
+// Returns a figure as large as its container, readable on white and on black.
+function figureOf(drawing, sources) {
+  const figure = Bokeh.Plotting.figure({
+    x_range: built(drawing.x.range),
+    y_range: built(drawing.y.range),
+    x_axis_type: drawing.x.is_logarithmic ? "log" : "auto",
+    y_axis_type: drawing.y.is_logarithmic ? "log" : "auto",
+    sizing_mode: "stretch_both",
+    max_width: drawing.max_width,
+    tools: "pan,box_zoom,wheel_zoom,reset,save",
+    toolbar_location: "above",
+    background_fill_color: null,
+    border_fill_color: null,
+    outline_line_color: null,
+  });
+  figure.toolbar.setv({ logo: null, active_drag: null }); // a finger on the page scrolls it
+  drawAxis(figure.xaxes[0], figure.xgrids[0], drawing.x);
+  drawAxis(figure.yaxes[0], figure.ygrids[0], drawing.y);
+  const renderers = drawing.glyphs.map(({ glyph, ...rest }) => {
+    const properties = built(rest, sources);
+    // Bokeh would take a span's only argument for its position.
+    return glyph === "vspan" ? figure.vspan(properties.x, properties) : figure[glyph](properties);
+  });
+  for (const { glyphs, ...rest } of drawing.hovers) {
+    figure.add_tools(new Bokeh.HoverTool({ renderers: glyphs.map((n) => renderers[n]), ...rest }));
+  }
+  for (const annotation of drawing.annotations) figure.add_layout(built(annotation, sources));
+  return figure;
+}
 
 async function drawVisible() {
   for (const place of document.querySelectorAll(".plot")) {
     if (drawn.has(place.id) || place.offsetParent === null) continue;
-    drawn.set(place.id, null);
-    const before = Bokeh.documents.length;
-    await Bokeh.embed.embed_item(items[place.id], place.id);
-    drawn.set(place.id, Bokeh.documents[before]);
+    const sourceOf = (columns) => new Bokeh.ColumnDataSource({ data: withGaps(columns) });
+    const sources = mapValues(items.columns[place.id], sourceOf);
+    const figure = figureOf(items.drawings[place.id], sources);
+    drawn.set(place.id, { figure, sources });
     zoom(place.id, true);
+    Bokeh.Plotting.show(figure, place);
+    await new Promise((resume) => setTimeout(resume)); // so that the first ones appear at once
   }
 }
 
 // Shows the chosen part of a figure. Unless forced, it leaves one that the reader has zoomed into.
 function zoom(id, forced) {
-  const figure = drawn.get(id)?.roots()[0];
+  const figure = drawn.get(id)?.figure;
   const part = items.zooms[id]?.[document.querySelector("input[name=show]:checked").value];
   if (!figure || !part) return;
   const ranges = [[figure.x_range, part.x], [figure.y_range, part.y]];
@@ -31,7 +97,7 @@ for (const button of document.querySelectorAll(".legend button")) {
   button.addEventListener("click", () => {
     const visible = button.ariaPressed === "false";
     button.ariaPressed = String(visible);
-    const figure = drawn.get(button.closest("figure").querySelector(".plot").id)?.roots()[0];
+    const figure = drawn.get(button.closest("figure").querySelector(".plot").id)?.figure;
     for (const part of figure?.renderers ?? []) {
       if (part.name === button.value) part.visible = visible;
     }
@@ -44,7 +110,7 @@ for (const input of document.querySelectorAll(".choice input")) {
       if (part.dataset.group === input.name) part.hidden = part.dataset.choice !== input.value;
     }
     if (input.name === "show") for (const id of drawn.keys()) zoom(id, true);
-    drawing = drawing.then(drawVisible); // in turn, or figures would get each other's documents
+    drawVisible();
   });
 }
 
@@ -81,16 +147,15 @@ async function follow() {
   }
   if (answer.shape !== items.shape) return location.reload();
   items.zooms = answer.zooms;
-  for (const [id, sources] of Object.entries(answer.columns)) {
-    const doc = drawn.get(id);
-    if (!doc) continue;
-    for (const [name, columns] of Object.entries(sources)) {
-      doc.get_model_by_name(items.source + name).data = columns;
+  items.columns = answer.columns;
+  for (const [id, { sources }] of drawn) {
+    for (const [name, columns] of Object.entries(items.columns[id])) {
+      sources[name].data = withGaps(columns);
     }
     zoom(id, false);
   }
   setTimeout(follow, items.pause_ms);
 }
 
-let drawing = drawVisible();
-drawing.then(() => { if (items.live) follow(); });
+drawVisible();
+if (items.live) setTimeout(follow, items.pause_ms);
