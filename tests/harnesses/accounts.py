@@ -208,6 +208,7 @@ class AccountedDiLoCo(DecoupledDiLoCo):
         accounts, versions = self._accounts, state_of(SyncerState, state).versions
         accounts.now = ctx.now
         index = ctx.worker - ctx.num_workers
+        accounts.may_forget |= self.moves_fragments
         accounts.may_forget |= self.syncers_divide == "learners" or any(
             version > versions[p] for p, version in accounts.contents if p % self.syncers == index
         )

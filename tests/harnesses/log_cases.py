@@ -16,6 +16,7 @@ from gossamer.comm.syncers.recovery import GlobalWeights, Reply
 from gossamer.comm.syncers.update_log import LogEntry
 from gossamer.errors import check
 from gossamer.mixing.fragments import Fragment
+from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult
 from gossamer.sim.update_store import SimUpdateStore
@@ -67,8 +68,18 @@ def faulty_disks(draw: Draw, probability: float) -> Iterator[None]:
         yield
 
 
+def _with_site_crashes(faults: Faults, num_workers: int) -> Faults:
+    """Return the faults with each worker's crash hitting the syncer at its site too."""
+    of_workers = (crash for crash in faults.crashes if crash.worker < min(3, num_workers))
+    more = (own.model_copy(update={"worker": num_workers + own.worker}) for own in of_workers)
+    return faults.model_copy(update={"crashes": (*faults.crashes, *more)})
+
+
 def log_case(seed: int) -> Case:
-    """Return `random_case` for the default method; every eighth has partial merges."""
+    """Return `random_case` for the default method.
+
+    Every eighth has partial merges, and every fifth has syncers at up to three sites.
+    """
     draw = Draw("log case", seed)
     case = random_case(seed)
     settings = case.method.model_dump(include={"inner_steps", "fragments", "syncers"})
@@ -81,6 +92,9 @@ def log_case(seed: int) -> Case:
         case = replace(case, quiet_after_s=case.quiet_after_s + 30)  # a merge takes 12 s
     settings |= {"codec": codec, "codec_down": codec, "merge": "average"} | FREQUENT_MERGES
     faults = case.faults.model_copy(update={"rejoin_moments": None})
+    if seed % 5 == 1:
+        settings |= {"syncers": min(3, case.workers), "syncers_at": "sites"}
+        faults = _with_site_crashes(faults, case.workers)
     case = replace(case, method=AccountedDiLoCo(**settings), faults=faults)
     return with_rare_checkpoints(case) if seed % 3 == 0 else case
 

@@ -256,6 +256,8 @@ class Cluster:
             "configuration": job.configuration,
             **self.job_options.get("coordinator_settings", {}),
         }
+        if job.method.moves_fragments:  # for which the coordinator needs the method
+            options["job"] = self.job_options
         process = self._forge.start(
             {"program": "coordinator", "settings": settings, **self._on_hub, **options}
         )

@@ -383,6 +383,9 @@ def run_syncer(options: dict[str, Any], tell: Tell, holds: Holds) -> None:
 def run_coordinator(options: dict[str, Any], tell: Tell) -> None:
     tell_address = lambda address: tell("listening", {"address": address})  # noqa: E731
     settings = CoordinatorSettings.model_validate(options["settings"])
+    if "job" in options:
+        method = make_job(options["job"], lambda point, round_index: None).method
+        settings = settings.model_copy(update={"method": method})
     work = serve(
         settings,
         credentials=credentials_of(options, COORDINATOR),

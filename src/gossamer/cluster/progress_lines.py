@@ -114,6 +114,7 @@ def position_of(status: Status) -> ProgressPoint | None:
         return None
     losses = [row.loss for row in workers if row.loss is not None]
     merges = [row.ages.get("exchange") for row in present if row.role == "syncer"]
+    counts = [age.count for age in merges if age is not None] or [0]
     transferring = [row.model_dump() for row in present if row.transfer]
     return ProgressPoint(
         rounds_completed=min(row.rounds_completed for row in workers),
@@ -126,7 +127,7 @@ def position_of(status: Status) -> ProgressPoint | None:
         held_out_note=missing_note(status.held_out.missing if status.held_out else ()),
         held_out_round=status.held_out.round if status.held_out else 0,
         best_score=status.best_score,
-        merges=min((age.count for age in merges if age is not None), default=0),
+        merges=max(counts) if status.owners else min(counts),  # a syncer may have had no share
         transfers=TransfersLeft.of(transferring),
     )
 

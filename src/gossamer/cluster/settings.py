@@ -274,7 +274,14 @@ class CoordinatorSettings(FoundingSettings):
             beside = self.method.places_beside(self.workers)
         rounds = self.rounds or 0
         others = self.syncers, self.newcomers, beside
-        return RunSpec(self.workers, rounds, settings, *others, has_bucket=bool(self.bucket))
+        return RunSpec(
+            self.workers,
+            rounds,
+            settings,
+            *others,
+            has_bucket=bool(self.bucket),
+            moves_fragments=self.method is not None and self.method.moves_fragments,
+        )
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that must not change when a coordinator resumes a stored run."""

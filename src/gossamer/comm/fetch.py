@@ -25,7 +25,7 @@ from gossamer.comm.syncers.messages import (
     send,
 )
 from gossamer.comm.syncers.recovery import CATCHING_UP, GlobalWeights, is_short
-from gossamer.comm.transfers import announced
+from gossamer.comm.transfers import WeightTransfer, announced
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, scatter
@@ -70,14 +70,18 @@ class Fetcher:
             peers: the one to ask for each fragment of the model.
         """
         num_bytes = await self.missed_bytes(weights, fragments, peers)
+        by_peer: dict[int, list[Fragment]] = {}
+        for part in fragments:
+            by_peer.setdefault(peers[part.index], []).append(part)
         with announced(self.ctx, CATCHING_UP, num_bytes) as transfer:
             while True:
-                were_near = True
-                for part in fragments:
-                    received_bytes, was_near = await self._update(weights, part, peers[part.index])
-                    transfer.advance(received_bytes)
-                    were_near &= was_near
-                if were_near:
+                # From all peers at once, as each one's link also carries its merges.
+                async with self.ctx.task_group() as tasks:
+                    passes = [
+                        tasks.start(self._update_all(weights, parts, peer, transfer))
+                        for peer, parts in by_peer.items()
+                    ]
+                if all(were_near.result() for were_near in passes):
                     return
                 previous_bytes = num_bytes
                 num_bytes = await self.missed_bytes(weights, fragments, peers)
@@ -99,6 +103,17 @@ class Fetcher:
         held = await weights.held(part)
         request = Fetch(step=0, part=part.index, min_version=_BEYOND_ALL_VERSIONS, held=held)
         return (await self._ask(peer, request, (NoWeights,))).num_bytes
+
+    async def _update_all(
+        self, weights: GlobalWeights, parts: Sequence[Fragment], peer: int, transfer: WeightTransfer
+    ) -> bool:
+        """Fetch a peer's fragments one after the other; return whether all replies were short."""
+        were_short = True
+        for part in parts:
+            received_bytes, was_short = await self._update(weights, part, peer)
+            transfer.advance(received_bytes)
+            were_short &= was_short
+        return were_short
 
     async def _update(self, weights: GlobalWeights, part: Fragment, peer: int) -> tuple[int, bool]:
         """Fetch one fragment; return the reply's bytes, and whether it `is_short`."""

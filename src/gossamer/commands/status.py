@@ -114,7 +114,8 @@ def _print_status(answer: dict[str, Any]) -> None:
         rates := rate_table(pairs_of_status(answer), left_out=answer["pairs_left_out"])
     ) is not None:
         console.print("", rates.for_terminal(), "")
-    syncers = sum(row["role"] == "syncer" for row in answer["workers"])
+    peer_ids = [row["worker"] for row in answer["workers"] if row["role"] == "syncer"]
+    syncers = max(peer_ids) + 1 - answer["num_workers"] if peer_ids else 0
     name = partial(describe_peer, num_workers=answer["num_workers"], num_syncers=syncers)
     for line in merge_interval_lines(answer["workers"]) + age_lines(answer["workers"], name):
         console.print(line, soft_wrap=True)

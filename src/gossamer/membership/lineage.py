@@ -90,7 +90,7 @@ def possible_rounds(
     """Return the rounds that the run can go back to, each with the workers that have it.
 
     Args:
-        are_copies: all syncers hold the same state, so one of them is enough.
+        are_copies: one syncer is enough, as all hold the same state or can take fragments over.
     """
     held: dict[int, dict[int, Series]] = {}
     for record in records:

@@ -58,6 +58,7 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
     trained = [list(pair) for pair in sorted(membership.attendance.trained.items())]
     return {
         **leases,
+        **({"owners": list(membership.owners)} if membership.owners else {}),
         **({"trained": trained} if trained else {}),
         **({"checkpoints": checkpoints} if checkpoints else {}),
         **({"rollbacks": rollbacks} if rollbacks else {}),
@@ -100,6 +101,7 @@ def load(
     membership.generation = saved["generation"]
     membership.log = MemberLog.load(saved["log"], lead=LEAD_ROUNDS)
     membership.seats = [MemberRecord.load(record, now_s) for record in saved["seats"]]
+    membership.owners = tuple(saved.get("owners", ()))
     membership.losses = [Loss(**loss) for loss in saved["losses"]]
     # The drained processes may have ended meanwhile; new ones are meant to continue the run.
     (membership.leaving if settled else membership.were_leaving).update(saved.get("leaving", ()))
@@ -237,6 +239,7 @@ def rebuild(
         "seats": [record.dump() for record in records],
         "losses": [loss.model_dump(mode="json") for loss in view.losses],
         "leaving": view.leaving,
+        "owners": view.owners,
         "rollbacks": view.rollbacks,
         "checkpoints": view.checkpoints,
         **({"early_end": dict(view.early_end)} if view.early_end else {}),
@@ -252,7 +255,7 @@ def _check_peer_ids(view: View, total: int) -> None:
     versions = view.log.versions
     peer_ids = {peer_id for _, _, workers in versions for peer_id in workers}
     peer_ids |= {peer.worker for peer in view.peers} | {loss.worker for loss in view.losses}
-    peer_ids |= {entry.worker for entry in view.entries}
+    peer_ids |= {entry.worker for entry in view.entries} | set(view.owners)
     peer_ids |= {entry.donor for entry in view.entries if entry.donor is not None}
     if not versions or versions[0][0] != 0 or max(peer_ids, default=0) >= total:
         raise EventRefused(

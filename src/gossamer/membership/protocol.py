@@ -170,6 +170,9 @@ class Saving(Message):
     has_url: bool = False
     borrows: bool = False  # as a joiner it can start from the syncers' state
     learner_round: Counter = 0  # of a syncer: learners can resume after it from its state
+    # Where fragments move: those that the syncer has, and how many fit into its memory.
+    held: Annotated[tuple[bool, ...], Field(max_length=1 << 16)] = ()
+    room: Counter | None = None
     given: Interval | None = None  # by its own program or recipe
     is_large: bool = False
     stored_interval: Interval | None = None  # `CheckpointPlan.given` in its newest checkpoint
@@ -534,6 +537,7 @@ class View(Message):
     has_one_start: bool = False  # all processes are known to have built the same bits
     data_weights: tuple[Annotated[float, Field(ge=0, le=1)], ...] | None = None  # shares, by site
     agreement: Agreement | None = None  # for a coordinator that loses its store
+    owners: tuple[Index, ...] = ()  # see `shares`; empty if no fragment moves
 
     def rollbacks_until(self, generation: int) -> tuple[Rollback, ...]:
         """Return the rollbacks that have led to a generation."""
@@ -1045,6 +1049,7 @@ class Status(Message):
     deadline_s: Seconds
     keepalive_s: Seconds
     workers: tuple[WorkerStatus, ...]
+    owners: tuple[Index, ...] = ()  # as in `View`
     troubles: tuple[Trouble, ...] = ()
     is_too_late_to_join: bool = False  # a new site would get no round
     spares: Counter = 0  # machines that wait for a free place

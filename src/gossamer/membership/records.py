@@ -108,6 +108,9 @@ class MemberRecord:
     pairs_left_out: int = 0
     steps_seen: tuple[tuple[int, float], ...] = ()  # the newest counts, each with its time
     has_stepped: bool = False  # any process of this peer id, since the coordinator started
+    first_step_s: float = math.inf  # when this process first reported a step
+    is_closed: bool = False  # this and the next: see `ownership.watch_links`
+    slow_from_s: float = math.inf
     saving: Saving = field(default_factory=Saving)
 
     @property
@@ -146,6 +149,7 @@ class MemberRecord:
         if step > newest:
             self.steps_seen = (*self.steps_seen[-_REPORTS_TIMED:], (step, now_s))
             self.has_stepped = True
+            self.first_step_s = min(self.first_step_s, now_s)
 
     def label(self, plan: RunSpec) -> str:
         """Return the process's name for messages, with its machine."""
@@ -345,10 +349,20 @@ def _is_at_hand(record: MemberRecord) -> bool:
     return record.phase == "running" and record.attached and record.suspicion is None
 
 
-def awaits_syncer(records: Sequence[MemberRecord], joiner: MemberRecord, plan: RunSpec) -> bool:
+def _merging(
+    records: Sequence[MemberRecord], plan: RunSpec, owners: Sequence[int]
+) -> list[MemberRecord]:
+    """Return the syncers that have fragments."""
+    syncers = records[plan.num_workers : plan.num_planned]
+    return [syncer for syncer in syncers if syncer.worker in owners or not owners]
+
+
+def awaits_syncer(
+    records: Sequence[MemberRecord], joiner: MemberRecord, plan: RunSpec, owners: Sequence[int] = ()
+) -> bool:
     """Return whether a joiner waits for a syncer's return, rather than copy a donor's state."""
     borrows = joiner.saving.borrows and not plan.settings.needs_donor
-    syncers = records[plan.num_workers : plan.num_planned]
+    syncers = _merging(records, plan, owners)
     return borrows and not plan.beside and not all(map(_is_at_hand, syncers))
 
 
@@ -363,14 +377,14 @@ def has_nothing_to_add(
 
 
 def choose_lender(
-    records: Sequence[MemberRecord], joiner: MemberRecord, plan: RunSpec
+    records: Sequence[MemberRecord], joiner: MemberRecord, plan: RunSpec, owners: Sequence[int] = ()
 ) -> tuple[int, int] | None:
     """Return the syncer from which a joiner starts at once, and the furthest learner's round.
 
     None if it needs a donor: a syncer is away or has failed it, or a learner has done all rounds.
     """
     beside = [records[syncer] for worker, syncer in plan.beside if worker == joiner.worker]
-    syncers = beside or records[plan.num_workers : plan.num_planned]
+    syncers = beside or _merging(records, plan, owners)
     borrows = joiner.saving.borrows and not plan.settings.needs_donor
     if not (borrows and syncers) or syncers[0].worker == joiner.refused_donor:
         return None

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from gossamer.errors import OutOfSync
 from gossamer.membership.lineage import Labels, last_generation, restrict, series_of
+from gossamer.membership.ownership import newest_holders
 from gossamer.membership.protocol import LeaveCause, Rollback
 from gossamer.membership.records import MemberRecord, Offer, rounds_to_resume_from, workers_of
 from gossamer.membership.spec import RunSpec
@@ -102,6 +103,12 @@ def lost_before_reopening(workers: Sequence[MemberRecord]) -> set[int]:
     return {record.worker for record in workers if not record.alive} - reopening
 
 
+def _with_whole_model(syncers: Sequence[MemberRecord]) -> list[MemberRecord]:
+    """Return the syncers that together have all fragments; none if one is missing."""
+    holders = newest_holders(syncers)
+    return list(filter(None, holders)) if all(holders) else []
+
+
 def newest_state(
     here: Sequence[MemberRecord],
     listing: BucketListing,
@@ -121,8 +128,9 @@ def newest_state(
     newest = max(best.values(), default=0)
     generation = max(record.generation for record in (*workers, *listed))
     undone = last_generation(rollbacks)
-    if syncers and all(s.phase == "running" or s.generation >= undone for s in syncers):
-        last = min(syncers, key=lambda record: record.saving.learner_round)
+    lenders = _with_whole_model(syncers) if plan.moves_fragments else syncers
+    if lenders and all(s.phase == "running" or s.generation >= undone for s in lenders):
+        last = min(lenders, key=lambda record: record.saving.learner_round)
         # Recent checkpoints have the inner optimizers too, and the syncers update their weights.
         limit = newest + max(ROUNDS_BACK_MAX, *(r.saving.every for r in workers)) if best else 0
         if limit < last.saving.learner_round <= plan.num_rounds:

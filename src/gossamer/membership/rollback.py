@@ -28,7 +28,9 @@ def decide(
     kept = [series for record in records for series in record.kept]
     generation = max([membership.generation, *(series.generation for series in kept)])
     done = tuple(back for back in membership.rollbacks if back.generation <= generation)
-    rounds = possible_rounds(records, done, are_copies=bool(membership.plan.beside))
+    rounds = possible_rounds(
+        records, done, are_copies=bool(membership.plan.beside or membership.owners)
+    )
     possible = series_of({n: {"learners": workers} for n, workers in rounds.items()})
     to = request.to_round
     if to is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -56,6 +57,7 @@ class RunSpec:
     takes_newcomers: bool = False  # workers join that were not planned for
     beside: tuple[tuple[int, int], ...] = ()  # see `Method.places_beside`
     has_bucket: bool = False  # whose checkpoints the coordinator lists, see `resuming`
+    moves_fragments: bool = False  # see `ownership`
 
     def __post_init__(self) -> None:
         most = self.founding.max_workers
@@ -121,6 +123,15 @@ class RunSpec:
         grows = self.num_syncers or self.founding.max_workers
         more = range(self.num_planned, self.num_admitted) if grows else ()
         return (*range(self.num_workers), *more)
+
+    def syncers_for(self, workers: Container[int]) -> set[int]:
+        """Return the syncers without which these workers do not begin."""
+        syncers = range(self.num_workers, self.num_planned)
+        pairs = self.beside
+        if self.moves_fragments:
+            pairs = tuple(enumerate(syncers[: self.num_workers]))
+            syncers = syncers[:1]
+        return {syncer for worker, syncer in pairs if worker in workers} or set(syncers)
 
     def role_of(self, index: int) -> Role:
         """Return the role of the process with this peer id."""

@@ -36,6 +36,7 @@ from dataclasses import replace
 from typing import Any
 
 from gossamer.events import Declined
+from gossamer.membership import ownership
 from gossamer.membership.checkpoint_plan import first_plan, revised, with_uploads
 from gossamer.membership.eviction import (
     choose_eviction,
@@ -96,6 +97,7 @@ from gossamer.membership.resuming import (
 )
 from gossamer.membership.retirement import overstayed, retire_syncers
 from gossamer.membership.spec import EventRefused, Ping, RunSpec
+from gossamer.notices import NoticeRecord
 
 KEPT_LOSSES = 32
 RETURN_S = 15.0  # within which workers that train find a coordinator that has lost its store
@@ -132,6 +134,8 @@ class Membership:
         self.revision = 0
         self.log = MemberLog((), lead=LEAD_ROUNDS)
         self.seats = new_records(plan)
+        self.owners: tuple[int, ...] = ()  # see `ownership`
+        self._shortage = ""  # of the syncers' memory, as last told
         self.losses: list[Loss] = []
         self.accounts = Accounts(range(plan.num_workers, plan.num_planned))
         self.leaving: set[int] = set()  # being drained, see `drain`
@@ -177,7 +181,12 @@ class Membership:
         """Return the planned processes that the run begins with, without retired ones."""
         planned = self.seats[: self.plan.num_planned]
         planned = [record for record in planned if record.alive or record.worker not in self.absent]
-        return [record for record in planned if not record.retired]
+        present = [record for record in planned if not record.retired]
+        if not self.plan.moves_fragments:
+            return present
+        workers = workers_of(present)
+        syncers = self.plan.syncers_for({record.worker for record in workers})
+        return workers + [self.seats[syncer] for syncer in sorted(syncers)]
 
     @property
     def num_expected(self) -> int:
@@ -493,6 +502,8 @@ class Membership:
         """Do what is due: end leases, dial lost connections, begin without missing workers."""
         self._ping_suspects(now_s)
         self._publish_busy(now_s)
+        if self.owners and self.plan.moves_fragments:
+            ownership.watch_links(self.seats, now_s)
         has_contact = now_s - self._last_contact_s <= self.plan.deadline_s / 2
         self.overdue = {}
         for record in self.seats:
@@ -775,11 +786,15 @@ class Membership:
             self._retire_overstayed(now_s)
         if self.phase == "running":
             self._end_or_gather()
-        if self.phase == "gathering" and not self.is_stopping:
+        may_start = self.phase == "gathering" and not self.is_stopping
+        if may_start:
             self._start_run(now_s)
         if self.phase == "running":
             self._drop_departed()
-            self._serve_joiners(now_s)
+            self._admit_syncers(now_s)
+            if self.plan.moves_fragments:
+                self._revise_owners(now_s, is_start=may_start)
+            self._serve_joiners()
 
     def _retire_overstayed(self, now_s: float) -> None:
         for record in overstayed(self.seats, self.plan, now_s, self.declaring):
@@ -865,10 +880,9 @@ class Membership:
         elif plan.founding.min_workers is not None:
             needed = min(needed, plan.founding.min_workers)
         complete = len(workers) >= needed
-        # A syncer that is running already keeps its state. Of copies, these sites' are enough.
+        # A syncer that is running already keeps its state.
         here = {s.worker for s in self.seats if s in ready or s.phase == "running"}
-        copies = {syncer for worker, syncer in plan.beside if worker in here}
-        complete = complete and here.issuperset(copies or range(plan.num_workers, plan.num_planned))
+        complete = complete and here.issuperset(plan.syncers_for(here))
         return ready if complete else []
 
     def _resume_point(self, ready: list[MemberRecord], now_s: float) -> ResumePoint | None:
@@ -906,7 +920,7 @@ class Membership:
         start: Start = "seed"
         if rounds is None:
             rounds = {record.worker: 0 for record in workers}
-            # Syncers that have a checkpoint resume from it, in `_serve_joiners`.
+            # Syncers that have a checkpoint resume from it, in `_admit_syncers`.
             founders = [s for s in ready if s.role == "worker" or not s.checkpoint_rounds]
         else:
             start = "checkpoint"
@@ -954,27 +968,52 @@ class Membership:
         rounds = [s.round_started for s in workers if s.phase == "running"]
         self.log.forget(max(0, min(rounds, default=0) - 1))
 
-    def _serve_joiners(self, now_s: float) -> None:
+    def _is_ready(self, record: MemberRecord) -> bool:
+        return record.phase == "waiting" and record.attached and record.worker not in self.leaving
+
+    def _admit_syncers(self, now_s: float) -> None:
+        syncers = self.seats[self.plan.num_workers : self.plan.num_planned]
+        for record in filter(self._is_ready, syncers):
+            record.phase = "running"
+            record.last_progress_s = now_s  # a lease begins, however long it has waited
+            if record.checkpoint_rounds:
+                self.enter(record, "checkpoint", max(record.checkpoint_rounds))
+            else:
+                self.enter(record, "seed" if record.never_saved else "learners")
+
+    def _revise_owners(self, now_s: float, *, is_start: bool) -> None:
+        """Divide the fragments among the running syncers, and retire absent ones without any."""
+        plan = self.plan
+        before = ownership.first_owners(self.seats) if is_start else self.owners
+        is_last_round = self.log.newest_started + 1 >= plan.num_rounds
+        is_ending = is_last_round or bool(self.leaving or self.early_end)
+        self.owners = ownership.revised_owners(before, self.seats, plan, now_s, is_ending=is_ending)
+        for syncer in self.seats[plan.num_workers : plan.num_planned]:
+            syncer.retired = syncer.phase == "lost" and syncer.worker not in self.owners
+        if self.owners != before:
+            self.revision += 1
+        moves = ownership.describe_moves(before, self.owners, self.seats, plan)
+        if moves and not self.is_stopping:
+            self._events.append(NoticeRecord("fragments_moved", moves, "info").event())
+        shortage = ownership.describe_shortage(self.owners, self.seats)
+        if shortage and shortage != self._shortage and not self.is_stopping:
+            self._events.append(NoticeRecord("syncers_lack_memory", shortage, "error").event())
+        self._shortage = shortage
+
+    def _serve_joiners(self) -> None:
         """Assign donors to joiners, as far as there are any."""
-        for record in sorted(self.seats, key=lambda own: own.saving.borrows):  # after the syncers
+        for record in workers_of(self.seats):
             shares_data = self.attendance.data_weights is None
             if shares_data and has_nothing_to_add(self.seats, record, self.plan):
                 self._requeue(record)  # or the run's end would wait for it
-            is_ready = record.phase == "waiting" and record.attached
-            if not is_ready or record.worker in self.leaving:
+            if not self._is_ready(record) or cut_from(self.seats, record):
                 continue
-            if record.role == "syncer":
-                record.phase = "running"
-                record.last_progress_s = now_s  # a lease begins, however long it has waited
-                if record.checkpoint_rounds:
-                    self.enter(record, "checkpoint", max(record.checkpoint_rounds))
-                else:
-                    self.enter(record, "seed" if record.never_saved else "learners")
-                continue
-            if cut_from(self.seats, record) or awaits_syncer(self.seats, record, self.plan):
+            if awaits_syncer(self.seats, record, self.plan, self.owners):
                 continue
             lead = LEAD_ROUNDS + self.unheard_rounds
-            loan = None if self.early_end else choose_lender(self.seats, record, self.plan)
+            loan = None
+            if not self.early_end:
+                loan = choose_lender(self.seats, record, self.plan, self.owners)
             choice = loan or choose_donor(
                 self.seats,
                 record,

@@ -107,7 +107,7 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
                 f"other: {link_advice([record, *(records[peer] for peer in peers)])}"
             )
     verb = "waits" if len(queue) == 1 else "wait"
-    if all(awaits_syncer(records, record, plan) for record in waiting):
+    if all(awaits_syncer(records, record, plan, membership.owners) for record in waiting):
         return f"{_names(queue, plan)} {verb} for a syncer that is away; start it again"
     most = plan.founding.joiners_per_donor
     return f"{_names(queue, plan)} {verb} for a donor (at most {most} joiners each)"
@@ -174,8 +174,8 @@ def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     )
     if rounds is None or plan.founding.min_workers is not None:
         return note
-    awaits_syncer = not plan.beside and any(s.role == "syncer" for s in absent)
-    if awaits_syncer or not workers_of(absent):
+    needed = plan.syncers_for({record.worker for record in workers})
+    if any(record.worker in needed for record in absent) or not workers_of(absent):
         return note
     return (
         f"{note}; the run continues without them from round {max(rounds.values())} once they are "
@@ -228,6 +228,7 @@ def view_of(membership: Membership) -> View:
         keep_checkpoints=newest_kept(membership.checkpoints, founding.keep_checkpoints),
         milestone_every=founding.milestone_every,
         checkpoints=membership.checkpoints,
+        owners=membership.owners,
     )
 
 
@@ -269,6 +270,7 @@ def status_of(
             for record in membership.seats
             if record.incarnation
         ),
+        owners=membership.owners,
         events=tuple(events),
         troubles=tuple(troubles),
         is_too_late_to_join=_is_too_late_to_join(membership),

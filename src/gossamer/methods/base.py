@@ -361,10 +361,18 @@ class Method(Settings):
         """Return whether syncer i runs at site i, and is the only one with its fragments."""
         return False
 
+    @property
+    def moves_fragments(self) -> bool:
+        """Return whether the coordinator divides the fragments among the syncers that run.
+
+        Syncers beyond the number of workers are then spare ones, for sites that are added.
+        """
+        return False
+
     def check_syncer_sites(self, num_workers: int) -> None:
         """Raise `ConfigError` if there are too few sites for the syncers that run at them."""
         is_at_sites = self.spreads_syncers or self.places_beside(num_workers)
-        if is_at_sites and self.num_syncers > num_workers:
+        if is_at_sites and self.num_syncers > num_workers and not self.moves_fragments:
             raise ConfigError(
                 f"method.syncers: at most {num_workers}, one at each site; got {self.num_syncers}"
             )

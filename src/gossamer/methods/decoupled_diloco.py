@@ -102,7 +102,7 @@ from gossamer.comm.context import Context, MethodState
 from gossamer.comm.syncers.background import BackgroundLearner
 from gossamer.comm.syncers.default_learner import DefaultLearner
 from gossamer.comm.syncers.learner import LearnerState
-from gossamer.comm.syncers.letters import LetterContext, with_letters
+from gossamer.comm.syncers.letters import LOST, LetterContext, with_letters
 from gossamer.comm.syncers.messages import Answer
 from gossamer.comm.syncers.paper_learner import PaperLearner
 from gossamer.comm.syncers.quorum import SAFETY
@@ -131,7 +131,7 @@ from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
 from gossamer.outer.interval_rule import IntervalRule
 from gossamer.outer.rule import OuterValues
-from gossamer.outer.zero_pages import lazy_zeros_like
+from gossamer.outer.zero_pages import lazy_copy, lazy_zeros_like
 from gossamer.settings import Scope
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
@@ -319,6 +319,12 @@ class DecoupledDiLoCo(OuterMethod):
     def spreads_syncers(self) -> bool:
         return self.syncers_at == "sites"
 
+    @property
+    def moves_fragments(self) -> bool:
+        are_spread = self.spreads_syncers and self.syncers > 1
+        is_default_rule = self._due_steps(self.quorum) is None
+        return are_spread and is_default_rule and not self.began_before("0.10.0")
+
     def fixes_workers(self) -> str | None:
         # Copies have a column for each planned learner.
         return None if self.syncers_divide == "fragments" else 'syncers_divide = "learners"'
@@ -353,6 +359,8 @@ class DecoupledDiLoCo(OuterMethod):
         most_syncers = (count, "the fragments")
         if self.syncers_divide == "learners":
             most_syncers = (min(num_workers, LEARNERS_MAX), "the workers")
+        if self.moves_fragments:  # those without a fragment stand by
+            most_syncers = (self.syncers, "")
         for name, value, most, what in (
             ("quorum", self.quorum, num_workers, "the workers"),
             ("syncers", self.syncers, *most_syncers),
@@ -427,6 +435,7 @@ class DecoupledDiLoCo(OuterMethod):
             blend=self.blend,
             in_step=not self.is_asynchronous(ctx.num_workers),
             beside=self.syncers_divide == "learners",
+            moves_fragments=self.moves_fragments,
             has_data_weights=ctx.data_weights is not None,
             tells_speedup=self.scales_steps,
             tells_rates=limits_outer_step and not self.began_before("0.7.0"),
@@ -510,7 +519,7 @@ class DecoupledDiLoCo(OuterMethod):
         start = replica.parameters
         count = len(self.cut(replica.layout))
         return SyncerState(
-            point=start.clone(),
+            point=lazy_copy(start),
             momentum=lazy_zeros_like(start),
             versions=torch.zeros(count, dtype=torch.int64, device="cpu"),
             merged_in=torch.zeros(count, num_workers, dtype=torch.int64, device="cpu"),
@@ -541,7 +550,11 @@ class DecoupledDiLoCo(OuterMethod):
         self, state: MethodState, layout: ParameterLayout
     ) -> dict[str, tuple[slice, ...]]:
         versions = state_of(SyncerState, state).versions.tolist()
-        return {f"fragment-{f.index}-{versions[f.index]}": f.slices for f in self.cut(layout)}
+        parts = {}
+        for part, version in zip(self.cut(layout), versions, strict=True):
+            is_elsewhere = self.moves_fragments and version == LOST
+            parts[f"fragment-{part.index}-{version}"] = () if is_elsewhere else part.slices
+        return parts
 
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
         """Run a syncer: the paper's Algorithm 2."""

@@ -145,6 +145,8 @@ class WorkerContext(Outlet, Mail):
         measured_stall_s: likewise, the answer of `stall_s`.
         measured_rate: likewise, the answer of `link_rate`.
         fetching_workers: likewise, the answer of `fetching`.
+        peers_here: likewise, the answer of `local_peers`.
+        assigned_owners: returns the coordinator's table of `owners`; empty if no fragment moves.
         update_log, pending_weights: see `gossamer.comm.syncers.letters.LetterContext`.
         modelled_work: takes the time of `spend`; None: the work takes its own time, or none.
         is_replayable: false for a user's loop, whose tape needs no checksums.
@@ -163,6 +165,8 @@ class WorkerContext(Outlet, Mail):
     measured_rate: Callable[[int], float | None] | None = None
     modelled_work: Callable[[MergeWork, int], Awaitable[None]] | None = None
     fetching_workers: Callable[[], tuple[int, ...]] | None = None
+    peers_here: Callable[[], tuple[int, ...]] = tuple
+    assigned_owners: Callable[[], tuple[int, ...]] = tuple
     update_log: UpdateLog | None = None
     is_replayable = True
     continues = False
@@ -291,6 +295,21 @@ class WorkerContext(Outlet, Mail):
 
     def present_syncers(self) -> tuple[int, ...]:
         return tuple(self._taped("present_syncers", self._present_syncers()))
+
+    def owners(self) -> tuple[int, ...]:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        return tuple(self._taped("owners", self.assigned_owners())) or self.syncers
+
+    def local_peers(self) -> tuple[int, ...]:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        return tuple(self._taped("local", self.peers_here()))
+
+    def is_vacant(self, peer: int) -> bool:
+        """Return whether a peer is an absent syncer that the run can do without."""
+        if peer not in self.syncers:
+            return False
+        owners = self.assigned_owners()
+        return bool(owners) and peer not in owners and peer not in self._present_syncers()
 
     def joining(self) -> tuple[int, ...]:
         return tuple(self._taped("joining", self._joining()))
@@ -631,9 +650,11 @@ class WorkerContext(Outlet, Mail):
     # -------------------------------------------------------------------------------------- letters
 
     def dispatch_letter(self, letter: Outgoing) -> None:
-        self._charge(self.round_index, letter)
         if self.recorder is not None:
             self.recorder.leave()
+        if self.is_vacant(letter.dst):
+            return
+        self._charge(self.round_index, letter)
         sent = in_host_memory(letter) if self._copies else letter
         self._endpoint.dispatch_letter(sent)
 

@@ -48,7 +48,7 @@ _TAKING = "taking the syncers' state"
 
 def syncers_of(ctx: WorkerContext, method: Method, nearest: int | None = None) -> list[int]:
     """Return the syncer from which a learner fetches each fragment; of copies, the `nearest`."""
-    syncers = (nearest or in_charge(ctx, ctx.worker),) if ctx.spec.beside else ctx.syncers
+    syncers = (nearest or in_charge(ctx, ctx.worker),) if ctx.spec.beside else ctx.owners()
     return [syncers[f.index % len(syncers)] for f in method.lent_fragments(ctx.replica.layout)]
 
 
@@ -95,7 +95,8 @@ class SyncerLink:
     def tell(self, ctx: WorkerContext, message: Message) -> None:
         """Send a message to all syncers."""
         for syncer in ctx.syncers:
-            send(self.mail, syncer, message)
+            if not ctx.is_vacant(syncer):
+                send(self.mail, syncer, message)
 
     async def send_remainder(
         self, ctx: WorkerContext, state: MethodState, entry: Entry, *, is_saved: bool
@@ -177,7 +178,7 @@ class SyncerLink:
         fetcher = Fetcher(ctx, ctx.present_syncers, ctx.deadline)
 
         async def are_ready() -> bool:
-            if len(ctx.present_syncers()) < len(ctx.syncers):
+            if not {syncer, *ctx.owners()}.issubset(ctx.present_syncers()):
                 return False
             remainder = await fetcher.metadata(syncer, generation=entry.generation)
             if remainder.version == LOST:

@@ -31,6 +31,7 @@ from gossamer.comm.syncers.update_log import Stamp
 from gossamer.comm.tasks import in_background
 from gossamer.comm.transfers import announced
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
+from gossamer.membership.shares import repeated
 from gossamer.methods.base import Method, state_of
 from gossamer.mixing.fragments import Fragment
 from gossamer.runtime.context import WorkerContext
@@ -100,14 +101,13 @@ def _small_pieces(ctx: WorkerContext, method: Method) -> list[_SmallPiece]:
     return pieces
 
 
-def postponed_weights(
-    method: Method, layout: ParameterLayout, num_workers: int, index: int
-) -> PendingWeights:
-    """Return the fragments that syncer `index` can merge without weights: all its own, or none."""
-    if not method.logs_updates(num_workers) or method.encoding(MethodState()).is_exact:
+def postponed_weights(ctx: WorkerContext, method: Method) -> PendingWeights:
+    """Return the fragments that a syncer can merge without weights: all its own, or none."""
+    if not method.logs_updates(ctx.num_workers) or method.encoding(MethodState()).is_exact:
         return PendingWeights()
-    own = method.lent_fragments(layout)[index :: method.num_syncers]
-    return PendingWeights(part.index for part in own if part.numel)
+    fragments = method.lent_fragments(ctx.replica.layout)
+    owners = repeated(ctx.owners(), len(fragments))
+    return PendingWeights(f.index for f in fragments if f.numel and owners[f.index] == ctx.worker)
 
 
 def serving_syncers(
@@ -186,8 +186,10 @@ class SyncerStart:
                 pending.fetched = part.index
                 own = [piece for piece in pieces if piece.fragment == part.index]
                 while part.index in pending:
-                    received = []
+                    received: list[Weights] = []
                     for piece in own:
+                        if received and part.index not in pending:  # another syncer has it now
+                            break
                         received.append(await self._fetch_small(piece, state))
                         transfer.advance(received[-1].payload.nbytes)
                     await ctx.compute(_complete, ctx, state, part, received)
@@ -197,7 +199,7 @@ class SyncerStart:
         """Return a piece of a version from which the kept updates lead on."""
         kept = self._ctx.pending_weights.updates(piece.fragment)
         oldest = kept[0].base_version if kept else int(state.versions[piece.fragment])
-        request = partial(Fetcher.fetch, fragment=piece.part, min_version=oldest)
+        request = partial(Fetcher.fetch, fragment=piece.part, min_version=max(0, oldest))
         while True:
             weights = await self._ask(request)
             try:

@@ -64,9 +64,13 @@ def new_context(
     )
     if ctx.rules.logs_updates and run.method.logs_updates(run.num_workers):
         ctx.fetching_workers = run.joiners
-        # A learner's log is read only after a crash, and a simulated disk takes memory.
-        if not is_worker or run.settings.faults.has_crashes:
+        # A learner's log is read only after a crash or a move, and a simulated disk takes memory.
+        faults = run.settings.faults
+        if not is_worker or faults.has_crashes or (run.owners and not faults.is_empty):
             ctx.update_log = UpdateLog(run.disks[peer_id].updates)
+    ctx.assigned_owners = lambda: run.owners
+    if peer_id in run.syncer_sites:
+        ctx.peers_here = lambda: (run.syncer_sites[peer_id],)
     ctx.transfers.observer = _observer(run, peer_id)
     ctx.measured_rate = lambda sender: run.letters.link_rate(sender, peer_id)
     if not run.method.began_before("0.8.0"):  # a stored simulation keeps its clock

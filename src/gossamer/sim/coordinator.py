@@ -29,6 +29,7 @@ from gossamer.membership.views import view_of
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import to_ns
 from gossamer.sim.ending import Ending
+from gossamer.sim.owners import SimOwners
 from gossamer.sim.run_state import RunState
 
 R = TypeVar("R")
@@ -67,6 +68,7 @@ class SimCoordinator:
         self._ending = ending
         self._loop = run.loop
         self._plan = run.plan
+        self._owners = SimOwners(run)
         membership = run.membership
         self.view = view_of(membership)  # the newest that was sent
         self._latency_ns = max(1, to_ns(run.settings.network.latency))
@@ -351,6 +353,8 @@ class SimCoordinator:
     def commit(self) -> None:
         """Send the processes what has changed, and ping those that the membership suspects."""
         self._judge_results()
+        if self._owners.revise():
+            self._boundaries.abandon_checkpoints()
         membership = self._run.membership
         for kind, fields in membership.take_events():
             self._publish(kind, fields)

@@ -180,6 +180,7 @@ class RunState:
         self.loop = VirtualLoop(start_ns)  # type: ignore[abstract]
         num_peers = count_peers(self.method, self.num_workers, settings.faults)
         self.plan = FaultPlan(settings.faults, num_peers, self.seed, num_training=self.num_workers)
+        self.syncer_sites = self._syncer_sites(num_peers)
         self.network = self._new_network(num_peers)
         self.compute = ComputeModel(settings.timing, self.plan, self.num_workers, self.seed)
         self.ledger = Ledger()
@@ -215,6 +216,7 @@ class RunState:
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
+        self.owners = self.membership.owners  # see `sim.owners`
         self._begin_watching(num_peers)
 
     def _begin_tracking_workers(self) -> None:
@@ -241,10 +243,16 @@ class RunState:
         has_losses = self.lost or not self.messages.is_alive(peer_id)
         return self.settings.faults.is_empty and not by_chance and not has_losses
 
+    def _syncer_sites(self, num_peers: int) -> dict[int, int]:
+        """Return the worker at each spread syncer's site; spare ones go to the newcomers."""
+        if not self.method.spreads_syncers:
+            return {}
+        syncers = range(self.num_workers, self.num_workers + self.method.num_syncers)
+        workers = (peer_id for peer_id in range(num_peers) if peer_id not in syncers)
+        return dict(zip(syncers, workers, strict=False))
+
     def _new_network(self, num_peers: int) -> SimNetwork:
         colocated = self.method.places_beside(self.num_workers)
-        spread = range(self.method.num_syncers if self.method.spreads_syncers else 0)
-        hosts = {self.num_workers + site: site for site in spread}
         return SimNetwork(
             self.loop,
             self.settings.network,
@@ -252,7 +260,7 @@ class RunState:
             self.plan,
             self.seed,
             colocated=colocated,
-            hosts=hosts,
+            hosts=self.syncer_sites,
             num_rounds=self.num_rounds,
         )
 

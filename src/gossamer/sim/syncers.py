@@ -27,6 +27,7 @@ from gossamer.sim.checkpoint import SavedProcess
 from gossamer.sim.clock import end_of_instant, sleep_until_ns
 from gossamer.sim.context import new_context
 from gossamer.sim.faults.schedule import Crash
+from gossamer.sim.owners import SimOwners
 from gossamer.sim.run_state import Absence, RunState
 
 T = TypeVar("T")
@@ -38,6 +39,7 @@ class Syncers:
     def __init__(self, run: RunState, boundaries: Boundaries) -> None:
         self._run = run
         self._boundaries = boundaries
+        self._owners = SimOwners(run)
         self._resume_at_ns: dict[int, int] = {}  # of a resumed run: when each was saved
 
     def start(self) -> list[asyncio.Task[None]]:
@@ -74,6 +76,7 @@ class Syncers:
                 for box in run.letters.boxes:
                     box.count_anew(peer_id)
                     box.notify()
+                self._owners.revise()
             crash = await self._run_process(peer_id, is_new=is_new)
             is_new = crash.loses_disk
             self._boundaries.abandon_checkpoints()
@@ -84,6 +87,7 @@ class Syncers:
                 run.syncer_states[peer_id] = disk.load_merge(replica, run.syncer_states[peer_id])
             run.messages.kill(peer_id)
             run.letters.gone(peer_id)
+            self._owners.revise()
             reason = {"cause": "crash", "reason": "the syncer crashed"}
             run.report_loss({"worker": peer_id, "time_s": run.loop.time(), **reason})
 
@@ -146,12 +150,14 @@ class Syncers:
         """Fetch a new syncer's weights as that of programs does, or leave them pending."""
         method = self._run.method
         start = SyncerStart(ctx, self._learners)
-        layout, _ = await start.fetch_layout()
+        await start.fetch_layout()
+        if method.moves_fragments:
+            state.note_lost()
+            return
         point = getattr(state, "point", ctx.replica.parameters)
         is_lost = isinstance(state, SyncerState) and LOST in state.versions
         if not (is_lost or method.spreads_syncers):
-            index = ctx.syncers.index(ctx.worker)
-            ctx.pending_weights = postponed_weights(method, layout, ctx.num_workers, index)
+            ctx.pending_weights = postponed_weights(ctx, method)
         if ctx.pending_weights:
             point.zero_()
         else:

@@ -71,12 +71,17 @@ def _is_in_loop() -> bool:
     return any(run is not None and _loops.get(run) is current_thread() for run in runs)
 
 
+def drop_pages(address: int, num_bytes: int) -> None:
+    """Return the whole pages of some memory to Linux; they read as zeros afterwards."""
+    if sys.platform == "linux":
+        skipped = -address % mmap.PAGESIZE  # the pages at its ends hold other data too
+        size = max(0, num_bytes - skipped) // mmap.PAGESIZE * mmap.PAGESIZE
+        _madvise(ctypes.c_void_p(address + skipped), ctypes.c_size_t(size), mmap.MADV_DONTNEED)
+
+
 def _drop_private_pages() -> None:
     for storage in list(_private.values()) if _is_in_loop() else ():
-        skipped = -storage.data_ptr() % mmap.PAGESIZE  # the pages at its ends hold other data too
-        size = max(0, storage.nbytes() - skipped) // mmap.PAGESIZE * mmap.PAGESIZE
-        start = ctypes.c_void_p(storage.data_ptr() + skipped)
-        _madvise(start, ctypes.c_size_t(size), mmap.MADV_DONTNEED)
+        drop_pages(storage.data_ptr(), storage.nbytes())
     _loops.clear()
     _private.clear()
 

@@ -68,7 +68,7 @@ def _of_rounds(membership: Membership, history: History, started_s: float) -> It
         good = max(n for n, loss in losses.items() if loss <= trend.baseline + 3 * trend.noise)
         # A round's loss precedes its outer step, and a syncer's kept merge may be a round newer.
         limit = good - 1 - bool(membership.plan.num_syncers)
-        are_copies = bool(membership.plan.beside)
+        are_copies = bool(membership.plan.beside or membership.owners)
         possible = possible_rounds(membership.seats, membership.rollbacks, are_copies=are_copies)
         kept = (n for n in possible if n <= limit)
         text = "Newest kept round before the loss left its baseline."

@@ -664,8 +664,9 @@ class Coordinator:
                 raise
             self._stored = newest
             for kind, fields in events:
-                if kind == "warning":
-                    self.notices.notify(fields["code"], fields["message"])
+                if kind in ("warning", "note"):
+                    severity = fields.get("severity", "warning")
+                    self.notices.notify(fields["code"], fields["message"], severity=severity)
                 else:
                     self._emit(kind, fields)
         if not self._has_length:

@@ -962,6 +962,8 @@ class Process(Participant):
         )
         ctx.needed_ahead = self._transport.bytes_ahead
         ctx.measured_stall_s = self._transport.stall_s
+        ctx.assigned_owners = lambda: self._newest_view().owners
+        ctx.peers_here = lambda: self._newest_view().on_machine_of(self.peer_id)
         ctx.measured_rate = self._transport.link_rate
         if job.method.logs_updates(job.training.workers):
             ctx.fetching_workers = lambda: self._newest_view().joining_workers()

@@ -60,7 +60,8 @@ def tolerated_examples(plan: DataPlan, view: View) -> int:
     Asynchronous sites repeat nothing for a lost site's examples. Going back by a checkpoint, or
     waiting for a lost syncer, pays only if the run would fail otherwise.
     """
-    away = {peer.role for peer in view.peers if peer.phase != "running"}
+    needed = (peer for peer in view.peers if peer.role == "worker" or not peer.retired)
+    away = {peer.role for peer in needed if peer.phase != "running"}
     lacks_site = "worker" in away or len(view.running_workers()) < len(plan.batching.sizes)
     if plan.is_asynchronous and lacks_site and "syncer" not in away:
         return 0

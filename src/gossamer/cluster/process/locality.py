@@ -8,8 +8,10 @@ weights is free, as a real run has a learner beside its syncer.
 from __future__ import annotations
 
 from gossamer.comm.context import Outgoing
-from gossamer.comm.syncers.messages import Weights
+from gossamer.comm.syncers.messages import LoggedUpdates, RestoredWeights, Weights
 from gossamer.membership.protocol import View
+
+_COPIES = Weights.kind, RestoredWeights.kind, LoggedUpdates.kind
 
 
 def is_unlimited(view: View, sender: int, message: Outgoing, *, is_played: bool) -> bool:
@@ -20,4 +22,4 @@ def is_unlimited(view: View, sender: int, message: Outgoing, *, is_played: bool)
     has_other_machines = any(peer.network and peer.worker not in local for peer in view.peers)
     if has_other_machines and not is_played:
         return True
-    return message.tag.kind == Weights.kind and message.dst in view.running_syncers()
+    return message.tag.kind in _COPIES and message.dst in view.running_syncers()

@@ -9,6 +9,8 @@ had saved anything starts from the seed.
 A syncer holds only its share of the model (`Method.syncer_share`). With a recipe it builds the
 whole model to get its initial weights, and frees the model before it merges. Unless all processes
 have built bit-identical models, it takes a learner's weights instead.
+
+Where fragments move, its vectors span the model, and take memory only for those that it has.
 """
 
 from __future__ import annotations
@@ -31,10 +33,21 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.shutdown import MERGE_SHARE
-from gossamer.cluster.process.syncer_model import NoModel, blank_replica, check_room, copy_share
+from gossamer.cluster.process.syncer_model import (
+    NoModel,
+    blank_replica,
+    check_room,
+    copy_share,
+    room_for_fragments,
+)
 from gossamer.cluster.process.syncer_saving import MergeSaver
 from gossamer.cluster.progress_lines import ProgressPoint, position_of
-from gossamer.cluster.storage.checkpoint import REMAINDER_STEM, Remainder, SyncerCheckpoints
+from gossamer.cluster.storage.checkpoint import (
+    REMAINDER_STEM,
+    Remainder,
+    Snapshot,
+    SyncerCheckpoints,
+)
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
 from gossamer.cluster.storage.syncer_copies import SyncerCopies
@@ -44,11 +57,14 @@ from gossamer.comm.state import settle, state_tensors
 from gossamer.comm.syncers.messages import Metadata, RoundPassed, Stopping, read, read_all
 from gossamer.comm.syncers.pending_weights import PendingWeights
 from gossamer.comm.syncers.share import SyncerShare
+from gossamer.comm.syncers.syncer import SyncerState
 from gossamer.comm.tasks import in_background, uninterrupted
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
 from gossamer.events import Back, Merged, ProcessTotals
-from gossamer.membership.protocol import ProgressReport, Saving, Status
+from gossamer.membership.protocol import ProgressReport, Status
 from gossamer.membership.records import Offer
+from gossamer.membership.shares import repeated
+from gossamer.methods.base import state_of
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import (
@@ -72,6 +88,7 @@ from gossamer.utils.signals import grace_period_s
 EVENT_EVERY_S = 1.0  # the shortest time between two events with its totals
 _NOTICE_S = 1.5  # the time for learners that got the same signal to say so, on idle links
 _POLL_S = 0.01
+_HELD = "held"  # in a checkpoint's document; see `Saving`
 
 
 class SyncerProcess(Process):
@@ -99,6 +116,7 @@ class SyncerProcess(Process):
     _is_unsaved = False  # its last merge was sent without being saved
     _is_ending = False  # its method is to end after the merge under way
     _share: SyncerShare | None = None  # its part of the model; None: it holds a whole replica
+    _room: int | None = None  # see `Saving`
     _model: nn.Module | None = None  # a recipe's model, until its initial weights are copied
 
     _run_position: ProgressPoint | None = None
@@ -147,8 +165,15 @@ class SyncerProcess(Process):
         Returns None if the method does not divide the model among syncers. Raises `ConfigError` if
         the share does not fit into `free` bytes.
         """
-        check_room(self.job.method, layout, self.index, self.job.training.workers, free)
-        self._share = self.job.method.syncer_share(layout, self.index)
+        method = self.job.method
+        num_workers = self.job.training.workers
+        if method.moves_fragments:
+            self._share = SyncerShare.whole(layout.numel)
+            if self._room is None:
+                self._room = room_for_fragments(method, layout, num_workers, free)
+        else:
+            check_room(method, layout, self.index, num_workers, free)
+            self._share = method.syncer_share(layout, self.index)
         if self._share is None:
             return None
         return blank_replica(layout, self._share.numel)
@@ -201,7 +226,11 @@ class SyncerProcess(Process):
         fetch = None if self._folder.copies is None else self._folder.copies.fetch
         self._rounds = SyncerRounds(self._checkpoints, fetch)
         self._saver = MergeSaver(
-            self._rounds, self._write, in_thread=self._in_thread, on_kept=self._on_kept
+            self._rounds,
+            self._snapshot,
+            self._write,
+            in_thread=self._in_thread,
+            on_kept=self._on_kept,
         )
         self._others_train = status.phase == "running"
         if self._folder.copies is not None:
@@ -217,13 +246,23 @@ class SyncerProcess(Process):
             self._at_url.bring_back(others_train=self._others_train)
         self._rounds.numbers()  # reads them, for the reports
         self._load_remainder()
+        labels = self._checkpoints.labels()
+        self._tell(held=tuple(labels[max(labels)].get(_HELD, ())) if labels else (), room=None)
         return self._checkpoints.offer()
+
+    def _tell(self, **fields: object) -> None:
+        """Change fields of the `Saving` that the coordinator gets with each report."""
+        self._client.saving = self._client.saving.model_copy(update=fields)
+
+    def _held(self, state: MethodState) -> tuple[bool, ...]:
+        """Return `Saving.held`."""
+        return state_of(SyncerState, state).held() if self.job.method.moves_fragments else ()
 
     def _load_remainder(self) -> None:
         """Load the saved non-weight state of a worker, and tell the coordinator its round."""
         self._checkpoints.load_remainder()
         remainder = self._checkpoints.remainder
-        self._client.saving = Saving(learner_round=0 if remainder is None else remainder.round)
+        self._tell(learner_round=0 if remainder is None else remainder.round)
 
     def _note_remainder(self) -> None:
         """Stage the latest non-weight state from a worker for this syncer's next checkpoint.
@@ -236,11 +275,17 @@ class SyncerProcess(Process):
             file = f"{REMAINDER_STEM}{newest.step}.safetensors"
             if self._checkpoints.remainder is None or self._checkpoints.remainder.file != file:
                 self._checkpoints.remainder = Remainder(newest.version, file, newest.payload)
-                self._client.saving = Saving(learner_round=newest.version)
+                self._tell(learner_round=newest.version)
 
-    async def _watch_remainders(self) -> None:
+    async def _watch_mail(self, state: MethodState) -> None:
         seen = 0
         while True:
+            held = self._held(state)
+            if held:
+                self._tell(held=held, room=self._room)
+            if held and not any(held):  # a later merge must not be kept for these rounds
+                self._note_rounds()
+                self._rounds.take_due()
             seen = await self._transport.mail(seen)
             self._note_remainder()
 
@@ -284,8 +329,7 @@ class SyncerProcess(Process):
                 **self._rates.for_report(),
             )
             if self._folder.copies is not None:
-                timed = {"upload_s": self._folder.copies.upload_s}
-                self._client.saving = self._client.saving.model_copy(update=timed)
+                self._tell(upload_s=self._folder.copies.upload_s)
             await self._send(report)
             if self.show_progress is not None and self._client.connected:
                 with suppress(TimeoutError):  # the next report must not wait for it
@@ -334,6 +378,10 @@ class SyncerProcess(Process):
         return await self._fetched_state()
 
     async def _fetched_state(self) -> MethodState:
+        if self.job.method.moves_fragments:  # each gets its weights at its first merge
+            state = await self._new_state()
+            state.note_lost()
+            return state
         fetch_into = partial(self._from_learners().fetch_weights, self.job.method)
         if self._share is None:
             await fetch_into(self._replica.parameters)
@@ -371,6 +419,16 @@ class SyncerProcess(Process):
         copy_share(self._model, self._replica.layout, self._share, state_tensors(state)["point"])
         self._free_model()
 
+    def _release_others(self, state: MethodState) -> None:
+        """Leave a first state only the fragments that this syncer begins with."""
+        own = state_of(SyncerState, state)
+        fragments = self.job.method.lent_fragments(self._replica.layout)
+        owners = repeated(self._new_context().owners(), len(fragments))
+        for part, owner, is_held in zip(fragments, owners, own.held(), strict=True):
+            is_own = part.index in self._pending if self._pending else owner == self.peer_id
+            if is_held and not is_own:
+                own.release(part)
+
     def _free_model(self) -> None:
         if self._model is not None:
             self._model = None
@@ -385,8 +443,10 @@ class SyncerProcess(Process):
             raise OutOfSync("it has no merge of the round that the run went back to")
         self.progress.start_clock()
         self._pending = PendingWeights()
+        is_takeover = entry.start == "learners" and self.job.method.moves_fragments
+        needs_values = entry.start != "checkpoint" and not is_takeover
         try:
-            state = await self._first_state(needs_values=entry.start != "checkpoint")
+            state = await self._first_state(needs_values=needs_values)
         except TooLate:
             return None
         if entry.start == "checkpoint":
@@ -396,6 +456,9 @@ class SyncerProcess(Process):
         else:
             if entry.start == "learners":
                 state.note_lost()
+            if self.job.method.moves_fragments:
+                await self._in_thread("freeing the model", self._release_others, state)
+            elif entry.start == "learners":
                 notify(
                     "syncer_without_checkpoint",
                     f"{self.root} has no checkpoint of the run: this syncer starts again from the "
@@ -435,7 +498,7 @@ class SyncerProcess(Process):
         with (
             in_background(serving),
             in_background(start.fetch_pending(self.job.method, state)),
-            in_background(self._watch_remainders()),
+            in_background(self._watch_mail(state)),
             self._taped(ctx, merge=self._merges),
         ):
             await self._follow(asyncio.create_task(work, name="method"), state)
@@ -469,14 +532,21 @@ class SyncerProcess(Process):
         await self._saver.finish()
         if self._is_unsaved and method.cancelled() and not self._pending:
             self._note_rounds()
-            await self._saver.try_to_save(state, self._merges + 1, self._rounds.take_due())
+            snapshot = self._snapshot(state, self._merges + 1)
+            await self._saver.try_to_save(snapshot, self._rounds.take_due())
 
-    def _write(self, state: MethodState, number: int) -> None:
+    def _snapshot(self, state: MethodState, number: int) -> Snapshot:
         # For a small model one file is faster than a link for each part.
         parts = {}
         if self._is_large:
             parts = self.job.method.syncer_parts(state, self._replica.layout)
-        self._checkpoints.save(state, parts, self._share, number)
+        snapshot = self._checkpoints.snapshot(state, parts, self._share, number)
+        if held := self._held(state):
+            snapshot.document[_HELD] = list(held)
+        return snapshot
+
+    def _write(self, snapshot: Snapshot) -> None:
+        self._checkpoints.write(snapshot)
         self.progress.mark("checkpoint")
 
     def _saves_each_merge(self, state: MethodState) -> bool:
@@ -564,7 +634,7 @@ class SyncerProcess(Process):
             "method": self.job.method.name,
             "generation": self._entered.generation,
             "merges": self._merges,
-            "digest": None if self._pending else _digest(state),
+            "digest": None if self._pending or self._held(state) else _digest(state),
             "rates": self._rates.newest,
             **self.totals(),
         }

@@ -6,6 +6,7 @@ and checks that the share fits in memory.
 
 from __future__ import annotations
 
+from bisect import bisect
 from typing import NoReturn
 
 import torch
@@ -63,13 +64,10 @@ def copy_share(model: nn.Module, layout: ParameterLayout, share: SyncerShare, to
         offset += len(values)
 
 
-def check_room(
-    method: Method, layout: ParameterLayout, index: int, num_workers: int, free: int | None
-) -> None:
-    """Raise `ConfigError` if syncer `index` cannot do a merge in `free` bytes of memory."""
-    share = method.syncer_share(layout, index)
-    if free is None or share is None:
-        return
+def _needed_bytes(
+    method: Method, layout: ParameterLayout, share: SyncerShare, num_workers: int
+) -> float:
+    """Return the memory with which a syncer's process can merge a share of the model."""
     # Not expanded: to clone that, PyTorch imports SymPy, while the learners train without merges.
     values = torch.empty(share.numel, dtype=layout.dtype, device="meta")
     state = method.init_syncer(replica_of(layout, values), num_workers)
@@ -80,7 +78,7 @@ def check_room(
     widest = precise_codec(encoding.codec, largest) if encoding.keeps_error else encoding.codec
     codec = block_codec_of(widest)  # other answers are decoded whole
     held = sum(tensor.nbytes for tensor in state_tensors(state).values())
-    need = syncer_peak_bytes(
+    return syncer_peak_bytes(
         held + encoding.syncer_error_bytes(values.itemsize) * share.numel,
         share=values.nbytes,
         fragment=fragment,
@@ -88,6 +86,31 @@ def check_room(
         num_workers=num_workers,
         release=method.release,
     )
+
+
+def room_for_fragments(
+    method: Method, layout: ParameterLayout, num_workers: int, free: int | None
+) -> int:
+    """Return how many of the largest fragments a syncer can merge in `free` bytes of memory."""
+    fragments = sorted(method.lent_fragments(layout), key=lambda part: -part.numel)
+    if free is None:
+        return len(fragments)
+
+    def need(count: int) -> float:
+        share = SyncerShare((s for part in fragments[:count] for s in part.slices), layout.numel)
+        return _needed_bytes(method, layout, share, num_workers)
+
+    return bisect(range(1, len(fragments) + 1), free + PROCESS_BYTES, key=need)
+
+
+def check_room(
+    method: Method, layout: ParameterLayout, index: int, num_workers: int, free: int | None
+) -> None:
+    """Raise `ConfigError` if syncer `index` cannot do a merge in `free` bytes of memory."""
+    share = method.syncer_share(layout, index)
+    if free is None or share is None:
+        return
+    need = _needed_bytes(method, layout, share, num_workers)
     if need > (room := free + PROCESS_BYTES):  # the process's base memory is already allocated
         raise ConfigError(
             f"syncer {index} needs at least {format_bytes(need)} for {format_count(share.numel)} "

@@ -7,14 +7,15 @@ that the workers save.
 from __future__ import annotations
 
 import asyncio
+from collections import ChainMap
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
 from gossamer.cluster.process.saving import NOTICEABLE_S, InThread
+from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.comm.context import MethodState
-from gossamer.comm.state import state_scalars, state_tensors, with_tensors
 from gossamer.notices import notify
 from gossamer.utils.units import format_bytes
 
@@ -26,12 +27,13 @@ class MergeSaver:
     """Writes the checkpoints of one syncer (the server that merges updates), one at a time.
 
     Args:
-        write: writes a state as the checkpoint of the merge with the given number.
+        snapshot: returns a state as the checkpoint of the merge with the given number, uncopied.
         on_kept: called when a round's checkpoint is ready to be uploaded.
     """
 
     rounds: SyncerRounds
-    write: Callable[[MethodState, int], None]
+    snapshot: Callable[[MethodState, int], Snapshot]
+    write: Callable[[Snapshot], None]
     in_thread: InThread
     on_kept: Callable[[], None]
     _copies: HostCopies = field(default_factory=HostCopies)
@@ -43,7 +45,7 @@ class MergeSaver:
         Raises `OSError`.
         """
         await self.finish()
-        await self.in_thread("saving a merge", self.write, state, number)
+        await self.in_thread("saving a merge", self.write, self.snapshot(state, number))
 
     async def keep(self, due: Rounds) -> None:
         """Retain the syncer's latest saved merge as its checkpoint for the rounds in `due`."""
@@ -68,26 +70,29 @@ class MergeSaver:
                 f"is still being written to {self.rounds.root}. Raise `checkpoint_every`",
             )
             return
-        tensors = state_tensors(state)
+        snapshot = self.snapshot(state, number)
+        tensors = dict(ChainMap(snapshot.tensors, *snapshot.parts.values()))
         if shortage := self._copies.shortage(tensors, 1):
             notify(
                 "saving_lacks_memory",
                 f"merges wait while this syncer writes a checkpoint: a copy of its state would "
                 f"take {format_bytes(shortage.needed)}, more than half of the free memory",
             )
-            await self.try_to_save(state, number, due)
+            await self.try_to_save(snapshot, due)
             return
-        tensors = await self.in_thread("copying its state", self._copies.of, tensors)
-        copy = with_tensors(type(state), tensors, state_scalars(state))
-        self._writing = asyncio.create_task(self.try_to_save(copy, number, due), name="saving")
+        copies = await self.in_thread("copying its state", self._copies.of, tensors)
+        parts = {file: {name: copies[name] for name in own} for file, own in snapshot.parts.items()}
+        rest = {name: copies[name] for name in snapshot.tensors}
+        copy = snapshot._replace(tensors=rest, parts=parts)
+        self._writing = asyncio.create_task(self.try_to_save(copy, due), name="saving")
 
-    async def try_to_save(self, state: MethodState, number: int, due: Rounds) -> None:
+    async def try_to_save(self, snapshot: Snapshot, due: Rounds) -> None:
         """Write the syncer's state, and retain it as the checkpoint of the rounds in `due`.
 
         A disk error is reported to the user, and not raised.
         """
         try:
-            await self.in_thread("saving a merge", self.write, state, number)
+            await self.in_thread("saving a merge", self.write, snapshot)
             await self.keep(due)
         except OSError as error:
             text = f"{error}; after a restart this syncer takes the weights from the workers"

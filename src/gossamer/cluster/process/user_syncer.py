@@ -136,8 +136,7 @@ class UserSyncerProcess(SyncerProcess):
             blank = replica_of(layout, values)
         self._replica = blank
         if self._entered.start == "seed" and not self._local_learners():
-            num_workers = self.job.training.workers
-            self._pending = postponed_weights(self.job.method, layout, num_workers, self.index)
+            self._pending = postponed_weights(self._new_context(), self.job.method)
         if needs_values and not self._pending:
             return await self._fetched_state()
         return await self._new_state()

@@ -64,7 +64,7 @@ from gossamer.migrations.states import upgrade_state
 from gossamer.notices import notify
 from gossamer.runtime.identity.description import check_model
 from gossamer.sharding import ShardedTensor
-from gossamer.training.layout import gather
+from gossamer.training.layout import gather, length_of
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import (
     STATE,
@@ -108,7 +108,7 @@ class Snapshot(NamedTuple):
     """The content of a checkpoint.
 
     Args:
-        parts: tensors in further files, by file name; see `SyncerCheckpoints.save`.
+        parts: tensors in further files, by file name; see `SyncerCheckpoints.snapshot`.
     """
 
     number: int
@@ -606,16 +606,29 @@ class SyncerCheckpoints(Checkpoints):
         share: SyncerShare | None = None,
         number: int | None = None,
     ) -> int:
-        """Write a checkpoint of the state, wait until it is on disk, and return its number.
+        """Write a `snapshot` of the state, wait until it is on disk, and return its number.
+
+        Raises `OSError` where the disk is full or may not be written to; what was there stays.
+        """
+        snapshot = self.snapshot(state, parts, share, number)
+        self.write(snapshot)
+        return snapshot.number
+
+    def snapshot(
+        self,
+        state: MethodState,
+        parts: Mapping[str, Sequence[slice]] | None = None,
+        share: SyncerShare | None = None,
+        number: int | None = None,
+    ) -> Snapshot:
+        """Return the content of a checkpoint of the state, without copying it.
 
         Args:
             parts: see `gossamer.methods.base.Method.syncer_parts`. Each gets a file, which is
                 written only if it is new. Its tensors are named "vector@offset", by their offsets
-                in the whole model.
+                in the whole model. A part without slices is another syncer's.
             share: what the state's vectors hold of the model; None: all of it.
             number: the merges so far, which replays count; None: one more than was saved.
-
-        Raises `OSError` where the disk is full or may not be written to; what was there stays.
         """
         if number is None:
             number = max(self.numbers(), default=-1) + 1
@@ -630,7 +643,7 @@ class SyncerCheckpoints(Checkpoints):
                 for piece in slices
             }
             for part, slices in (parts or {}).items()
-            if share is None or share.holds(slices)
+            if slices and (share is None or share.holds(slices))
         }
         for index, part in enumerate(parts or ()):  # a rounding error changes with its fragment
             error = f"residuals.{KEPT_ERROR}{index}"
@@ -639,6 +652,8 @@ class SyncerCheckpoints(Checkpoints):
         document: dict[str, Any] = {"state": state_scalars(state), "parts": list(files)}
         if share is not None and not share.is_whole:
             document |= {"schema_version": SHARE_VERSION, "share": _bounds(share)}
+        if parts and not all(parts.values()):
+            document["num_values"] = sum(map(length_of, parts.values()))
         if has_optional_fields(state):
             document["schema_version"] = CODEC_VERSION
         if "exchanges" in document["state"].get("reports", ()):
@@ -647,8 +662,7 @@ class SyncerCheckpoints(Checkpoints):
         if remainder is not None:
             files[remainder.file] = {"content": remainder.content}
             document["remainder"] = [remainder.round, remainder.file]
-        self.write(Snapshot(number, tensors, document, files))
-        return number
+        return Snapshot(number, tensors, document, files)
 
     def load_remainder(self) -> None:
         """Take the `remainder` of the newest checkpoint."""
@@ -659,7 +673,7 @@ class SyncerCheckpoints(Checkpoints):
                 self.remainder = Remainder(saved[0], saved[1], content)
 
     def load(self, blank: MethodState, share: SyncerShare | None = None) -> MethodState:
-        """Return the newest state, whose tensors are `blank`'s; see `save` for `share`.
+        """Return the newest state, whose tensors are `blank`'s; see `snapshot` for `share`.
 
         Raises `CheckpointError` where files are missing, damaged or of another model.
         """
@@ -673,9 +687,9 @@ class SyncerCheckpoints(Checkpoints):
         if "share" in document and (share is None or document["share"] != _bounds(share)):
             raise CheckpointError(f"{path} is of another model, or of another syncer's fragments")
         files = [path.with_name(name) for name in document.get("parts", ())]
-        if files:
+        if files or "num_values" in document:
             vectors = {name: fixed.pop(name) for name in blank.in_parts}
-            tensors |= _read_parts(files, vectors, share)
+            tensors |= _read_parts(files, vectors, share, document.get("num_values"))
         elif share is not None and not share.is_whole and "share" not in document:
             saved = {
                 name: _share_of(path, saved[name], share) if name in blank.in_parts else saved[name]
@@ -713,11 +727,18 @@ def _share_of(path: Path, whole: Tensor, share: SyncerShare) -> Tensor:
 
 
 def _read_parts(
-    files: Sequence[Path], vectors: dict[str, Tensor], share: SyncerShare | None
+    files: Sequence[Path],
+    vectors: dict[str, Tensor],
+    share: SyncerShare | None,
+    num_values: int | None,
 ) -> dict[str, Tensor]:
-    """Fill vectors from their parts' files; return the other tensors. Raises `CheckpointError`."""
+    """Fill vectors from their parts' files; return the other tensors. Raises `CheckpointError`.
+
+    Args:
+        num_values: of each vector in the files; None: all.
+    """
     others = {}
-    missing = sum(vector.numel() for vector in vectors.values())
+    missing = sum(len(vector) if num_values is None else num_values for vector in vectors.values())
     for path in files:
         for key, values in StoredTensors(path).items():
             name, _, offset = key.partition("@")

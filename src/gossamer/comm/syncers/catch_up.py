@@ -6,7 +6,7 @@ fragment's new updates, which it could not apply yet: it asks for them with the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Any
 
 Pair = tuple[int, int]  # a learner and a fragment
@@ -54,6 +54,10 @@ class CatchUp:
         """Note that a learner lacks a fragment, and so likely all whose merges it has missed."""
         self._current.discard((learner, fragment))
         self._lacking |= {(learner, p) for p in range(self._num_fragments)} - self._current
+
+    def keep_only(self, fragments: Container[int]) -> None:
+        """Forget what learners lack of other syncers' fragments, which no merge here would end."""
+        self._lacking = {(m, p) for m, p in self._lacking if p in fragments}
 
     def forget(self, learner: int) -> None:
         """Forget a learner whose process has left, or is new."""

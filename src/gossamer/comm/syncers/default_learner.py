@@ -58,7 +58,7 @@ from gossamer.comm.syncers.messages import (
     StepUpdate,
     Update,
     WeightsReceipt,
-    read_all,
+    read,
     send,
 )
 from gossamer.comm.syncers.outage import OutageWatch
@@ -266,6 +266,7 @@ class DefaultLearner(Learner):
     def _awaited_versions(self) -> dict[int, int]:
         """Map each fragment with unmerged steps and a connected syncer to its current version."""
         state = self.state
+        self._follow_owners()
         present = set(self.ctx.present_syncers())
         versions = state.versions.tolist()
         tokens = state.tokens.tolist()
@@ -464,8 +465,15 @@ class DefaultLearner(Learner):
 
     # ---------------------------------------------------------------------------------------- pulls
 
+    def _owners_pulls(self) -> Iterator[Pull]:
+        """Take the new pulls; a new owner's stay unread until the coordinator has named it."""
+        for syncer, kind, p in self.ctx.arrived():
+            is_due = kind == Pull.kind and not self._is_from_non_owner(syncer, p)
+            if is_due and (pull := read(self.ctx, Pull, syncer, p)):
+                yield pull
+
     def _take_pulls(self) -> None:
-        for pull in filter(self._accept, read_all(self.ctx, Pull)):
+        for pull in filter(self._accept, self._owners_pulls()):
             record = self.records[pull.part]
             record.pull = pull
             self._note_format(pull)

@@ -9,7 +9,7 @@ from, as after a join, a lost update or a rollback, sends a `WeightsRequest` (`r
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
@@ -64,6 +64,7 @@ UPDATES = {update.kind: update for update in (ExactUpdate, StepUpdate, EmptyUpda
 """The messages that `StepReceiver` takes, by kind."""
 
 _UNSENT = "unsent"  # in `residuals`: a step's payload, as a merge is saved before it is sent
+FED_BACK = "down."  # in `residuals`, with `Encoding.feeds_back_down`
 KEPT_ERROR = "error."  # in `residuals`; smaller than one update, so bf16 has digits enough
 
 
@@ -244,7 +245,7 @@ class UpdateSender:
         values = gather(state.point, part.slices)
         error = None
         if encoding.feeds_back_down:
-            name = f"down.{part.index}"
+            name = f"{FED_BACK}{part.index}"
             if name not in state.residuals:
                 state.residuals[name] = torch.zeros_like(values)
             error = state.residuals[name]
@@ -427,13 +428,26 @@ class StepReceiver:
         self._announcement.close()
         self._transfer = None
 
-    def _awaits_weights(self) -> bool:
-        if any(kind == ExactUpdate.kind for _, kind, _ in self._ctx.arriving()):
+    def _awaits_weights(self, fragments: Container[int]) -> bool:
+        def has_reply(keys: Sequence[tuple[int, str, int]]) -> bool:
+            return any(kind == ExactUpdate.kind and p in fragments for _, kind, p in keys)
+
+        if has_reply(self._ctx.arriving()):
             return True
         if not self._tracks_requests:
             return False
-        is_unread = any(kind == ExactUpdate.kind for _, kind, _ in self._ctx.arrived())
-        return is_unread or any(record.has_asked_for_weights for record in self._records)
+        records = (record for record in self._records if record.index in fragments)
+        return has_reply(self._ctx.arrived()) or any(r.has_asked_for_weights for r in records)
+
+    def _next_wanted(self, order: Sequence[int], syncers: Sequence[int]) -> list[int]:
+        """Return the last fragment in `order` of each syncer from which no reply is awaited."""
+        if not self._ctx.rules.logs_updates:  # up to 0.9.0, one of all syncers together
+            syncers = [syncers[0]] * len(syncers)
+        wanted = []
+        for syncer, p in {syncers[p]: p for p in order}.items():
+            if not self._awaits_weights({i for i, own in enumerate(syncers) if own == syncer}):
+                wanted.append(p)
+        return wanted
 
     def renew_requests(self) -> None:
         """Let `ask` repeat the requests that have no reply yet, as either may have been lost."""
@@ -446,7 +460,7 @@ class StepReceiver:
     ) -> None:
         """Request the weights of fragments whose updates could not be applied.
 
-        By default one at a time, as transfers share a link equally with the others' merges.
+        By default one at a time from each syncer, as transfers share its link equally with merges.
 
         Args:
             syncers: the syncer of each fragment.
@@ -460,14 +474,12 @@ class StepReceiver:
         steps = {r.index: r.unusable_step for r in settled if r.unusable_step is not None}
         if not steps:
             return
-        if not at_once and self._awaits_weights():
-            return
         # The fragment that was merged last has the most time until its next merge.
         order = sorted(steps, key=lambda p: (steps[p], str(p)))
-        wanted = order if at_once else order[-1:]
+        wanted = order if at_once else self._next_wanted(order, syncers)
         for p in wanted:
             self._records[p].unusable_step = None
             held = await self.weights.held(fragments[p])
             request = WeightsRequest(step=self._state.step, part=p, update_step=steps[p], held=held)
             send(ctx, syncers[p], request)
-        self._announce()
+            self._announce()

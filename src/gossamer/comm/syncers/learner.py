@@ -25,6 +25,8 @@ from gossamer.comm.syncers.merge_watch import MergeWatch, Unmerged
 from gossamer.comm.syncers.messages import (
     Answer,
     AnswerToRelay,
+    LoggedUpdates,
+    LogRequest,
     PaperPull,
     Pull,
     Report,
@@ -36,7 +38,7 @@ from gossamer.comm.syncers.messages import (
     send,
 )
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.shards import in_charge
+from gossamer.comm.syncers.shards import in_charge, owners_of
 from gossamer.comm.syncers.token_budget import RoundLength
 from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.mixing.fragments import Fragment
@@ -199,6 +201,7 @@ class Learner(ABC):
         self.state = state
         self.rule = rule
         self.fragments = fragments
+        self._owners = owners_of(ctx, rule)
         self.lock = asyncio.Lock()
         self.likes = [state.anchor[: part.numel] for part in fragments]  # to check updates
         if not ctx.continues:
@@ -294,10 +297,26 @@ class Learner(ABC):
 
     def _syncers_of(self, part: Fragment) -> tuple[int, ...]:
         """Return the syncers that can merge a fragment."""
-        syncers = self.ctx.syncers
         if self.rule.beside:
-            return syncers
-        return (syncers[part.index % len(syncers)],)
+            return self.ctx.syncers
+        return (self._owners[part.index % len(self._owners)],)
+
+    def _follow_owners(self) -> None:
+        """Turn to the syncers that have taken fragments over."""
+        owners = owners_of(self.ctx, self.rule)
+        if owners == self._owners:
+            return
+        before = list(map(self._syncers_of, self.fragments))
+        self._owners = owners
+        for part, record, former in zip(self.fragments, self.records, before, strict=True):
+            if former != self._syncers_of(part):
+                self.merges.hand_over(former, self._syncers_of(part))
+                if record.has_asked_for_weights:
+                    record.unusable_step = record.update_step
+
+    def _is_from_non_owner(self, syncer: int, p: int) -> bool:
+        """Return whether a message is about a fragment that has moved, or is about to."""
+        return self.rule.moves_fragments and syncer != self._owners[p % len(self._owners)]
 
     def _check_merges(self) -> None:
         """After the last round, mark the result as failed if merges stopped or never began."""
@@ -377,6 +396,13 @@ class Learner(ABC):
     async def _answer_restore(self, syncer: int) -> None:
         ctx = self.ctx
         state = self.state
+        wanted = read(ctx, LogRequest, syncer)
+        if wanted and self._accept(wanted):
+            p = wanted.fragment
+            newest = self._step_receiver.weights.newest_logged
+            payload, entries = await ctx.compute(newest, self.fragments[p])
+            logged = LoggedUpdates(step=wanted.step, part=p, payload=payload, entries=entries)
+            send(ctx, syncer, logged)
         request = read(ctx, RestoreRequest, syncer)
         if request and self._accept(request):
             p = request.fragment
@@ -398,6 +424,7 @@ class Learner(ABC):
 
     async def _receive_updates(self, take: Take, *, waits: bool) -> None:
         """Pass the due updates to `take`, and request full weights in place of unusable ones."""
+        self._follow_owners()
         syncers = self._senders()
         await self._read_updates(syncers, take)
         if sends_steps(self.ctx):
@@ -412,7 +439,9 @@ class Learner(ABC):
     async def _read_updates(self, syncers: list[int], take: Take) -> None:
         """Validate and decode the syncers' updates that are due, and call `take` with each."""
         for syncer, kind, p in self._arrived(syncers):
-            if kind in UPDATES and syncer in syncers[p : p + 1] and not self._is_early(p):
+            if kind in UPDATES and self._is_from_non_owner(syncer, p):
+                self.ctx.poll(syncer, kind, p)  # the new owner goes on from the learners' versions
+            elif kind in UPDATES and syncer in syncers[p : p + 1] and not self._is_early(p):
                 await self._read_update(syncer, kind, self.fragments[p], take)
 
     def _arrived(self, syncers: list[int]) -> list[tuple[int, str, int]]:

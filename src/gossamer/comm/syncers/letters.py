@@ -227,6 +227,12 @@ class LetterContext(Context, Mail, Protocol):
     def present_syncers(self) -> tuple[int, ...]:
         """Return the sorted ids of the syncers that are currently known to be connected."""
 
+    def owners(self) -> tuple[int, ...]:
+        """Return the syncers that merge now: fragment p belongs to `owners[p % len(owners)]`."""
+
+    def local_peers(self) -> tuple[int, ...]:
+        """Return the processes that are known to share this one's machine."""
+
     def joining(self) -> tuple[int, ...]:
         """Return the joining workers that are still receiving their initial state from a peer.
 

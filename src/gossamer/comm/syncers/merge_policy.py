@@ -25,7 +25,7 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
@@ -351,6 +351,11 @@ class MergePolicy:
                 self._now = step + 1
         return []
 
+    def release(self, fragment: int) -> None:
+        """Forget a fragment that another syncer merges from now on, and its open pull."""
+        self._exchanges[fragment] = _Exchange()
+        self._due = [p for p in self._due if p != fragment]
+
     def open_fragments(self) -> dict[int, int]:
         """Map each fragment whose answers are awaited to its pull's global step, oldest first."""
         pulls = [(e.pulled, p) for p, e in enumerate(self._exchanges) if e.pulled is not None]
@@ -363,6 +368,13 @@ class MergePolicy:
     def reporting(self) -> list[int]:
         """Return the learners whose latest progress report is recent enough to count as alive."""
         return [learner for learner in self._reached if self._is_reporting(learner)]
+
+    def is_outnumbered(self, fragment: int, learners: Collection[int]) -> bool:
+        """Return whether a merge has a single learner, and lacks several that usually keep up."""
+        exchange = self._exchanges[fragment]
+        others = self._reached.keys() - learners
+        num_missing = sum(exchange.missed(other) < STRAGGLER_MISSES for other in others)
+        return len(learners) == 1 and num_missing > 1
 
     def needs_dense(self, fragment: int) -> bool:
         """Return whether a fragment's next merge must be dense, however slow the links are.
@@ -393,12 +405,23 @@ class MergePolicy:
             exchange.forgive(learner)
         if isinstance(event, Joined):
             self._connected.add(learner)
-            for exchange in self._exchanges:  # open pulls went to its previous process
-                exchange.asked = tuple(m for m in exchange.asked if m != learner)
+            self._excuse(learner)  # open pulls went to its previous process
+
+    def _excuse(self, learner: int) -> None:
+        for exchange in self._exchanges:
+            exchange.asked = tuple(m for m in exchange.asked if m != learner)
+
+    def _was_cut_off(self, report: Report) -> bool:
+        """Return whether a silent learner has trained on, so that messages to it were lost too."""
+        unreported_steps = report.step - self._steps[report.sender]
+        is_long = unreported_steps > max(self._jitter(), ROUNDS_SILENT * self._round_steps)
+        return self._rules.logs_updates and is_long and not self._is_reporting(report.sender)
 
     def _on_report(self, report: Report) -> None:
         learner = report.sender
         if learner in self._reached:
+            if self._was_cut_off(report):
+                self._excuse(learner)
             reached = self._reached[learner] + max(1, report.step - self._steps[learner])
             # Keep slower learners near the global step, so they advance it if the fastest leaves.
             self._reached[learner] = max(reached, self._now - _JITTER_STEPS)

@@ -112,6 +112,10 @@ class MergeWatch:
         if self._steps > before.steps:  # several that are taken at once say nothing of the pace
             self._last[syncers] = _Merge(self._steps, now_s, now_s - before.time_s)
 
+    def hand_over(self, former: tuple[int, ...], syncers: tuple[int, ...]) -> None:
+        """Let syncers that take a fragment over count from its former owners' last merge."""
+        self._last[syncers] = max(self._last.get(each, self._first) for each in (former, syncers))
+
     @property
     def longest_s(self) -> float:
         """The seconds between a syncer's last two merges, for the slowest syncer."""

@@ -135,6 +135,10 @@ class MessageSizes:
         self.dense_next = set[int]()
         self._measured = _Measured(**deepcopy(saved.get("sizes", {})))
 
+    def set_share(self, numel: int) -> None:
+        """Note that this syncer's fragments now have so many values."""
+        self._numel = numel
+
     def saved(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         return {"sizes": asdict(self._measured)}

@@ -404,6 +404,22 @@ class RestoredWeights(Message):
     replay: tuple[int, ...] = ()  # see `GlobalWeights.reply`
 
 
+class LogRequest(RestoreRequest):
+    """A syncer's request for the newest updates of a fragment in a learner's log."""
+
+    kind = "log_request"
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoggedUpdates(Message):
+    """A learner's reply to the `LogRequest` of `step`."""
+
+    kind = "logged"
+    traffic = PAYLOAD
+    minimum = LOST
+    entries: tuple[int, ...] = ()  # see `GlobalWeights.newest_logged`
+
+
 # ----------------------------------------------------------------- syncers that divide the learners
 
 

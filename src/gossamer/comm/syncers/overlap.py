@@ -8,7 +8,7 @@ values.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -58,6 +58,7 @@ class OverlappedPulls:
     shards: ByFragment
     fragments: Sequence[Fragment]
     sizes: MessageSizes | None = None  # None: all merges are dense
+    follow_owners: Callable[[], Awaitable[None]] | None = None  # None: no fragment moves
 
     async def next(self, merged_step: int) -> Pulled:
         """Request fragments as they become due, and return the first that is ready to be merged.
@@ -66,6 +67,8 @@ class OverlappedPulls:
         """
         self.policy.handle(merge_policy.Merged(merged_step))
         while True:
+            if self.follow_owners is not None:
+                await self.follow_owners()
             await self.reports.meanwhile()  # even if one merge follows the other without a wait
             self._pull_due()
             waiting = self.policy.open_fragments()
@@ -89,6 +92,12 @@ class OverlappedPulls:
             # Merges wait for the last few updates, or a learner would never draw level.
             event = merge_policy.CaughtUp if is_short else merge_policy.Behind
             self.policy.handle(event(learner, p))
+        if logs_updates:
+            self.policy.catch_up.keep_only(self._own_fragments())
+
+    def _own_fragments(self) -> _LazySet:
+        fragments = self.fragments
+        return _LazySet(lambda p: p < len(fragments) and self.shards.merges(fragments[p]))
 
     def _pull_due(self) -> None:
         ctx = self.ctx
@@ -97,7 +106,7 @@ class OverlappedPulls:
         fragments = self.fragments
         for event in self.reports.collect():
             policy.handle(event)
-        in_charge = _LazySet(lambda p: p < len(fragments) and shards.merges(fragments[p]))
+        in_charge = self._own_fragments()
         for last in read_all(ctx, LastMergeRequest) if ctx.rules.ends_with_merge else ():
             # A learner with an older version asks again when its update has come.
             if last.part in in_charge and last.version >= shards.version(fragments[last.part]):

@@ -47,6 +47,9 @@ FETCHED_SNAPSHOTS = "fetched_snapshots"
 _OFFERS_AT_EACH_END = 60  # a header has 255 numbers
 _LENGTH_BYTES = 5
 _FEW_UPDATES = 2
+_ENTRY_NUMBERS = 6  # in a header: two stamps, the number of updates, and their bytes
+_HANDED_ENTRIES_MAX = 40
+_HANDED_SHARE = 1 / 4  # of a snapshot's bytes, which the receiver's disk takes at once
 
 
 class Replay(NamedTuple):
@@ -181,6 +184,36 @@ class GlobalWeights:
         self._stamps[part.index] = stamp
         if self._log is not None:
             self._log.compact(part.index, stamp, self.num_bytes(part), copy)
+
+    def newest_logged(self, part: Fragment) -> tuple[Tensor, tuple[int, ...]]:
+        """Return the payload and the header with which a peer can `adopt_log`."""
+        entries = self._log.updates(part.index)[-_HANDED_ENTRIES_MAX:] if self._log else []
+        while sum(entry.num_bytes for entry in entries[1:]) > _HANDED_SHARE * self.num_bytes(part):
+            del entries[0]
+        contents = []
+        header: list[int] = []
+        for entry in entries:
+            if (content := self._read(entry)) is not None:
+                contents.append(content)
+                header += *entry.base, *entry.result, entry.num_updates, len(content)
+        return _joined(contents or [NOTHING]), tuple(header)
+
+    def adopt_log(self, part: Fragment, payload: Tensor, header: Sequence[int]) -> None:
+        """Add a peer's `newest_logged` updates to the log; a replay checks them, like all."""
+        if self._log is None or not header:
+            return
+        rest = _host_bytes(payload)
+        for end in range(_ENTRY_NUMBERS, len(header) + 1, _ENTRY_NUMBERS):
+            *stamps, count, num_bytes = header[end - _ENTRY_NUMBERS : end]
+            ends = Stamp(*stamps[:2]), Stamp(*stamps[2:])
+            self._log.append(part.index, *ends, num_updates=max(1, count), content=rest[:num_bytes])
+            rest = rest[num_bytes:]
+
+    def forget(self, part: Fragment) -> None:
+        """Drop the log of a fragment whose weights this process no longer holds."""
+        self._stamps.pop(part.index, None)
+        if self._log is not None:
+            self._log.forget(part.index)
 
     # --------------------------------------------------------------------------- request and reply
 

@@ -20,6 +20,7 @@ class MergeRule:
             transfers take (`gossamer.comm.syncers.merge_policy`).
         in_step: learners wait for an update that is late.
         beside: each syncer is at the site of its own learners.
+        moves_fragments: see `Method.moves_fragments`.
         is_frequent: merges come by `merge_interval`, and not once in the period of `schedule`.
         by_interval: the outer step of such merges; None in a run that began before 0.9.0.
         tells_speedup: pulls carry `Replica.speedup`, for learning-rate scaling.
@@ -36,6 +37,7 @@ class MergeRule:
     blend: float
     in_step: bool
     beside: bool
+    moves_fragments: bool = False
     is_frequent: bool = False
     by_interval: IntervalRule | None = None
     tells_speedup: bool = False

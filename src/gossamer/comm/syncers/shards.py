@@ -1,7 +1,7 @@
 """One syncer's link and memory limit a run, so several can divide the fragments or the learners.
 
 `ByFragment`: each merges fragments of its own, of which it alone has the state, from all learners.
-A single syncer merges all of them.
+A single syncer merges all of them. Among spread syncers they move (`gossamer.membership.shares`).
 
 `ByLearner`: each is at the site of learners of its own, and all hold copies of the whole state.
 Each fragment has a syncer in charge, which gathers outer gradients from the others, merges them and
@@ -84,6 +84,11 @@ def in_charge(ctx: LetterContext, index: int) -> int:
     return next((syncer for syncer in order if syncer in present), order[0])
 
 
+def owners_of(ctx: LetterContext, rule: MergeRule) -> tuple[int, ...]:
+    """Return `LetterContext.owners`, without an entry on the tape if they cannot change."""
+    return ctx.owners() if rule.moves_fragments else ctx.syncers
+
+
 def _latest_received(answers: Sequence[Answer]) -> int:
     """Return the newest fragment version that any of the answering learners has received."""
     return max((answer.version for answer in answers), default=0)
@@ -101,11 +106,11 @@ class ByFragment:
         self._rule = rule
         self._ctx = ctx
         self._state = state
+        self.owners = owners_of(ctx, rule)
 
     def merges(self, part: Fragment) -> bool:
         """Return whether this syncer is currently responsible for merging the fragment `part`."""
-        syncers = self._ctx.syncers
-        return syncers[part.index % len(syncers)] == self._ctx.worker
+        return self.owners[part.index % len(self.owners)] == self._ctx.worker
 
     def learners(self) -> tuple[int, ...]:
         """Return the learners that this syncer sends its merges to."""

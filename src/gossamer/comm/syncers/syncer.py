@@ -30,28 +30,28 @@ from gossamer.comm.syncers.block_merge import (
 )
 from gossamer.comm.syncers.buffer_merges import merge_buffers
 from gossamer.comm.syncers.codec_costs import spend_on
-from gossamer.comm.syncers.downlink import KEPT_ERROR, UpdateSender
+from gossamer.comm.syncers.downlink import FED_BACK, KEPT_ERROR, UpdateSender
 from gossamer.comm.syncers.former_merge_policy import FormerMergePolicy
 from gossamer.comm.syncers.former_outer_step import FormerOuterStep
 from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.merge_policy import MergePolicy
 from gossamer.comm.syncers.message_size import MessageSizes, may_be_partial
-from gossamer.comm.syncers.messages import Answer, RestoredWeights, RestoreRequest, read
+from gossamer.comm.syncers.messages import Answer, RestoredWeights
 from gossamer.comm.syncers.outer_step import FixedOuterStep, IntervalOuterStep, MergeKind, OuterStep
 from gossamer.comm.syncers.overlap import OverlappedPulls
 from gossamer.comm.syncers.partial_merge import refers_to_weights
 from gossamer.comm.syncers.precision import answer_widths, codec_of_payload
-from gossamer.comm.syncers.recovery import CATCHING_UP
 from gossamer.comm.syncers.reports import Pulled, Reports, warn_of_restoring
+from gossamer.comm.syncers.restoring import Restorer
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import ByFragment, ByLearner
 from gossamer.comm.syncers.token_budget import Tally, budget_of
-from gossamer.comm.transfers import announced
 from gossamer.migrations.releases import is_before
 from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import APART_STEPS, merge_fragment, weights_if_apart
 from gossamer.outer.rule import OuterValues, outer_rule
+from gossamer.outer.zero_pages import free
 from gossamer.training.layout import gather, has_blocks, new_like
 from gossamer.utils.host_memory import keeping_blocks
 
@@ -92,6 +92,18 @@ class SyncerState(MethodState):
 
     def note_lost(self) -> None:
         self.versions.fill_(LOST)
+
+    def held(self) -> tuple[bool, ...]:
+        """Return for each fragment whether this state has its weights."""
+        return tuple((self.versions != LOST).tolist())
+
+    def release(self, part: Fragment) -> None:
+        """Give up a fragment's weights and momentum, and their memory."""
+        self.versions[part.index] = LOST
+        for prefix in KEPT_ERROR, FED_BACK:
+            self.residuals.pop(f"{prefix}{part.index}", None)
+        free(self.point, part.slices)
+        free(self.momentum, part.slices)
 
 
 def _outer_step(
@@ -165,8 +177,8 @@ class SyncerFragments:
         )
         self._sizes = None
         if may_be_partial(ctx, fragments):
-            own = sum(part.numel for part in fragments if self.shards.merges(part))
-            self._sizes = MessageSizes(ctx, own, saved)
+            self._sizes = MessageSizes(ctx, self._own_numel(), saved)
+        self._restorer = Restorer(ctx, self._updates.weights, self._reports, self._put_restored)
         self._pulls = None  # under the paper's rule
         if rule.due_steps is None:
             sizes = [round(part.numel * ctx.rules.size_scale) for part in fragments]
@@ -175,6 +187,37 @@ class SyncerFragments:
             self._pulls = OverlappedPulls(
                 ctx, policy, self._reports, self.shards, fragments, self._sizes
             )
+            if rule.moves_fragments:
+                self._pulls.follow_owners = self._follow_owners
+
+    def _own_numel(self) -> int:
+        return sum(part.numel for part in self._fragments if self.shards.merges(part))
+
+    async def _follow_owners(self) -> None:
+        owners = self._ctx.owners()
+        if owners != self.shards.owners:
+            self.shards.owners = owners
+            await self._release_others()
+
+    async def _release_others(self) -> None:
+        """Drop the other syncers' fragments. New ones get their weights at their first merge."""
+        ctx = self._ctx
+        for part, is_held in zip(self._fragments, self._state.held(), strict=True):
+            is_own = self.shards.merges(part)
+            if self._pulls and not is_own:
+                self._pulls.policy.release(part.index)
+            # A replay begins with all fragments.
+            if not (is_own and ctx.recorded("held", is_held)):
+                await ctx.compute(self._release, part)
+        if self._sizes:
+            self._sizes.set_share(self._own_numel())
+
+    def _release(self, part: Fragment) -> None:
+        if int(self._state.versions[part.index]) != LOST:
+            self._state.release(part)
+        if not self.shards.merges(part):
+            self._ctx.pending_weights.discard(part.index)
+            self._updates.weights.forget(part)
 
     async def _meanwhile(self) -> None:
         await self.shards.serve()
@@ -195,6 +238,8 @@ class SyncerFragments:
         fragments.
         """
         state = self._state
+        if self._rule.moves_fragments:
+            await self._release_others()
         if not state.step:
             return
         unsent_index = state.newest if self._ctx.continues else None
@@ -261,49 +306,29 @@ class SyncerFragments:
         """
         if not answers or self.shards.awaits_copy(part):
             return False
-        ahead = max(answers, key=self._suitability)
-        weights = self._updates.weights
-        request = RestoreRequest(
-            step=ahead.step, fragment=part.index, held=await weights.held(part)
-        )
-
-        async def take(learner: int) -> RestoredWeights | None:
-            reply = read(self._ctx, RestoredWeights, learner, part.index)
-            if reply is None:
-                return None
-            transfer.advance(reply.payload.nbytes)
-            values = await weights.weights_in(part, reply)
-            if values is None:  # a reply without news, so that the wait ends
-                return replace(reply, version=LOST)
-            return replace(reply, payload=values)
-
-        with announced(self._ctx, CATCHING_UP, weights.num_bytes(part)) as transfer:
-            replies = await self._reports.restore(ahead.sender, request, take)
-        replies = [reply for reply in replies if reply.version != LOST]
-        if not replies:
+        is_takeover = self._rule.moves_fragments and not self._state.held()[part.index]
+        received = await self._restorer.restore(part, answers)
+        if received is None:
             return False
-        received = max(replies, key=lambda weights: weights.version)
-        if self._ctx.rules.restores_any_merge:
-            make_room(self._state, self.shards.learners())
-        await self._ctx.compute(self._put_restored, part, received)
-        if self._sizes:  # the error of partial merges is progress, which these weights may have
-            self._state.residuals.pop(f"{KEPT_ERROR}{part.index}", None)
-        warn_of_restoring(self._ctx, received.sender)
+        if not is_takeover:
+            warn_of_restoring(self._ctx, received.sender)
         if self._tally is not None:
             self._tally.raise_to(received.total_tokens)
         # In place of a learner that has gone, one with older values may have answered.
-        is_newest = self.shards.version(part) >= ahead.version
+        is_newest = self.shards.version(part) >= max(answer.version for answer in answers)
         return is_newest or not self._ctx.rules.restores_any_merge
 
-    def _put_restored(self, part: Fragment, received: RestoredWeights) -> None:
-        if received.version > int(self._state.versions[part.index]):
-            self._ctx.pending_weights.discard(part.index)
-        self.shards.restore(part, received)
+    async def _put_restored(self, part: Fragment, received: RestoredWeights) -> None:
+        def put() -> None:
+            if received.version > int(self._state.versions[part.index]):
+                self._ctx.pending_weights.discard(part.index)
+            self.shards.restore(part, received)
 
-    def _suitability(self, answer: Answer) -> tuple[int, int]:
-        """Rank a learner as the source of lost weights: by its version, and then by its link."""
-        rate = self._ctx.link_rate(answer.sender) if self._ctx.rules.logs_updates else 0
-        return answer.version, rate
+        if self._ctx.rules.restores_any_merge:
+            make_room(self._state, self.shards.learners())
+        await self._ctx.compute(put)
+        if self._sizes:  # the error of partial merges is progress, which these weights may have
+            self._state.residuals.pop(f"{KEPT_ERROR}{part.index}", None)
 
     async def outer_gradients(self, pulled: Pulled) -> list[Answer]:
         """Return the learners' answers that can be merged, with payloads prepared for `merge`.
@@ -321,6 +346,8 @@ class SyncerFragments:
         if self._sizes and self._cannot_read(answers, pulled):
             self._sizes.dense_next.add(pulled.part.index)
             answers = []  # their learners keep that work
+        if self._is_cut_off(answers, pulled):
+            answers = []
         await self._spend_on(answers, pulled)
         kind, steps, *_ = pulled.occasion
         self._is_partial = pulled.form is not None
@@ -340,6 +367,20 @@ class SyncerFragments:
         else:
             self._updates.is_precise = kind != MergeKind.USUAL
         return answers
+
+    def _is_cut_off(self, answers: Sequence[Answer], pulled: Pulled) -> bool:
+        """Return whether this syncer hears only the learner on its own machine.
+
+        If it merged on, all others would have to fetch those updates, and lose their own steps.
+        """
+        ctx = self._ctx
+        if not (self._pulls and ctx.rules.logs_updates) or self._rule.beside:
+            return False
+        senders = [answer.sender for answer in answers]
+        if not self._pulls.policy.is_outnumbered(pulled.part.index, senders):
+            return False
+        local = set(ctx.local_peers()).intersection(ctx.connected())
+        return local == set(senders) and pulled.occasion.kind != MergeKind.LAST
 
     def _cannot_read(self, answers: Sequence[Answer], pulled: Pulled) -> bool:
         """Return whether partial answers have masks for weights that this syncer still fetches."""

@@ -146,6 +146,15 @@ class UpdateLog:
         is_large = sum(entry.num_bytes for entry in since) > snapshot.num_bytes / 2
         return is_large or sum(entry.num_updates for entry in since) >= SNAPSHOT_EVERY
 
+    def updates(self, fragment: int) -> list[LogEntry]:
+        """Return a fragment's updates, the oldest first."""
+        return list(self._updates[fragment])
+
+    def forget(self, fragment: int) -> None:
+        """Remove all entries of a fragment."""
+        for entry in filter(None, [*self.updates(fragment), self.snapshot(fragment)]):
+            self.discard(entry)
+
     def snapshot(self, fragment: int) -> LogEntry | None:
         """Return a fragment's snapshot."""
         return self._snapshots.get(fragment)

@@ -1,0 +1,127 @@
+"""Simulated spread syncers, which take each other's fragments over on slow links."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+import gossamer as gm
+from gossamer.comm.syncers.recovery import REPLAYED_UPDATES, GlobalWeights
+from gossamer.comm.syncers.syncer import SyncerFragments
+from gossamer.metrics import OVERWRITTEN_STEPS
+from gossamer.sim.faults.settings import CrashAt, JoinAt, Outage
+from gossamer.tasks.toy import TinyMLP
+from harnesses.decoupled_runs import QUIET, total
+from harnesses.log_cases import checking_bits
+from harnesses.stops import assert_same, interrupted
+
+pytestmark = pytest.mark.extended
+
+SITES = 3
+Merges = dict[int, list[tuple[float, int]]]
+
+
+@pytest.fixture
+def merges(monkeypatch: pytest.MonkeyPatch) -> Merges:
+    """Each fragment's merges: the time and the syncer's index. No snapshot may cross a link."""
+    found: Merges = defaultdict(list)
+    conclude = SyncerFragments.conclude
+    from_snapshot = GlobalWeights._from_snapshot
+
+    def noting(syncer: SyncerFragments, pulled: Any, merged: Any) -> bool:
+        if merged:
+            found[pulled.part.index].append((syncer._ctx.now(), syncer._ctx.worker - SITES))
+        return conclude(syncer, pulled, merged)
+
+    def local_only(weights: GlobalWeights, part: Any, reply: Any) -> torch.Tensor:
+        assert reply.sender in weights._ctx.local_peers()
+        return from_snapshot(weights, part, reply)
+
+    monkeypatch.setattr(SyncerFragments, "conclude", noting)
+    monkeypatch.setattr(GlobalWeights, "_from_snapshot", local_only)
+    return found
+
+
+def run(faults: gm.Faults, syncers: int = SITES, links: Any = None, **more: Any) -> Any:
+    """Run three sites. A dense merge takes 55 s, and the weights 800."""
+    settings = {"fragments": max(SITES, syncers), "syncers": syncers, "syncers_at": "sites"}
+    given = {
+        "method": gm.build_method("recommended", settings),
+        "task": TinyMLP(128, 128, 72),
+        "workers": SITES,
+        "rounds": 7,
+        "training": gm.Training(learning_rate=0.003),
+        "timing": gm.Timing(step_time=1.0, parameters=10**9, ranks=8),
+        "network": gm.Network(bandwidth=5e6, **links or {}),
+    }
+    return gm.simulate(measure=QUIET, faults=faults, **given | more)
+
+
+def crash(site: int, start: float, away_s: float | None, **more: Any) -> gm.Faults:
+    given = {"start": start, "return_after": away_s, **more}
+    return gm.Faults(crashes=[CrashAt(worker=peer, **given) for peer in (site, SITES + site)])
+
+
+def owners_of(merges: list[tuple[float, int]]) -> list[int]:
+    owners = [owner for _, owner in merges]
+    return [own for own, before in zip(owners, [None, *owners], strict=False) if own != before]
+
+
+def assert_one_model(result: Any, workers: tuple[int, ...]) -> None:
+    assert result.workers == workers
+    assert all(torch.equal(result.parameters[workers[0]], result.parameters[m]) for m in workers)
+
+
+@pytest.mark.standard
+def test_a_fragment_is_merged_while_its_site_is_away_and_then_goes_back(merges: Merges) -> None:
+    with checking_bits():
+        result = run(crash(0, 50, 30))
+    assert owners_of(merges[0]) == [0, 1, 0]
+    assert any(50 < time_s < 80 for time_s, _ in merges[0])
+    assert total(result, OVERWRITTEN_STEPS) == 0
+    assert_one_model(result, (0, 1, 2))
+
+
+def test_a_site_that_is_lost_for_good_leaves_no_step_unmerged(merges: Merges) -> None:
+    result = run(crash(2, 40, None), rounds=4)
+    assert owners_of(merges[2]) == [2, 0]
+    assert total(result, "pending_tokens") == 0
+    assert_one_model(result, (0, 1))
+
+
+@pytest.mark.parametrize("syncers", [1, SITES])
+def test_a_new_owner_has_the_updates_from_before_its_time(merges: Merges, syncers: int) -> None:
+    away = CrashAt(worker=2, start=30, return_after=50)
+    moved = CrashAt(worker=SITES, start=60, return_after=1, loses_disk=True)
+    result = run(gm.Faults(crashes=[away, moved]), syncers)
+    assert total(result, REPLAYED_UPDATES) >= 6
+    assert_one_model(result, (0, 1, 2))
+
+
+def test_a_syncer_that_is_cut_off_pauses_and_the_others_do_not(merges: Merges) -> None:
+    result = run(
+        gm.Faults(outages=[Outage(worker=1, start=20, duration=70)]), rounds=10, numerics="none"
+    )
+    during = [any(30 < time_s < 90 for time_s, _ in merges[p]) for p in range(SITES)]
+    assert during == [True, False, True]
+    assert all(any(90 < time_s < 125 for time_s, _ in own) for own in merges.values())
+    assert result.summary["records"].get(OVERWRITTEN_STEPS, {"count": 0})["count"] <= 2
+
+
+def test_an_added_site_takes_a_share_and_a_slow_one_has_none(merges: Merges) -> None:
+    slow = {"workers": [{"worker": 1, "bandwidth": 1.5e6}]}
+    run(gm.Faults(joins=[JoinAt(start=20)]), 4, slow, rounds=4, numerics="none")
+    assert {own[0][1] for own in merges.values()} == {0, 2}
+    assert {own[-1][1] for own in merges.values()} == {0, 2, 3}
+
+
+def test_a_resumed_simulation_has_its_owners(tmp_path: Path) -> None:
+    def losing(**more: Any) -> Any:
+        return run(crash(1, 10, None), rounds=3, **more)
+
+    interrupted(losing, tmp_path, 1)
+    assert_same(losing(resume=tmp_path), losing())
