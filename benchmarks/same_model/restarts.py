@@ -1,11 +1,18 @@
 """The cost of restarts on slow links, for four simulated sites with 8B parameters.
 
-    python benchmarks/same_model/restarts.py events
+    python benchmarks/same_model/restarts.py events [--only SIGTERM EMA] [--steps 600]
     python benchmarks/same_model/restarts.py hourly --hours 10 [--links F] [--bound]
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/restarts.py loss
 
 `events` and `hourly` are only timed. A program trains the examples of lost steps again, which a
 simulated recipe does not, so that time is added in a second figure. `loss` trains `bert_w128`.
+
+The rows of `events` run the protocols' own code, but those marked * have a calculated part:
+
+- A stop (`stops.py`) keeps a site away for its checkpoint's bytes, written and read at 1 GB/s. With
+  too short a grace period, SIGTERM costs what a restart does.
+- A stated rate is the link's own, and spares transfers within a machine, as `is_unlimited` does.
+- The arithmetic of the best model and the EMA is measured here, and scaled (`start_and_end.py`).
 
 A simulated hour takes about two CPU minutes. `--bound` saves the undisturbed run: it compares with
 the time of the steps alone, so the true share is higher.
@@ -16,6 +23,7 @@ from __future__ import annotations
 import argparse
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -24,34 +32,24 @@ from jobs import JOBS, Job
 from results import SEEDS, Results
 from runs import DEFAULT, Run
 from slow_links import LINKS
+from start_and_end import Cost, best_model, ema, new_head
+from stops import with_signal
 from table import print_head, print_row
 
 import gossamer as gm
 from gossamer.comm.transfers import WEIGHTS_BYTES
-from gossamer.sim.faults.settings import CrashAt, Outage
+from gossamer.metrics import EFFECTIVE_STEPS
+from gossamer.mixing.costs import DISK_BYTE_S
+from gossamer.sim.faults.settings import CoordinatorRestart, CrashAt, Outage
 from gossamer.sim.run_state import SimulationSettings
+from gossamer.sim.simulate import simulate
 
 AWAY_S = 30
 STEPS = 600
 HOUR_S = 3600
-LAST_SITE = 3
-SYNCER = 4
-
-
-def _crashes(start: float, *peers: int, loses_disk: bool = False) -> gm.Faults:
-    given = {"start": start, "return_after": AWAY_S, "loses_disk": loses_disk}
-    return gm.Faults(crashes=[CrashAt(worker=peer, **given) for peer in peers])
-
-
-EVENTS: dict[str, Callable[[float], gm.Faults]] = {
-    "a site restarts": lambda start: _crashes(start, LAST_SITE),
-    "a site's link is cut": lambda start: gm.Faults(
-        outages=[Outage(worker=LAST_SITE, start=start, duration=AWAY_S)]
-    ),
-    "the syncer restarts": lambda start: _crashes(start, SYNCER),
-    "the first host restarts, with the syncer": lambda start: _crashes(start, 0, SYNCER),
-    "a site returns without its disk": lambda start: _crashes(start, LAST_SITE, loses_disk=True),
-}
+DEADLINE_S = 120.0  # of real runs
+MOVE_AFTER_S = 2 * DEADLINE_S
+CHECKPOINT_BYTES = 16  # for each parameter: the weights, the global weights and AdamW's moments
 
 
 class Shapes:
@@ -74,11 +72,12 @@ class Shapes:
 
 
 class Timed(NamedTuple):
-    """A run's seconds, those with its lost steps trained again, and the bytes of catching up."""
+    """A run's seconds, those with its lost steps trained again, its catching up and its merges."""
 
     time_s: float
     redone_s: float
     fetched_bytes: float
+    merges: int
 
 
 def timed(method: gm.Method, sites: int, steps: int, **more: Any) -> Timed:
@@ -87,7 +86,7 @@ def timed(method: gm.Method, sites: int, steps: int, **more: Any) -> Timed:
     training = gm.Training(workers=sites, rounds=rounds, tokens=steps * sites, device="cpu")
     # A simulated syncer would otherwise return with its last merge, for free.
     with patch.object(SimulationSettings, "own_checkpoint_every", 10 * rounds):
-        summary = gm.simulate(
+        summary = simulate(
             method=method, training=training, numerics="none", measure=gm.Measure(every=0), **more
         ).summary
 
@@ -96,30 +95,140 @@ def timed(method: gm.Method, sites: int, steps: int, **more: Any) -> Timed:
         return record["count"] * record["mean"]
 
     time_s = summary["time_s"]
-    return Timed(time_s, time_s + total("discarded_s") / sites, total(WEIGHTS_BYTES))
+    merges = summary["records"][EFFECTIVE_STEPS]["count"]
+    return Timed(time_s, time_s + total("discarded_s") / sites, total(WEIGHTS_BYTES), merges)
 
 
 def _step_s(job: Job) -> float:
     return (job.step_s - job.optimizer_s) / job.sites + job.optimizer_s
 
 
-def _timed_job(job: Job, steps: int, faults: gm.Faults) -> Timed:
-    method = job.method().with_batch_divisor(job.sites)
+def _timed_job(
+    job: Job, steps: int, faults: gm.Faults, method: gm.Method | None = None, **more: Any
+) -> Timed:
+    method = (method or job.method()).with_batch_divisor(job.sites)
     timing = gm.Timing(step_time=_step_s(job), parameters=job.parameters, ranks=job.ranks)
     given = {"task": Shapes(), "network": job.network(), "timing": timing, "faults": faults}
-    return timed(method, job.sites, steps, **given)
+    return timed(method, job.sites, steps, **given | more)
 
 
-def print_events(links: dict[str, str]) -> None:
-    print_head("link", "event", "adds", "with lost steps", "fetched")
+def _processes_at(job: Job, *sites: int) -> list[int]:
+    """Return the peer ids of these sites' workers and syncers."""
+    return [*sites, *(job.sites + site for site in sites if site < job.method().num_syncers)]
+
+
+def _crashes(
+    peers: list[int], start: float, away_s: float | None = AWAY_S, **more: Any
+) -> list[CrashAt]:
+    return [CrashAt(worker=peer, start=start, return_after=away_s, **more) for peer in peers]
+
+
+class Events:
+    """The events of one job; each returns the cells of its row."""
+
+    def __init__(self, job: Job, steps: int) -> None:
+        self._job = job
+        self._run = partial(_timed_job, job, steps)
+        self._halfway_s = steps * _step_s(job) / 2
+        self._early_s = self._halfway_s / 3  # leaves time for a long absence
+        self._stopped_s = AWAY_S + 2 * CHECKPOINT_BYTES * job.parameters * DISK_BYTE_S
+        self._last = job.sites - 1
+        self.calm = self._run(gm.Faults())
+
+    def rows(self) -> dict[str, Callable[[], list[str]]]:
+        job = self._job
+        site = _processes_at(job, self._last)
+        return {
+            "a site restarts": partial(self._restart, site),
+            "a site returns without its disk": partial(self._restart, site, loses_disk=True),
+            "a syncer restarts": partial(self._restart, [job.sites]),
+            "the first host restarts": partial(self._restart, _processes_at(job, 0)),
+            "a site's link is cut": self._cut_link,
+            "SIGTERM of a site *": partial(self._stop, [self._last]),
+            "Ctrl-C and --resume *": partial(self._stop, list(range(job.sites))),
+            "a site is lost for good": self._loss,
+            "the first host is lost for good, and the run moves *": self._move,
+            "each site states its rate *": self._stated_rate,
+            "a lone syncer starts on its own machine": self._remote_syncer,
+            "a new head of 77 classes, without a seed": lambda: _cells(new_head(job, 77)),
+            "a new head for the vocabulary": lambda: _cells(new_head(job, job.shape.vocab_size)),
+            "a best model that all sites have *": lambda: _cells(
+                best_model(job, is_everywhere=True)
+            ),
+            "a best model that one site has *": lambda: _cells(
+                best_model(job, is_everywhere=False)
+            ),
+            "an EMA *": lambda: _cells(ema(job)),
+        }
+
+    def _restart(self, peers: list[int], **more: Any) -> list[str]:
+        faults = gm.Faults(crashes=_crashes(peers, self._halfway_s, **more))
+        return _compared(self._run(faults), self.calm)
+
+    def _cut_link(self) -> list[str]:
+        outage = Outage(worker=self._last, start=self._halfway_s, duration=AWAY_S)
+        return _compared(self._run(gm.Faults(outages=[outage])), self.calm)
+
+    def _stop(self, sites: list[int]) -> list[str]:
+        def run(exit_s: float) -> Timed:
+            crashes = _crashes(_processes_at(self._job, *sites), exit_s, self._stopped_s)
+            return self._run(gm.Faults(crashes=crashes))
+
+        return _compared(with_signal(run, sites, self._early_s), self.calm)
+
+    def _lost_site(self) -> list[CrashAt]:
+        return _crashes(_processes_at(self._job, self._last), self._early_s, None)
+
+    def _loss(self) -> list[str]:
+        return _compared(self._run(gm.Faults(crashes=self._lost_site())), self.calm)
+
+    def _move(self) -> list[str]:
+        """The last site plays the lost host, so that a lone syncer returns at one that is left."""
+        job = self._job
+        others = list(range(self._last))
+        network = job.network().model_copy(update={"deadline": DEADLINE_S})
+
+        def run(exit_s: float) -> Timed:
+            away_s = exit_s + self._stopped_s - self._early_s
+            coordinator = CoordinatorRestart(start=self._early_s, duration=away_s, loses_store=True)
+            crashes = self._lost_site()
+            stopped = _processes_at(job, *others)
+            if job.method().num_syncers == 1:
+                stopped = others
+                crashes += _crashes([job.sites], self._early_s, away_s, loses_disk=True)
+            crashes += _crashes(stopped, exit_s, self._stopped_s)
+            faults = gm.Faults(crashes=crashes, coordinator_restarts=[coordinator])
+            return self._run(faults, network=network)
+
+        return _compared(with_signal(run, others, self._early_s + MOVE_AFTER_S), self.calm)
+
+    def _stated_rate(self) -> list[str]:
+        return _compared(self._run(gm.Faults(), as_programs=True), self.calm)
+
+    def _remote_syncer(self) -> list[str]:
+        """Compare with a syncer there that has its first weights already."""
+        method = gm.build_method("recommended", {"syncers": 1, "syncers_at": "coordinator"})
+        run = partial(self._run, gm.Faults(), method)
+        return _compared(run(as_programs=True), run())
+
+
+def _compared(run: Timed, calm: Timed) -> list[str]:
+    added = [f"{seconds - calm.time_s:.0f} s" for seconds in (run.time_s, run.redone_s)]
+    return [*added, f"{run.fetched_bytes / 1e9:.1f} GB", f"{run.merges / calm.merges:.0%}"]
+
+
+def _cells(cost: Cost) -> list[str]:
+    return [f"{cost.time_s:.0f} s", "", f"{cost.num_bytes / 1e9:.1f} GB", ""]
+
+
+def print_events(links: dict[str, str], steps: int, words: list[str]) -> None:
+    print_head("link", "event", "adds", "with lost steps", "fetched", "merges")
     for link, label in links.items():
-        job = JOBS[link]
-        calm_s = _timed_job(job, STEPS, gm.Faults()).time_s
-        print_row(label, f"none: the run takes {calm_s:.0f} s", "", "", "")
-        for event, faults_at in EVENTS.items():
-            run = _timed_job(job, STEPS, faults_at(STEPS * _step_s(job) / 2))
-            added = (f"{seconds - calm_s:.0f} s" for seconds in run[:2])
-            print_row(label, event, *added, f"{run.fetched_bytes / 1e9:.1f} GB")
+        events = Events(JOBS[link], steps)
+        print_row(label, f"none: the run takes {events.calm.time_s:.0f} s", "", "", "", "")
+        for name, cells in events.rows().items():
+            if any(word in name for word in words):
+                print_row(label, name, *cells())
 
 
 def print_hourly(links: dict[str, str], hours: int, *, is_bound: bool) -> None:
@@ -128,10 +237,9 @@ def print_hourly(links: dict[str, str], hours: int, *, is_bound: bool) -> None:
     for link, label in links.items():
         job = JOBS[link]
         steps = round(hours * HOUR_S / _step_s(job))
-        crashes = [
-            CrashAt(worker=n % job.sites, start=(n + 0.5) * HOUR_S / job.sites, return_after=AWAY_S)
-            for n in range(hours * job.sites)
-        ]
+        crashes = []
+        for n in range(hours * job.sites):
+            crashes += _crashes(_processes_at(job, n % job.sites), (n + 0.5) * HOUR_S / job.sites)
         calm_s = steps * _step_s(job) if is_bound else _timed_job(job, steps, gm.Faults()).time_s
         run = _timed_job(job, steps, gm.Faults(crashes=crashes))
         print_row(label, *(f"{calm_s / seconds:.1%}" for seconds in run[:2]))
@@ -155,10 +263,12 @@ def main() -> None:
     parser.add_argument("--hours", type=int, default=10)
     parser.add_argument("--links", nargs="+", choices=LINKS, default=LINKS)
     parser.add_argument("--bound", action="store_true")
+    parser.add_argument("--steps", type=int, default=STEPS)
+    parser.add_argument("--only", nargs="+", default=[""], help="words in the events' names")
     given = parser.parse_args()
     links = {link: LINKS[link] for link in given.links}
     if given.table == "events":
-        print_events(links)
+        print_events(links, given.steps, given.only)
     elif given.table == "hourly":
         print_hourly(links, given.hours, is_bound=given.bound)
     else:
