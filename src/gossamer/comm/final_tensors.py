@@ -106,7 +106,10 @@ async def share_tensors(
         name: of the tensors for the user, such as "EMA".
     """
     ctx = group.ctx
-    sent = await _compare(group, [tensor for tensor in tensors if tensor.numel], shares)
+    differing = await _differing(group, [tensor for tensor in tensors if tensor.numel])
+    if not differing:
+        return
+    sent = await _compare(group, differing, shares)
     if sum(each.tensor.numel for each in sent) <= FEW_VALUES:
         sent = [_Sent(each.tensor) for each in sent]
     # A member fetches its own chunk from each other source, and then the other chunks.
@@ -118,6 +121,17 @@ async def share_tensors(
             await group.average(values, shares, DIFFERENCE_CODEC if batch[0].bounds else PLAIN)
             await ctx.compute(_unpack, batch, values)
             transfer.advance(copies * sum(each.num_bytes for each in batch))
+
+
+async def _differing(group: FinalGroup, tensors: Sequence[FinalTensor]) -> list[FinalTensor]:
+    """Return the tensors that not all members have; only their bases need be read from disk."""
+
+    def own_checksum(tensor: FinalTensor) -> int:
+        return _ABSENT if tensor.own is None else _checksum_of(tensor.read_own())
+
+    rows = await group.gather([await group.ctx.compute(own_checksum, each) for each in tensors])
+    by_tensor = zip(tensors, *rows.values(), strict=True)
+    return [tensor for tensor, *checksums in by_tensor if len(set(map(round, checksums))) > 1]
 
 
 async def _compare(
@@ -132,8 +146,6 @@ async def _compare(
     for index, tensor in enumerate(tensors):
         span = slice(index * width, (index + 1) * width)
         of_all = [_Marks(*row[span]) for row in rows.values()]
-        if len({round(marks.own) for marks in of_all}) == 1:
-            continue
         of_sources = [_Marks(*rows[source][span]) for source in shares]
         bases = {round(marks.base) for marks in of_all}
         has_base = len(bases) == 1 and _ABSENT not in bases
