@@ -34,10 +34,10 @@ CREATE TABLE series (
 CREATE TABLE sender (name TEXT PRIMARY KEY, number INTEGER NOT NULL);
 PRAGMA user_version = 2;
 """
-# Versions 3 to 5 have further keys in their state and history, which earlier releases would refuse
+# Versions 3 to 6 have further keys in their state and history, which earlier releases would refuse
 # or drop. Each is optional, so the content of version 2 stays as it is.
-TO_VERSION_5 = "PRAGMA user_version = 5;"
-UPGRADES = {1: TO_VERSION_2 + TO_VERSION_5, **dict.fromkeys((2, 3, 4), TO_VERSION_5)}
+TO_VERSION_6 = "PRAGMA user_version = 6;"
+UPGRADES = {1: TO_VERSION_2 + TO_VERSION_6, **dict.fromkeys((2, 3, 4, 5), TO_VERSION_6)}
 
 
 def upgrade_store(document: dict[str, Any]) -> dict[str, Any]:

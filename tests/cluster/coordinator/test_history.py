@@ -249,21 +249,24 @@ def test_a_released_store_keeps_its_content_and_gains_a_history(
         before = [db.execute(query).fetchall() for query in queries]
     run = Run(path)
     assert all(before) and [run.store.query(query) for query in queries] == before
-    assert run.store.query("PRAGMA user_version") == [(5,)]
+    assert run.store.query("PRAGMA user_version") == [(6,)]
     run.boxes[0].put("boundary", boundary(1), 0)
     assert len(run.read().of("boundary")) == 1
     run.store.close()
 
 
-def test_a_store_of_version_2_changes_only_its_version(tmp_path: Path) -> None:
-    path = Path(shutil.copy(str(RELEASED[0]).replace("dc24eb6f", "6e1ad2e7"), tmp_path))
+@pytest.mark.parametrize(("release", "version"), [("6e1ad2e7", 2), ("1e1035d4", 5)])
+def test_a_store_with_a_history_changes_only_its_version(
+    tmp_path: Path, release: str, version: int
+) -> None:
+    path = Path(shutil.copy(str(RELEASED[0]).replace("dc24eb6f", release), tmp_path))
     queries = [f"SELECT * FROM {name}" for name in ("state", "event", "history", "series")]
     with closing(sqlite3.connect(path)) as db:
-        assert db.execute("PRAGMA user_version").fetchall() == [(2,)]
+        assert db.execute("PRAGMA user_version").fetchall() == [(version,)]
         before = [db.execute(query).fetchall() for query in queries]
     with closing(Store(path)) as store:
         assert all(before) and list(map(store.query, queries)) == before and store.load()
-        assert store.query("PRAGMA user_version") == [(5,)]
+        assert store.query("PRAGMA user_version") == [(6,)]
 
 
 def test_status_lists_only_the_newest_disagreement() -> None:

@@ -25,7 +25,7 @@ from gossamer.migrations.stores import UPGRADES, upgrade_store
 from gossamer.notices import notify
 
 APPLICATION_ID = 0x476F7373  # "Goss"
-SCHEMA_VERSION = 5
+SCHEMA_VERSION = 6
 _VERSIONS = (*UPGRADES, SCHEMA_VERSION)
 ADDRESS_SUFFIX = ".address"
 RETRY_S = 5.0  # between attempts to return to a disk that was full
