@@ -5,7 +5,9 @@ Each rank samples the stack of its training loop. Equal samples show that the lo
 
 from __future__ import annotations
 
+import gc
 import sys
+import time
 import traceback
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -34,12 +36,14 @@ class StackSample(NamedTuple):
 
 def position_of(thread: int, steps: int) -> StackSample:
     """Sample the stack of the thread with this ID, whose training loop has done `steps` steps."""
-    innermost = sys._current_frames().get(thread)
-    stack = [] if innermost is None else list(traceback.walk_stack(innermost))
-    modules = [str(frame.f_globals.get("__name__")) for frame, _ in stack]
+    try:
+        stack = _stack_of(thread)
+    except AttributeError:  # a frame has ended while it was read, so the loop has moved
+        return StackSample(digest=time.monotonic_ns())
+    modules = [module for module, _ in stack]
     if _SITE in modules:  # keepalives change the stack there, although the loop is not moving
         return StackSample(WAITS_FOR_SITE, digest=steps)
-    lines = [f"{frame.f_code.co_filename}:{number}" for frame, number in stack]
+    lines = [line for _, line in stack]
     for depth, module in enumerate(modules):
         package = module.partition(".")[0]
         if package != "torch" and package not in sys.stdlib_module_names:
@@ -48,6 +52,25 @@ def position_of(thread: int, steps: int) -> StackSample:
                 IN_COLLECTIVE if waits else RUNS, lines[depth], hash((steps, *lines))
             )
     return StackSample(digest=steps)
+
+
+def _stack_of(thread: int) -> list[tuple[str, str]]:
+    """Return the module and the source line of each of a thread's frames, the innermost first."""
+    # Python 3.11 may collect garbage while it makes a frame's object. A finalizer then lets the
+    # other thread run, and leave that frame.
+    was_collecting = gc.isenabled()
+    gc.disable()
+    try:
+        innermost = sys._current_frames().get(thread)
+        if innermost is None:
+            return []
+        return [
+            (str(frame.f_globals.get("__name__")), f"{frame.f_code.co_filename}:{number}")
+            for frame, number in traceback.walk_stack(innermost)
+        ]
+    finally:
+        if was_collecting:
+            gc.enable()
 
 
 def name_hung(positions: Mapping[int, StackSample]) -> str:
