@@ -115,11 +115,12 @@ class WeightTransfer:
         pause_s = min(max(expected_s / _LINES, _PAUSE_LEAST_S), _PAUSE_MAX_S)
         if self._shown_s is None:
             if expected_s > QUIET_S:
-                self._say("transfer", "; ".join(filter(None, [self._line(), self._remedy])))
+                self._say("transfer", "; ".join(filter(None, [self.line(), self._remedy])))
         elif self._now_s() - self._shown_s >= pause_s:
-            self._say("transfer_progress", self._line())
+            self._say("transfer_progress", self.line())
 
-    def _line(self) -> str:
+    def line(self) -> str:
+        """Return its purpose and progress, in words that continue a process's name."""
         size = f"{format_bytes(self.moved_bytes())} of {format_bytes(self.num_bytes)}"
         left_s = self.left_s()
         if left_s is None:

@@ -107,6 +107,8 @@ def _print_status(answer: dict[str, Any]) -> None:
         console.print("", plain_table(None, SITE_HEADINGS, sites, texts=range(4), drop=()), "")
     for line in filter(None, (goodput_line(answer), held_out_line(answer))):
         console.print(line, soft_wrap=True)
+    if answer.get("delivery"):
+        console.print(printable(answer["delivery"]), soft_wrap=True)
     console.print(worker_table(answer, {}))
     if (shares := share_table(answer["shares"], answer["held_out"])) is not None:
         console.print("", shares.for_terminal())

@@ -1059,7 +1059,8 @@ class Status(Message):
     held_out: HeldOutLoss | None = None  # the newest
     best_score: Text = ""  # metric and value, if the run's model is a Trainer's best checkpoint
     failure: Text = ""  # why the run's result is spoilt; empty if it is not
-    is_undelivered: bool = False  # that failure is only of the model's way to the coordinator
+    delivery: Text = ""  # the progress of the model's way to the coordinator, while that lasts
+    is_undelivered: bool = False  # the `failure` is only of that way
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
     goodput: float | None = None  # of all sites; None: nobody has trained

@@ -94,6 +94,20 @@ def test_weights_arrive_once_despite_pruning_a_cut_and_bad_names(
     assert not list(folder.rglob("out"))
 
 
+def test_status_shows_the_delivery(monkeypatch: pytest.MonkeyPatch, gossamer: Any) -> None:
+    answer = ModelFiles.answer
+    shown = []
+
+    def after_status(files: ModelFiles, request: FileRequest) -> bytes:
+        if (request.action, request.name) == ("read", FILE) and not shown:
+            shown.append(gossamer("status", "store", "--certs", "run/certs").out)
+        return answer(files, request)
+
+    monkeypatch.setattr(ModelFiles, "answer", after_status)
+    asyncio.run(deliver([]))
+    assert f"the coordinator is fetching worker-000/{FILE}: 0 B of 1.2 MB" in shown[0]
+
+
 @pytest.mark.parametrize("where", ["disk", "way"])
 def test_a_damaged_model_is_left_out(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, where: str

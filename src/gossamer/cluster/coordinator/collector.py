@@ -116,7 +116,15 @@ class ModelCollector:
         self._collecting: asyncio.Task[bytes] | None = None
         self._revisers: set[int] = set()  # workers that may yet change the final model
         self._revising: asyncio.Task[bytes] | None = None
+        self._fetching: SiteMirror | None = None
         self.failure = ""  # of the delivery
+
+    def progress(self) -> str:
+        """Return a line on the file that is being delivered; empty if there is none."""
+        if self._fetching is None:
+            return ""
+        transfers = self._fetching.transfers.under_way
+        return "; ".join(f"the coordinator {transfer.line()}" for transfer in transfers)
 
     def handlers(
         self, membership: Callable[[], Membership], admit: Callable[[Any], None], restart: Restart
@@ -358,7 +366,8 @@ class ModelCollector:
     async def _mirror(self, target: Path, workers: list[int], which: Which = None) -> Selection:
         mirror = BestMirror if which == BEST else SiteMirror
         with written_atomically(target) as folder:
-            selection = await mirror(folder, self._ask, workers).fetch(which)
+            self._fetching = mirror(folder, self._ask, workers)
+            selection = await self._fetching.fetch(which)
             (folder / DELIVERED_RECIPE).write_text(json.dumps(self._recipe), "utf-8")
         paths = {w: target / path.relative_to(folder) for w, path in selection.paths.items()}
         return replace(selection, paths=paths)

@@ -192,6 +192,7 @@ class Coordinator:
     _told_interval = -1  # rounds between checkpoints, as last printed
     _told_lag_s = 0.0  # of the uploads, likewise
     _places: PlaceLeases | None = None  # from the start on
+    _models: ModelCollector | None = None
     _best_score = ""  # see `Status`
     _takes_over = False  # may adopt the workers' run, unless its own has begun
     _closing = False
@@ -419,6 +420,7 @@ class Coordinator:
     async def start(self, models: ModelCollector | None = None) -> str:
         """Listen, and return the address. Raises `ConfigError` if that is impossible."""
         self._places = PlaceLeases(self._clock.now())
+        self._models = models
         most = connections_of(self._plan.num_peers)
         most += SPARES_MAX if self._plan.founding.max_workers else 0
         if self._relaying is not None:
@@ -539,6 +541,8 @@ class Coordinator:
             status = status.model_copy(update={"phase": "gathering"})
         if self._places is not None:
             status = status.model_copy(update={"spares": self._places.spares(now)})
+        if self._models is not None:
+            status = status.model_copy(update={"delivery": self._models.progress()})
         kept = {"outer": self.settings.outer, "former_defaults": self.settings.former_defaults}
         platforms: dict[str, tuple[int, ...]] = {}
         for peer_id, platform in sorted(self._platforms.items()):

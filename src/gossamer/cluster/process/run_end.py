@@ -21,7 +21,7 @@ from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.comm.context import MethodState
 from gossamer.errors import RunFailed, TooLate
 from gossamer.membership.protocol import Entry, Peer, Role, View
-from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, REVISED, worker_name
+from gossamer.utils.run_files import FINAL, MODEL, PROGRAM_MODEL, REVISED, worker_name
 
 
 def finished_workers(view: View) -> list[Peer]:
@@ -35,7 +35,11 @@ def too_late(view: View, job: Work, role: Role, root: Path | None) -> TooLate:
     """Return the error for a process that joins after the run's end, with the model's path."""
     workers = finished_workers(view)
     paths = (f"{worker_name(p.worker)}/{job.result} (at {p.address})" for p in workers[:8])
-    where = f"the run's folder, as {' or '.join(paths) or f'worker-NNN/{job.result}'}"
+    at_sites = " or ".join(paths) or f"worker-NNN/{job.result}"
+    where = (
+        f"the finished sites' folders, as {at_sites}. `gossamer launch` also writes it to {MODEL}/ "
+        f"in the run's folder, and so does the coordinator's `gossamer start` if it is delivered"
+    )
     if root is not None and (root / job.result).exists():
         rounds = read_summary(root).get("rounds_completed")  # it may be of an earlier end
         where = str(root / job.result) if rounds == job.training.rounds else where

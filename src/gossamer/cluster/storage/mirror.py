@@ -186,9 +186,9 @@ class SiteMirror(Mirror):
         self._by_digest: dict[str, Path] = {}
         self._is_closed = False
         self._received_bytes = 0
-        self._transfers = Transfers(record=lambda name, value: None)
+        self.transfers = Transfers(record=lambda name, value: None)
         say = partial(notify, severity="info")
-        self._transfers.observer = Observer("this machine", say, lambda: (self._received_bytes, 0))
+        self.transfers.observer = Observer("this machine", say, lambda: (self._received_bytes, 0))
 
     async def fetch(self, which: Which = None) -> Selection:
         """Fetch labels and models in a thread. Raises as `fetch_models` does."""
@@ -260,7 +260,7 @@ class SiteMirror(Mirror):
         has_arrived.set_running_or_notify_cancel()  # so that the loop's end cannot cancel it
 
         async def follow() -> None:
-            with self._transfers.announced(f"fetching {name}", size) as transfer:
+            with self.transfers.announced(f"fetching {name}", size) as transfer:
                 if not await asyncio.wrap_future(has_arrived):
                     transfer.abandon()
 
