@@ -71,9 +71,9 @@ from gossamer.utils.run_files import (
     DELIVERED,
     DELIVERED_RECIPE,
     FETCHED_BEST,
-    LAST_MERGE,
     PROGRAM_MODEL,
     TEMPLATE,
+    UNREVISED_MODEL,
     WORKER_GLOB,
     WORKER_PREFIX,
 )
@@ -156,7 +156,7 @@ def _refuse_runs_in(folder: Path) -> None:
 def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exported:
     """Write the average of models in workers' folders; see `export_run`."""
     paths = list(selection.paths.values())
-    if paths[0].name in (PROGRAM_MODEL, LAST_MERGE):
+    if paths[0].name in (PROGRAM_MODEL, UNREVISED_MODEL):
         _refuse_recipe(recipe)
         _merge_folders(paths, out)
         notes = _revision_note(selection), _statistics_note(out)
@@ -164,7 +164,7 @@ def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exp
     if about := program_tensors_in(read_label(paths[0].parent)):
         _refuse_recipe(recipe)
         parameters, buffers = shapes_in(about)
-        names = LAST_MERGE, PROGRAM_MODEL, TEMPLATE
+        names = UNREVISED_MODEL, PROGRAM_MODEL, TEMPLATE
         templates = (path.parents[1] / name for name in names for path in paths)
         with written_atomically(out) as folder:
             _write_by_name(selection, parameters, buffers, folder)
@@ -199,7 +199,7 @@ def _revision_note(selection: Selection) -> str | None:
         return None
     return (
         f"the program has set these weights after its loop, and `gossamer export` with --round "
-        f"{selection.rounds} writes the last merge"
+        f"{selection.rounds} writes those from the loop's end"
     )
 
 

@@ -46,7 +46,7 @@ WAYS: dict[str, Way] = {
     "neighbours": lambda ctx, round_: mix_buffers(
         ctx, round_, [(peer, 1 / 3) for peer in range(3) if peer != ctx.worker]
     ),
-    "final": lambda ctx, round_: average_replicas(ctx, round_, has_drifted=False),
+    "final": lambda ctx, round_: average_replicas(ctx, round_, is_spoilt=False),
 }
 
 

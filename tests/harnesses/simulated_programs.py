@@ -274,8 +274,8 @@ class _Site(SimWorker):
         try:
             await super()._run_method(state)
             failure = await self._order.check_end(self._reopening_offer)
-            self.drift = self.drift or failure
-            self.programs.is_spoilt |= bool(self.drift)
+            self.training_failure = self.training_failure or failure
+            self.programs.is_spoilt |= bool(self.training_failure)
         finally:
             self.in_data.claims.is_closed = True
             repeating.cancel()

@@ -17,12 +17,12 @@ from safetensors.torch import load_file
 
 import gossamer as gm
 from gossamer.cluster.process import shutdown
-from gossamer.cluster.process.final_exchanges import FinalExchanges
+from gossamer.cluster.process.ending import Ending
 from gossamer.cluster.process.late_sites import waiting_in
 from gossamer.cluster.process.user_syncer import UserSyncerProcess
 from gossamer.comm.syncers.message_size import MessageSizes
 from gossamer.commands.stop import stop
-from gossamer.errors import Interrupted
+from gossamer.errors import Interrupted, TooLate
 from gossamer.exporting import export_run
 from gossamer.notices import notify_once
 from gossamer.utils.checkpoint_folders import complete
@@ -174,14 +174,15 @@ def test_a_stopped_run_exports_what_partial_merges_have_not_sent(
     assert bool(notices.texts("long_last_merge")) != by_signal
 
 
-def test_a_site_that_is_restarted_after_the_last_step_gets_the_model(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("lacks_much", [False, True])
+def test_a_site_that_is_restarted_after_the_last_step_gets_the_model_or_its_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacks_much: bool
 ) -> None:
-    is_done, average = threading.Event(), FinalExchanges.average
+    is_done, average = threading.Event(), Ending._agree
 
     async def when_it_is_back(final, *args, **options):
         is_done.set()
-        while not waiting_in(final._member.view()):
+        while not waiting_in(final.member.view()):
             await asyncio.sleep(0.01)
         await average(final, *args, **options)
 
@@ -203,10 +204,17 @@ def test_a_site_that_is_restarted_after_the_last_step_gets_the_model(
                 run.step(loss)
         return model.state_dict()
 
-    monkeypatch.setattr(FinalExchanges, "average", when_it_is_back)
+    monkeypatch.setattr(Ending, "_agree", when_it_is_back)
     data, method = torch.randn(48, 2), gm.DecoupledDiLoCo(inner_steps=4)
     with ThreadPoolExecutor(1) as thread, with_syncers(tmp_path, method, 2, None) as (address, _):
         other = thread.submit(train, 0)
         train(1, fails=True)
         assert is_done.wait(PATIENCE_S)
-        torch.testing.assert_close(train(1), other.result(PATIENCE_S), rtol=0, atol=0)
+        if not lacks_much:
+            torch.testing.assert_close(train(1), other.result(PATIENCE_S), rtol=0, atol=0)
+            return
+        monkeypatch.setattr("gossamer.cluster.process.late_sites._SMALL_SHARE", -1.0)
+        monkeypatch.setattr("gossamer.cluster.process.late_sites._WAIT_S", 0.0)
+        with pytest.raises(TooLate, match=r"worker-000/model .* model/ in the run's folder"):
+            train(1)
+        assert other.result(PATIENCE_S)["1.num_batches_tracked"] > 0

@@ -39,7 +39,7 @@ _CHECKSUMS = 2**31 - 1  # a prime, below which a mean in float64 keeps integers 
 async def average_replicas(
     ctx: Context,
     round_: Round,
-    has_drifted: bool,
+    is_spoilt: bool,
     num_peers: int | None = None,
     anchored: Anchored | None = None,
     *,
@@ -51,24 +51,24 @@ async def average_replicas(
     The means are weighted by `ctx.data_weights`.
 
     Args:
-        has_drifted: this worker has stopped mixing. Its parameters count only if all have.
+        is_spoilt: this worker's training has failed. Its parameters count only if all are.
         num_peers: the peer count of the run, if workers may have joined that were not planned.
         anchored: of a learner; all then get the model of `gossamer.mixing.anchored_average`.
         state: the method's. If it has global weights, only the differences to them are sent.
 
     Returns the workers whose parameters are in the mean. Raises as `all_reduce_until_complete`,
-    and `RunFailed` if only workers that have drifted are left.
+    and `RunFailed` if only such workers are left.
     """
     replica, num_peers = ctx.replica, num_peers or ctx.num_workers
     steps = count(2)  # in tags, where a lower one after a higher one counts as left behind
     if anchored is not None:
         round_, workers = await _agree_on_final_model(ctx, round_, anchored, steps)
-    elif state is not None and await _share_global_weights(ctx, round_, state, has_drifted):
+    elif state is not None and await _share_global_weights(ctx, round_, state, is_spoilt):
         with _announced_average(ctx, round_, codec_of(FINAL_CODEC).num_bytes(replica.layout.numel)):
             round_ = await average_unsent(ctx, round_, KIND, state, step=1)
         workers = round_.members.workers
     else:
-        round_, workers = await _average_parameters(ctx, round_, has_drifted, num_peers)
+        round_, workers = await _average_parameters(ctx, round_, is_spoilt, num_peers)
     if replica.ema_shapes:
         group = FinalGroup(with_letters(ctx), round_, steps)
         await average_ema(group)
@@ -122,24 +122,24 @@ async def _average_buffers(
 
 
 async def _share_global_weights(
-    ctx: Context, round_: Round, state: MethodState, has_drifted: bool
+    ctx: Context, round_: Round, state: MethodState, is_spoilt: bool
 ) -> bool:
-    """Return whether all members hold the same global weights, and none has drifted."""
+    """Return whether all members hold the same global weights, and none is spoilt."""
     weights = global_weights_of(state)
     if weights is None:
         return False
     mark = await ctx.compute(checksum, weights) % _CHECKSUMS
-    round_, (marks, drifted) = await gather_numbers(ctx, round_, "final_marks", (mark, has_drifted))
-    return marks == marks[:1] * len(round_.members.workers) and not any(drifted)
+    round_, (marks, spoilt) = await gather_numbers(ctx, round_, "final_marks", (mark, is_spoilt))
+    return marks == marks[:1] * len(round_.members.workers) and not any(spoilt)
 
 
 async def _average_parameters(
-    ctx: Context, round_: Round, has_drifted: bool, num_peers: int
+    ctx: Context, round_: Round, is_spoilt: bool, num_peers: int
 ) -> tuple[Round, tuple[int, ...]]:
     """Return the round with the members that are left, and the workers that are in the mean."""
     parameters = ctx.replica.parameters
     flags = _new_table(ctx, num_peers)
-    flags[ctx.worker] = not has_drifted
+    flags[ctx.worker] = not is_spoilt
     round_ = await all_reduce_until_complete(ctx, round_, TABLE, flags)
     sound = tuple(w for w in round_.members.workers if flags[w] > 0)
     if not _weight_of(ctx, sound, round_.members.workers):

@@ -1,18 +1,11 @@
 """The results in a launched run's folder: `model/`, `summary.json` and `report.html`.
 
-From a run's last step to `model/`:
+Each worker has judged its model, and written it into its own folder (`cluster.process.ending`).
+Those folders are here, or copies of them: the coordinator's `delivered/`, or a download over SSH.
+`export_newest` chooses among them, and every launcher ends with `write_results`.
 
-1. In its last step each worker makes the final model, and writes it into `worker-NNN/model`
-   (`cluster.process.ending`). Weights that the first program sets after its loop replace it there.
-2. Between machines, each worker then waits until the coordinator has copied its result to
-   `delivered/`.
-3. `cluster.storage.selection` chooses the files that are the run's model. A launcher over SSH
-   downloads only those (`commands.hosts_ending`).
-4. The launcher calls `write_results`, which exports them as `gossamer export` would.
-
-A worker judges in step 1 whether its model is sound, and gives any `failure` in its summary and to
-the coordinator. One failure spoils the run. The model is still written, from the sound workers if
-there are any, and then the launcher raises `Spoilt`.
+One worker's `failure` spoils the run, and is in the run's summary. The model is still written,
+and then the launcher exits with code 3.
 """
 
 from __future__ import annotations
@@ -22,8 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.storage.selection import select_newest
 from gossamer.errors import ConfigError, GossamerError, RunFailed
-from gossamer.exporting import export_run
+from gossamer.exporting import export_selected
 from gossamer.notices import notify
 from gossamer.report.followed import read_runs
 from gossamer.report.model_folder import has_launchers_model, mark_as_launchers, replacing_model
@@ -83,13 +77,13 @@ def export_newest(
     source: Path, out: Path, recipe: Path | None = None, *, is_final: bool = True
 ) -> str | None:
     """Export the newest model in a folder, which with `is_final` must not be a checkpoint."""
-    exported = export_run(source, out, recipe)
-    if is_final and not exported.selection.is_final:
+    selection = select_newest(source)
+    if is_final and not selection.is_final:
         raise RunFailed(
             f"the run has finished, but only checkpoints have reached {source}; repeat this when "
             f"all sites answer, or take those: {gossamer_command('export', source)}"
         )
-    return exported.note
+    return export_selected(selection, out, recipe).note
 
 
 def _check_replaceable(folder: Path) -> None:

@@ -33,7 +33,7 @@ from gossamer.program.state.further_training import TrainingWatch
 from gossamer.program.state.held_weights import Fingerprint, HeldWeights, Reading, is_shard
 from gossamer.program.state.models import models_by_folder, tensors_to_save
 from gossamer.program.state.module_changes import ModuleChange, ModuleWatch
-from gossamer.utils.run_files import LAST_MERGE, PROGRAM_MODEL
+from gossamer.utils.run_files import PROGRAM_MODEL, UNREVISED_MODEL
 from gossamer.utils.tensors import is_finite
 
 _CHANGED = "the program has changed its weights after its loop"
@@ -248,7 +248,7 @@ class AfterLoop:
         notify(
             "model_revised",
             f"{cause}, and these are now the run's model, in {name}/{PROGRAM_MODEL}; "
-            f"{name}/{LAST_MERGE} has those from the loop's end",
+            f"{name}/{UNREVISED_MODEL} has those from the loop's end",
             severity="info",
         )
 

@@ -35,7 +35,7 @@ from gossamer.program.state.ema import Ema
 from gossamer.program.state.models import tensors_to_save
 from gossamer.program.zero.outline import is_partitioned, partitioned_state
 from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.run_files import LAST_MERGE, SUMMARY, worker_name
+from gossamer.utils.run_files import SUMMARY, UNREVISED_MODEL, worker_name
 
 ALONE = "alone"  # the summary's method; also the folder, if a distributed run uses worker 0's
 
@@ -163,7 +163,7 @@ class AloneResults:
             else nullcontext(self._gathered(model))
         ) as state:
             if self._is_leader:
-                remove(self.home.folder / LAST_MERGE)
+                remove(self.home.folder / UNREVISED_MODEL)
                 save_user_model(self.home.folder / "model", model, state, tokenizer)
                 write_summary(self.home.folder, self.summary)
                 upload_results(self.home)
@@ -175,7 +175,7 @@ class AloneResults:
             names = [path.name for path in home.folder.glob("*")]
             names += [] if home.url is None else UrlStore(home.url).names()
             has_more = any(
-                name.split("/")[0] not in ("model", LAST_MERGE, SUMMARY) for name in names
+                name.split("/")[0] not in ("model", UNREVISED_MODEL, SUMMARY) for name in names
             )
             if has_more or read_summary(home.folder).get("method", ALONE) != ALONE:
                 home = run.below(ALONE, run_id=self._run_id)

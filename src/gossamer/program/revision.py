@@ -20,7 +20,7 @@ from gossamer.cluster.export import by_folder
 from gossamer.cluster.storage.pretrained import saved_tensor
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_summary
-from gossamer.cluster.storage.revised_model import last_merge_in, write_revised
+from gossamer.cluster.storage.revised_model import unrevised_in, write_revised
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import CheckpointError
 from gossamer.notices import notify
@@ -141,7 +141,7 @@ class Revision:
         if len(shards) == self.num_ranks:
             whole = shards[0][1].new_empty(shape)
         else:
-            whole = saved_tensor(last_merge_in(self.destination.home.folder), name)
+            whole = saved_tensor(unrevised_in(self.destination.home.folder), name)
         target = whole.view(-1) if len(own_offsets) == 1 else whole
         for offsets, shard in shards:
             ranges = zip(offsets, shard.shape, strict=True)

@@ -1,4 +1,7 @@
-"""Workers end their rounds at different times and with different weights; users need one model.
+"""The final average: the one model that all workers hold after their last rounds.
+
+With the default method it is the syncers' last global weights, plus any steps that no merge has
+taken. With the others it is the mean of the workers' weights, without the spoilt ones.
 
 This is the end of a run in both runtimes. It follows the last checkpoint, which keeps each worker's
 own weights for a longer run, and it is on no tape.
@@ -26,13 +29,13 @@ async def agree_on_model(
     *,
     view: Callable[[], View],
     still_training: Callable[[], Sequence[int]],
-    has_drifted: bool,
+    is_spoilt: bool,
 ) -> tuple[int, ...]:
     """Give this worker the run's model, and return the workers whose work is all in it.
 
     Args:
         still_training: returns the learners to wait for; a change has to wake `ctx.mail`.
-        has_drifted: see `average_replicas`.
+        is_spoilt: see `average_replicas`.
 
     Raises `Interrupted` if the worker is stopped or drained while it waits.
     """
@@ -55,7 +58,7 @@ async def agree_on_model(
     last = ctx.planned_round(ctx.num_rounds)
     anchored = method.anchored(state, layout, ctx.num_workers)
     workers = await average_replicas(
-        ctx, last, has_drifted, ctx.spec.num_peers, anchored, state=state
+        ctx, last, is_spoilt, ctx.spec.num_peers, anchored, state=state
     )
     ctx.record("final_model_s", ctx.now() - began_s)
     return workers

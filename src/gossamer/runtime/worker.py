@@ -39,7 +39,7 @@ class Worker(Participant):
     _cut_off: tuple[int, ...] = ()  # peers in the last warning
     role: ClassVar[Role] = "worker"
     stopped = False  # by its user
-    drift: str | None = None  # after the last round: why its model has drifted alone, if it has
+    training_failure: str | None = None  # after the last round: why its model is spoilt, if it is
 
     _method: Method  # of the run
     _moments: Moments  # with which a joiner continues
@@ -148,7 +148,7 @@ class Worker(Participant):
         exchanges = self._ctx.exchanges
         takes_part = self._log.takes_part
         unmixed = exchanges.failure(self.peer_id, self._ctx.num_rounds, takes_part)
-        self.drift = self._ctx.failure or unmixed or self._judge.failure
+        self.training_failure = self._ctx.failure or unmixed or self._judge.failure
         self.mixing = exchanges.mixing(takes_part)
         await self._settle()
 

@@ -205,7 +205,7 @@ class SimWorker(Worker):
             cause=cause,
             reason=reason,
             left_out=self.left_out,
-            failure=self.drift or "",
+            failure=self.training_failure or "",
             mixing=self.mixing,
         )
         return lambda now_s: self._run.membership.leave(request, now_s)
@@ -328,7 +328,7 @@ class SimWorker(Worker):
                 state,
                 view=self._newest_view,
                 still_training=still_training,
-                has_drifted=bool(self.drift),
+                is_spoilt=bool(self.training_failure),
             )
         finally:
             del run.waiting[worker]

@@ -1,7 +1,14 @@
 """A worker's ending: from its last round to the model and the summary in its folder.
 
-`Ending.run` has the steps in their order. A recipe's worker only writes its own weights, which a
-launcher or an export averages. Programs continue with the model, so their workers agree on one.
+`Ending.run` has the steps in their order, and `Ending._failure` says whether the result is sound.
+A recipe's worker only writes its own weights, which a launcher or an export averages. Programs
+continue with the model, so their workers agree on one. `worker-NNN/model` has the last of:
+
+1. the *final average* of the sites' weights, within their loops' bounds;
+2. the Trainers' best checkpoint, or the mean of the weights that their last hooks have set;
+3. at the first site, weights that its program sets after its loop, and so after this ending.
+
+From there `launch.results` writes the user's `model/`.
 
 All sites, and all ranks of a site, take the steps in the same order, as most are collective.
 """
@@ -32,14 +39,13 @@ from gossamer.cluster.storage.results import read_final, read_summary, saved_par
 from gossamer.comm.best_model import Bases
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
-from gossamer.membership.protocol import (
-    Entry,
-)
+from gossamer.membership.protocol import Entry
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.model_agreement import agree_on_model
 from gossamer.runtime.state_transfer import digest
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.run_files import FINAL, LAST_MERGE, REVISED, round_name
+from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, REVISED, UNREVISED_MODEL, round_name
 
 _WRITING = "writing its results"
 
@@ -59,22 +65,23 @@ class Ending:
     saver: Saver | None
     offers: CheckpointOffers
     journal: Journal | None
-    _failure: str | None = None
+    _training_failure: str | None = None
+    _data_failure: str | None = None
     _projected: Sequence[str] = ()  # the parameters that the program's loop projects
     _saved_average: Path | None = None  # of an earlier process that has finished
     _has_checked_data: bool = False  # an earlier process has, and its verdict stands
 
-    async def run(self, drift: str | None, commit: Callable[[], None]) -> dict[str, Any]:
+    async def run(self, training_failure: str | None, commit: Callable[[], None]) -> dict[str, Any]:
         """Make the run's final model, write it, and return the worker's summary.
 
         The process then reports its end, closes its connections, and delivers the files
         (`Results.deliver`), as it does after a stop.
 
         Args:
-            drift: why the method has left this worker's model unsound, if it has.
+            training_failure: see `_failure`.
             commit: ends the worker's training for good. Until then, `OutOfSync` lets it join again.
         """
-        self._failure = drift
+        self._training_failure = training_failure
         has_trainer = self.program.await_conclusion is not None
         if self.member.job.shares_final_model:
             await self._average()
@@ -93,12 +100,21 @@ class Ending:
             await self._serve_late_sites()
         return summary
 
+    def _failure(self) -> str | None:
+        """Return why this worker's model is spoilt; None if it is sound."""
+        return (
+            self._training_failure  # too many steps had no exchange, or the loss has diverged
+            or self._data_failure  # many of the run's examples were never trained
+            or self._lost_data()  # a site with data of its own is gone
+            or self._earlier_failure()  # one of these, before this worker's restart
+        )
+
     def prepare(self) -> None:
         """Before training, keep an earlier result of this same end, and remove one of another."""
         member = self.member
         if member.job.shares_final_model and self.state.rounds_completed >= member.last_round:
             self._has_checked_data = self.offers.is_end_settled(member.job)
-            self._saved_average = self.results.saved_average(member, self.state)
+            self._saved_average = self._earlier_average()
         if self._root is not None and self._saved_average is None:
             (self._root / FINAL).unlink(missing_ok=True)
 
@@ -111,19 +127,31 @@ class Ending:
             load = partial(read_final, self._saved_average, self.ctx.replica)
             await member.in_thread("loading the final average", load)
         elif self._is_averaged:
-            averaging = self._exchanges().average(
-                self.state, self.program.position, has_drifted=bool(self._failure)
-            )
-            await self._with_all_sites(averaging)
+            await self._with_all_sites(self._agree())
             await member.settle()
             await member.unless_evicted(self.evaluator.evaluate(member.last_round, is_own=False))
         await self.evaluator.await_pooled()
 
+    async def _agree(self) -> None:
+        exchanges = self._exchanges()
+        async with exchanges.after_last_round():
+            workers = await agree_on_model(
+                self.ctx,
+                self.member.job.method,
+                self.state,
+                view=self.member.view,
+                still_training=exchanges.still_training,
+                is_spoilt=bool(self._training_failure),
+            )
+        if self.program.position is not None and self.member.worker not in workers:
+            self.program.position.lose_unmerged()
+        exchanges.warn_of_missing(workers)
+
     async def _check_data(self) -> None:
         """Fail if the model lacks many examples; raise `OutOfSync` if they can be trained yet."""
         if self.order is not None and not self._has_checked_data:
-            failure = await self.order.check_end(partial(self.offers.reopening, self.member.job))
-            self._failure = self._failure or failure
+            reopening = partial(self.offers.reopening, self.member.job)
+            self._data_failure = await self.order.check_end(reopening)
 
     async def _restore_bounds(self) -> None:
         """Apply the loops' clamps and pruning masks to the final model."""
@@ -143,7 +171,7 @@ class Ending:
 
     async def _serve_late_sites(self) -> None:
         """Send a sound model to the sites that still wait to join."""
-        if not (self._failure or self._lost_data()):
+        if not self._failure():
             await late_sites.hand_out(self.member, self.ctx, self.state)
 
     async def _write(self) -> dict[str, Any]:
@@ -226,10 +254,10 @@ class Ending:
         job = self.member.job
         replica = self.ctx.replica
         summary = self._summary()
-        if self.results.has_revised(self.member, self.entry):
+        if self._was_revised():
             summary[REVISED] = True
         elif self._root is not None:
-            remove(self._root / LAST_MERGE)
+            remove(self._root / UNREVISED_MODEL)
             anchored = job.method.anchored(self.state, replica.layout, job.training.workers)
             job.write_model(self._root, replica, anchored)
         self.results.write_summary(summary)
@@ -257,9 +285,7 @@ class Ending:
             summary["data_weights"] = list(shares)
         summary.update(progress.totals())
         summary.update(progress.of_failures())
-        summary["failure"] = (
-            self._failure or self._lost_data() or self.results.earlier_failure(member, self.entry)
-        )
+        summary["failure"] = self._failure()
         summary["digest"] = state_digest(self.ctx.replica, self.state)
         summary.update(self._held_out())
         return summary
@@ -268,13 +294,6 @@ class Ending:
         """Return the summary's entry for the newest pooled evaluation, if there is one."""
         pooled = self.member.client.held_out
         return {"held_out": pooled[-1].model_dump(exclude={"sites"})} if pooled else {}
-
-    def _earlier_best(self) -> dict[str, Any]:
-        """Return the summary's entry for the best model, if an earlier process has chosen it."""
-        if self._root is None or not self.results.saved_average(self.member, self.state):
-            return {}
-        earlier = read_summary(self._root)
-        return {"best": earlier["best"]} if "best" in earlier else {}
 
     def _lost_data(self) -> str:
         """Return the failure message about absent sites whose own data the final model lacks.
@@ -286,6 +305,42 @@ class Ending:
         if ends_apart and len(view.running_workers()) > 1:
             return ""
         return view.lost_data
+
+    # ------------------------------------------------------ a worker that restarts after finishing
+
+    def _earlier_summary(self) -> dict[str, Any]:
+        return {} if self._root is None else read_summary(self._root)
+
+    def _earlier_failure(self) -> str | None:
+        if self.entry.round < self.member.last_round:
+            return None
+        earlier = self._earlier_summary()
+        return earlier.get("failure") if earlier.get("run_id") == self.member.run_id else None
+
+    def _earlier_average(self) -> Path | None:
+        """Return the file with the final average of this same end, if there is one."""
+        rounds = self.state.rounds_completed
+        if self._root is None or rounds < self.member.last_round:
+            return None
+        earlier = self._earlier_summary()
+        if "generation" not in earlier:  # the first release saved the worker's own weights there
+            return None
+        path = self._root / FINAL
+        is_same_run = earlier.get("run_id") == self.member.run_id
+        is_same_round = earlier.get("rounds_completed") == rounds
+        return path if is_same_run and is_same_round and path.is_file() else None
+
+    def _earlier_best(self) -> dict[str, Any]:
+        """Return the summary's entry for the best model, if an earlier process has chosen it."""
+        earlier = self._earlier_summary() if self._earlier_average() else {}
+        return {"best": earlier["best"]} if "best" in earlier else {}
+
+    def _was_revised(self) -> bool:
+        if self._root is None or not (self._root / PROGRAM_MODEL).is_dir():
+            return False
+        earlier = self._earlier_summary()
+        is_same_end = earlier.get("rounds_completed") == self.entry.round == self.member.last_round
+        return REVISED in earlier and is_same_end
 
 
 def ends_with_average(job: WorkerJob, replica: Replica) -> bool:

@@ -1,24 +1,19 @@
-"""After the last round the sites' weights may differ, yet all programs need the same model.
-
-The exchanges here average the weights, restore the loops' bounds, and share the best checkpoint.
-"""
+"""The waits of real sites for each other, around the exchanges of `cluster.process.ending`."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.member import Member
-from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.run_end import finished_workers, too_late
 from gossamer.cluster.process.user_learners import DoneLearners
 from gossamer.comm.best_model import Bases, Best, share_best, share_first
-from gossamer.comm.context import MethodState
 from gossamer.comm.fetch import REPEAT_S
 from gossamer.comm.held_zeros import Masks, lost_zeros, restore_zeros
 from gossamer.comm.syncers.messages import HasBounds, HasConcluded, Message, read, send
@@ -28,14 +23,10 @@ from gossamer.measure.pooled import workers_named
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.model_agreement import agree_on_model
 
 
 class FinalExchanges:
-    """One worker's side of the exchanges after training that give all sites the same final model.
-
-    They average the weights, restore the loops' bounds, and choose the best checkpoint.
-    """
+    """One worker's side of the exchanges after training, which other sites may leave or miss."""
 
     def __init__(self, member: Member, ctx: WorkerContext, root: Path | None) -> None:
         self._member = member
@@ -43,13 +34,11 @@ class FinalExchanges:
         self._root = root
         self._done = DoneLearners(member.transport)
 
-    async def average(
-        self, state: MethodState, position: Position | None, *, has_drifted: bool
-    ) -> None:
-        """Replace this worker's weights with the final model that all workers agree on.
+    @asynccontextmanager
+    async def after_last_round(self) -> AsyncIterator[None]:
+        """Tell the other sites in this block that this worker is ready for the final average.
 
-        The user's program continues with that model. Raises `TooLate` if the other workers have
-        finished without this one.
+        Raises `TooLate` if they have finished without it.
         """
         member = self._member
         ctx = self._ctx
@@ -62,19 +51,15 @@ class FinalExchanges:
             member.transport.begin_round(ctx.num_rounds)
         try:
             with in_background(self._announce_end()):
-                workers = await agree_on_model(
-                    ctx,
-                    member.job.method,
-                    state,
-                    view=member.view,
-                    still_training=self._still_training,
-                    has_drifted=has_drifted,
-                )
+                yield
         except OutOfSync:
             self._check_none_finished()  # if one has, there is no run left to join again
             raise
-        if position is not None and member.worker not in workers:
-            position.lose_unmerged()
+
+    def warn_of_missing(self, workers: Sequence[int]) -> None:
+        """Tell the user if the final average of these workers lacks an expected one."""
+        member = self._member
+        ctx = self._ctx
         retired = {peer.worker for peer in member.view().peers if peer.retired}
         expected = {
             *range(ctx.num_workers),
@@ -91,7 +76,8 @@ class FinalExchanges:
         view = self._member.view()
         return sorted({*view.running_workers(), *view.joining_workers()} - {self._member.worker})
 
-    def _still_training(self) -> tuple[int, ...]:
+    def still_training(self) -> tuple[int, ...]:
+        """Return the workers that have yet to end their last round. May raise `TooLate`."""
         if awaited := self._done.still_training(self._member.view(), self._others()):
             self._check_none_finished()
         return awaited

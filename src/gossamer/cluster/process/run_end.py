@@ -1,8 +1,4 @@
-"""When a run ends, the user must get the final model, or learn where it is.
-
-This module finds the workers that have finished, builds the errors for processes that missed the
-end, and delivers a worker's result files to the coordinator.
-"""
+"""The delivery of a worker's result files, and errors for processes that have missed the end."""
 
 from __future__ import annotations
 
@@ -15,13 +11,11 @@ from gossamer.cluster.coordinator.collector import SiteHello
 from gossamer.cluster.job import Work
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.delivery import LateDelivery, ModelDelivery, report_undelivered
-from gossamer.cluster.process.member import Member
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import read_summary, write_summary
-from gossamer.comm.context import MethodState
 from gossamer.errors import RunFailed, TooLate
-from gossamer.membership.protocol import Entry, Peer, Role, View
-from gossamer.utils.run_files import FINAL, MODEL, PROGRAM_MODEL, REVISED, worker_name
+from gossamer.membership.protocol import Peer, Role, View
+from gossamer.utils.run_files import MODEL, worker_name
 
 
 def finished_workers(view: View) -> list[Peer]:
@@ -138,30 +132,3 @@ class Results:
         summary = {} if self._root is None else read_summary(self._root)
         is_same_end = (summary.get("run_id"), summary.get("rounds_completed")) == (run_id, rounds)
         return is_same_end and not summary.get("failure")
-
-    def earlier_failure(self, member: Member, entry: Entry) -> str | None:
-        """Return the failure in this worker's saved summary, if it restarts after finishing."""
-        if self._root is None or entry.round < member.last_round:
-            return None
-        summary = read_summary(self._root)
-        return summary.get("failure") if summary.get("run_id") == member.run_id else None
-
-    def has_revised(self, member: Member, entry: Entry) -> bool:
-        """Return whether this worker restarts after finishing, and has a revised model."""
-        if self._root is None or not (self._root / PROGRAM_MODEL).is_dir():
-            return False
-        earlier = read_summary(self._root)
-        is_same_end = earlier.get("rounds_completed") == entry.round == member.last_round
-        return REVISED in earlier and is_same_end
-
-    def saved_average(self, member: Member, state: MethodState) -> Path | None:
-        """Return the file with the final averaged model, if this worker has finished before."""
-        if self._root is None or state.rounds_completed < member.last_round:
-            return None
-        summary = read_summary(self._root)
-        path = self._root / FINAL
-        if "generation" not in summary:  # the first release saved the worker's own weights there
-            return None
-        is_same_run = summary.get("run_id") == member.run_id
-        is_same_round = summary.get("rounds_completed") == state.rounds_completed
-        return path if is_same_run and is_same_round and path.is_file() else None

@@ -562,7 +562,7 @@ class WorkerProcess(Process, Worker):
             await self._follow_data(state, training)
             ending.prepare()
             await self._train(state)
-            self._result = await ending.run(self.drift, commit)
+            self._result = await ending.run(self.training_failure, commit)
 
     async def _finish(self, state: MethodState) -> dict[str, Any]:
         return self._result

@@ -16,11 +16,11 @@ from gossamer.membership.lineage import last_generation
 from gossamer.membership.protocol import Rollback
 from gossamer.utils.checkpoint_folders import check_version
 from gossamer.utils.files import write_atomically
-from gossamer.utils.run_files import FINAL, LAST_MERGE, SUMMARY, SYNCER_GLOB, WORKER_GLOB
+from gossamer.utils.run_files import FINAL, SUMMARY, SYNCER_GLOB, UNREVISED_MODEL, WORKER_GLOB
 
 ROLLBACKS = "rollbacks.json"
 # The summary is last, as it has the generation of the others.
-RESULTS = ("model", LAST_MERGE, FINAL, SUMMARY)
+RESULTS = ("model", UNREVISED_MODEL, FINAL, SUMMARY)
 SCHEMA_VERSION = 1
 
 

@@ -1,6 +1,6 @@
 """Replaces a worker's final model by one with the weights that its program has set after its loop.
 
-Such a model is *revised*. The summary says so, and the model of the last merge stays beside it.
+Such a model is *revised*. The summary says so, and the model from the loop's end stays beside it.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError
 from gossamer.utils.checkpoint_folders import appear, written_atomically
-from gossamer.utils.run_files import LAST_MERGE, PROGRAM_MODEL, REVISED, SUMMARY
+from gossamer.utils.run_files import PROGRAM_MODEL, REVISED, SUMMARY, UNREVISED_MODEL
 
 
-def last_merge_in(root: Path) -> Path:
+def unrevised_in(root: Path) -> Path:
     """Return the folder with the model from the loop's end, in a worker's folder."""
-    return root / (LAST_MERGE if read_summary(root).get(REVISED) else PROGRAM_MODEL)
+    return root / (UNREVISED_MODEL if read_summary(root).get(REVISED) else PROGRAM_MODEL)
 
 
 def write_revised(
@@ -49,7 +49,7 @@ def write_revised(
     def values_in(prefix: str, name: str) -> Tensor:
         return values(prefix + name)
 
-    merged = last_merge_in(root)
+    merged = unrevised_in(root)
     with written_atomically(root / f".{REVISED}") as out:
         for part, tensors in parts.items():
             prefix = f"{part}." if part else ""
@@ -71,7 +71,7 @@ def save_revised(root: Path, parts: Collection[str], save: Callable[[Path], None
     """
     out = root / f".{REVISED}"
     save(out)
-    _link_other_parts(last_merge_in(root), out, parts)
+    _link_other_parts(unrevised_in(root), out, parts)
     adopt_revised(root, out)
 
 
@@ -87,11 +87,11 @@ def _link_other_parts(merged: Path, out: Path, parts: Collection[str]) -> None:
 def adopt_revised(root: Path, revised: Path) -> None:
     """Move the folder `revised` to the place of the model in a worker's folder. Raises `OSError`.
 
-    After each of the steps, an export gives either the last merge or the revised model.
+    After each of the steps, an export gives either the unrevised or the revised model.
     """
     summary = read_summary(root)
     if not summary.get(REVISED):
-        with written_atomically(root / LAST_MERGE) as kept:
+        with written_atomically(root / UNREVISED_MODEL) as kept:
             shutil.copytree(root / PROGRAM_MODEL, kept, copy_function=_link, dirs_exist_ok=True)
         write_summary(root, summary | {REVISED: True})
     appear(revised, root / PROGRAM_MODEL)
@@ -110,7 +110,7 @@ def upload_results(home: Home) -> None:
         for path in filter(Path.is_file, [top, *sorted(top.rglob("*"))]):
             store.put(path, path.relative_to(home.folder).as_posix())
 
-    for name in (LAST_MERGE, PROGRAM_MODEL, SUMMARY):
+    for name in (UNREVISED_MODEL, PROGRAM_MODEL, SUMMARY):
         store.attempt(partial(replace, name))
 
 

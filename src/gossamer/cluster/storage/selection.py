@@ -1,19 +1,10 @@
-"""Says which weights are the run's model, and selects the workers' files that have them.
+"""The choice of the workers' files that are a run's model.
 
-The run's model is the last of these that exists:
-
-1. The mean of the workers' newest checkpoints, or of a recipe's results. For the default method
-   that is the global weights plus the unmerged work (`mixing.anchored_average`).
-2. The *last merge*: the same mean, as programs compute it in their last step
-   (`runtime.model_agreement`), brought back within their loops' bounds
-   (`cluster.process.final_exchanges`).
-3. The Trainers' best checkpoint, or the mean of the weights that their last hooks have set
-   (`final_exchanges` too).
-4. The *revised* model: weights that the first site's program has set after its loop
-   (`program.after_loop`).
-
-Each of 2 to 4 replaces the one before in `worker-NNN/model`. An export of a named round ignores a
-best checkpoint and a revised model.
+A finished run's model is the result that its sound workers have written (`cluster.process.ending`),
+or that of all if none is sound. Programs' results are equal, and a recipe's are averaged. A
+*revised* result, with weights that the first site's program has set after its loop, counts alone.
+An unfinished run's model is the mean of the newest whole checkpoints. An export of a named round
+ignores a Trainer's best checkpoint and a revision.
 
 Folders also keep what the run has left behind: results of workers that took no part in its later
 rounds, checkpoints from before it went back, and averages that the others have repeated. Only this
@@ -43,9 +34,9 @@ from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, r
 from gossamer.utils.run_files import (
     DELIVERED,
     FINAL,
-    LAST_MERGE,
     PROGRAM_MODEL,
     REVISED,
+    UNREVISED_MODEL,
     WORKER_GLOB,
     WORKER_PREFIX,
     worker_name,
@@ -274,13 +265,13 @@ def select_models(
 
 
 def _before_revisions(models: Iterable[SavedModel]) -> list[SavedModel]:
-    """Return the models with the last merge in place of each revised one, if that is here."""
+    """Return the models as they were before any revision, if those are here."""
     found = []
     for model in models:
         if not model.is_revised:
             found.append(model)
             continue
-        path = model.path.with_name(LAST_MERGE)
+        path = model.path.with_name(UNREVISED_MODEL)
         if path.is_dir():
             found.append(replace(model, path=path, is_revised=False))
     return found
