@@ -38,6 +38,7 @@ from table import print_head, print_row
 
 import gossamer as gm
 from gossamer.comm.transfers import WEIGHTS_BYTES
+from gossamer.membership.settings import FoundingSettings
 from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.mixing.costs import DISK_BYTE_S
 from gossamer.sim.faults.settings import CoordinatorRestart, CrashAt, Outage
@@ -187,6 +188,7 @@ class Events:
         job = self._job
         others = list(range(self._last))
         network = job.network().model_copy(update={"deadline": DEADLINE_S})
+        founding = FoundingSettings(retire_after=1.0)  # the launcher drains the lost site
 
         def run(exit_s: float) -> Timed:
             away_s = exit_s + self._stopped_s - self._early_s
@@ -198,7 +200,7 @@ class Events:
                 crashes += _crashes([job.sites], self._early_s, away_s, loses_disk=True)
             crashes += _crashes(stopped, exit_s, self._stopped_s)
             faults = gm.Faults(crashes=crashes, coordinator_restarts=[coordinator])
-            return self._run(faults, network=network)
+            return self._run(faults, network=network, founding=founding)
 
         return _compared(with_signal(run, others, self._early_s + MOVE_AFTER_S), self.calm)
 
