@@ -205,7 +205,9 @@ def test_a_site_that_is_restarted_after_the_last_step_gets_the_model_or_its_plac
         return model.state_dict()
 
     monkeypatch.setattr(Ending, "_agree", when_it_is_back)
-    data, method = torch.randn(48, 2), gm.DecoupledDiLoCo(inner_steps=4)
+    data = torch.randn(48, 2)
+    codec = "int8" if lacks_much else "none"  # only compressed updates have a log
+    method = gm.DecoupledDiLoCo(inner_steps=4, codec=codec, codec_down=codec)
     with ThreadPoolExecutor(1) as thread, with_syncers(tmp_path, method, 2, None) as (address, _):
         other = thread.submit(train, 0)
         train(1, fails=True)
