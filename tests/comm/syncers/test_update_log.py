@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from gossamer.cluster.storage import update_files
 from gossamer.cluster.storage.update_files import UpdateFiles
 from gossamer.codec.registry import codec_of
 from gossamer.comm.checks import checksum
@@ -166,6 +168,18 @@ def test_a_disk_that_delays_snapshots_still_leads_to_the_newest_weights(site: Pe
         assert newest in site.files.log.reachable(0, Stamp(0, 0))
 
 
+def test_a_queued_snapshot_does_not_crowd_out_updates(site, syncer, monkeypatch) -> None:
+    monkeypatch.setattr(update_files, "_QUEUED_BYTES_LEAST", SNAPSHOT)
+    busy_disk = threading.Event()
+    syncer.files._writer.submit(busy_disk.wait)
+    try:
+        syncer.merge(range(3))
+    finally:
+        busy_disk.set()
+    assert syncer.files.log.snapshot(0).result.version == 1
+    assert site.fetch_from(syncer) == [3 * UPDATE]
+
+
 def swap_words(path: Path) -> None:
     """Damage a file so that no sum of its words changes."""
     content = path.read_bytes()
@@ -195,6 +209,14 @@ def test_updates_that_lead_to_other_weights_are_refused(site, syncer, monkeypatc
     first = syncer.files.read(min(syncer.files.entries()))
     monkeypatch.setattr(syncer.files, "read", lambda entry: first)
     assert site.fetch_from(syncer) == [3 * UPDATE, SNAPSHOT]
+
+
+def test_refused_updates_cost_only_one_snapshot(site, syncer, monkeypatch) -> None:
+    first = syncer.merge(range(2)).files.read(syncer.files.log.updates(0)[0])
+    with monkeypatch.context() as patch:
+        patch.setattr(syncer.files, "read", lambda entry: first)
+        assert site.fetch_from(syncer)[-1] == SNAPSHOT
+    assert site.fetch_from(syncer.merge(range(2, 3))) == [UPDATE]
 
 
 def test_the_log_leaves_a_full_disk_to_the_checkpoints(site, syncer, monkeypatch, notices) -> None:
