@@ -75,10 +75,16 @@ def test_slices_fill_a_slow_link_and_nobody_waits(name: str, megabits: int, noti
 
 @pytest.mark.parametrize("name", PRESETS)
 def test_fast_links_give_the_bits_of_the_methods_own_rounds(name: str) -> None:
-    far = Network(bandwidth="10Gbit/s", latency="200ms")
+    far = Network(bandwidth="50Gbit/s", latency="200ms")
     fitted = run(preset(name), network=far, rounds=3)
     fixed = run(preset(name, merge_every="round"), network=far, rounds=3)
     assert torch.equal(fitted.parameters, fixed.parameters)
+
+
+@pytest.mark.parametrize(("release", "has_slices"), [(None, True), ("0.9.0", False)])
+def test_slices_replace_exchanges_that_would_double_the_time(release, has_slices, notices) -> None:
+    run(preset(began_with=release), "8Gbit/s", rounds=2, task=PureNoise(10**6), numerics="none")
+    assert bool(notices.texts("slice_averages")) == has_slices
 
 
 def test_plain_averages_of_slices_lose_no_step() -> None:

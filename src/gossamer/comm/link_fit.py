@@ -1,9 +1,9 @@
 """Rounds that fit the links: `merge_every = "auto"` of Factored Gossip and GASLoC.
 
-The first rounds train, and then probe the links (`link_probe`). If these are fast enough, the
-method does its own exchanges, with the same results as without the probe. Otherwise every further
-round averages a slice of the model during its training (`slice_average`). The slices cycle through
-the model, and their size follows the time that the last one took.
+The first rounds train, and then probe the links (`link_probe`). If the method's own exchanges reach
+a loss sooner on these, it does them, with the same results as without the probe. Otherwise every
+further round averages a slice of the model during its training (`slice_average`). The slices cycle
+through the model, and their size follows the time that the last one took.
 
 Later rounds are not probed: that needs all workers, which gossip must not wait for.
 """
@@ -25,7 +25,7 @@ from gossamer.comm.link_probe import probe_links
 from gossamer.comm.slice_average import SliceAverage, SliceState
 from gossamer.comm.slow_links import slices_of
 from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.mixing.slice_sizes import SLICE_CODEC, fitting_share
+from gossamer.mixing.slice_sizes import SLICE_CODEC, Exchanges, fitting_share
 from gossamer.notices import notify
 from gossamer.outer.interval_rule import IntervalRule
 from gossamer.training.layout import copy_of
@@ -52,7 +52,7 @@ class LinkFit:
     """Does a worker's rounds in place of its method, if the links are too slow for that.
 
     Args:
-        vectors: returns how many the method sends in a round of so many members; None: the
+        exchanges: returns the method's own in a round of so many members; None: the
             method does all its rounds itself.
         scales_steps: the inner learning rate may be lowered for the momentum; else the outer is.
 
@@ -65,14 +65,14 @@ class LinkFit:
         ctx: Context,
         state: SliceState,
         inner_steps: int,
-        vectors: Callable[[int], float] | None,
+        exchanges: Callable[[int], Exchanges] | None,
         *,
         scales_steps: bool,
     ) -> None:
         self._ctx = ctx
         self._state = state
         self._inner_steps = inner_steps
-        self._vectors = vectors
+        self._exchanges = exchanges
         self._scales_steps = scales_steps
         self.has_trained = False
 
@@ -84,7 +84,7 @@ class LinkFit:
         """
         state = self._state
         self.has_trained = False
-        if self._vectors is None:
+        if self._exchanges is None:
             if state.global_weights is not None:  # the run was resumed with other settings
                 await self._switch_to(None)
             return False
@@ -92,7 +92,7 @@ class LinkFit:
         if state.global_weights is not None:
             await self._slice_round(round_, point)
         elif state.probed_rounds < PROBED_ROUNDS and num_members > 1:
-            await self._probed_round(round_, point, self._vectors(num_members))
+            await self._probed_round(round_, point, self._exchanges(num_members))
         if state.global_weights is None:
             return False
         await self._ctx.compute(point.copy_, self._ctx.replica.parameters)
@@ -105,10 +105,10 @@ class LinkFit:
         self.has_trained = True
         return self._ctx.now() - begun_s
 
-    async def _probed_round(self, round_: Round, point: Tensor, vectors: float) -> None:
+    async def _probed_round(self, round_: Round, point: Tensor, exchanges: Exchanges) -> None:
         ctx = self._ctx
         training_s = await self._train(point)
-        average_s = await probe_links(ctx, round_, vectors=vectors, training_s=training_s)
+        average_s = await probe_links(ctx, round_, exchanges=exchanges, training_s=training_s)
         self._state.probed_rounds += 1
         if average_s is None:
             return

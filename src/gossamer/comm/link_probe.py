@@ -5,14 +5,14 @@ from __future__ import annotations
 from gossamer.comm.collectives import average_survivors, gather_numbers
 from gossamer.comm.context import Context, Round
 from gossamer.comm.slow_links import slices_of
-from gossamer.mixing.slice_sizes import NOISE_S, all_reduce_vectors, is_too_slow
+from gossamer.mixing.slice_sizes import NOISE_S, Exchanges, all_reduce_vectors, is_too_slow
 from gossamer.training.layout import gather
 
 _PROBE_SHARES = (1 / 256, 1 / 64, 1 / 16, 1 / 4, 1.0)  # of the model
 
 
 async def probe_links(
-    ctx: Context, round_: Round, *, vectors: float, training_s: float
+    ctx: Context, round_: Round, *, exchanges: Exchanges, training_s: float
 ) -> float | None:
     """Return the seconds of an average of the whole model, if the links are too slow; else None.
 
@@ -20,10 +20,9 @@ async def probe_links(
     takes clearly longer than the one before. That difference is free of latencies.
 
     Args:
-        vectors: how many the method sends in a round.
         training_s: the time of this worker's steps in a round.
     """
-    averages = vectors / all_reduce_vectors(len(round_.members.workers))
+    vectors_of_average = all_reduce_vectors(len(round_.members.workers))
     before_s = 0.0
     for step, share in enumerate(_PROBE_SHARES):
         own_s = await _time_average(ctx, round_, share, step)
@@ -35,7 +34,7 @@ async def probe_links(
         is_clear = step > 0 and probe_s - before_s > NOISE_S
         if is_clear:
             model_s = min(model_s, (probe_s - before_s) / (share - _PROBE_SHARES[step - 1]))
-        if not is_too_slow(averages * model_s, max(trainings_s)):
+        if not is_too_slow(exchanges, model_s / vectors_of_average, max(trainings_s)):
             return None
         if is_clear:
             break

@@ -97,6 +97,11 @@ class FactoredGossipState(SliceState):
     point: Tensor
 
 
+def _vectors_in(mix: str, num_members: int) -> float:
+    """Return the vectors that a worker sends in a mix of this kind."""
+    return {"none": 0.0, "pair": 1.0, "global": all_reduce_vectors(num_members)}[mix]
+
+
 class FactoredGossip(FittedGossip):
     """Factored Gossip DiLoCo (arXiv:2606.22768)."""
 
@@ -188,8 +193,11 @@ class FactoredGossip(FittedGossip):
         return 2.25
 
     def sent_vectors(self, num_members: int) -> float:
-        vectors = {"none": 0.0, "pair": 1.0, "global": all_reduce_vectors(num_members)}
-        return vectors[self.mix1] * (2 if self.mix_momentum else 1) + vectors[self.mix2]
+        overlapped = _vectors_in(self.mix1, num_members) * (2 if self.mix_momentum else 1)
+        return overlapped + self._blocking_vectors(num_members)
+
+    def _blocking_vectors(self, num_members: int) -> float:
+        return _vectors_in(self.mix2, num_members)
 
     def reaches_all(self, num_members: int) -> bool:
         return self.mix2 == "global" or num_members <= (2 if self.mix2 == "pair" else 1)

@@ -11,6 +11,7 @@ from gossamer.comm.context import Context
 from gossamer.comm.link_fit import LinkFit
 from gossamer.comm.slice_average import SliceState
 from gossamer.methods.auto_outer import OuterMethod
+from gossamer.mixing.slice_sizes import Exchanges
 from gossamer.settings import Scope
 
 
@@ -30,6 +31,16 @@ class FittedGossip(OuterMethod):
     def sent_vectors(self, num_members: int) -> float:
         """Return about how many vectors [P] a worker sends in one of the method's own rounds."""
 
+    def _blocking_vectors(self, num_members: int) -> float:
+        return self.sent_vectors(num_members)
+
+    def own_exchanges(self, num_members: int) -> Exchanges:
+        """Return what decides whether the method's own rounds suit the links."""
+        sent = self.sent_vectors(num_members)
+        if self.began_before("0.10.0"):
+            return Exchanges(sent, blocking=0.0, waiting_max=0.5)
+        return Exchanges(sent, self._blocking_vectors(num_members))
+
     def _link_fit(self, ctx: Context, state: SliceState) -> LinkFit:
-        vectors = self.sent_vectors if self.merge_every == "auto" else None
-        return LinkFit(ctx, state, self.inner_steps, vectors, scales_steps=self.scales_steps)
+        exchanges = self.own_exchanges if self.merge_every == "auto" else None
+        return LinkFit(ctx, state, self.inner_steps, exchanges, scales_steps=self.scales_steps)

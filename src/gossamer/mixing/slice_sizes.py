@@ -5,13 +5,13 @@ Runs (`gossamer.comm.link_fit`) and the planner share these rules.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 SLICE_CODEC: Final = "ternary"
 FINAL_CODEC: Final = "int4"  # no later average makes up for the last one's rounding error
 NOISE_S = 2.0  # a busy machine can delay an exchange by as much
 SHARE_MIN = 1 / 32  # of the model in a round, even if workers must wait: with less, replicas drift
-_SLOW_RATIO = 1.5  # of a round's transfers to its training
+_FURTHER_STEPS = 0.25  # that slices need for a loss, as a share: they are coarse, and come late
 _FILL = 0.9  # of the training's time, as measured times vary
 _LATENCIES = (
     4  # a slice may take so many times as long as a few numbers; a smaller one is no faster
@@ -23,9 +23,24 @@ def all_reduce_vectors(num_workers: int) -> float:
     return 2 * (num_workers - 1) / num_workers
 
 
-def is_too_slow(transfer_s: float, training_s: float) -> bool:
-    """Return whether a round's transfers take too long for its training."""
-    return transfer_s > _SLOW_RATIO * training_s + NOISE_S
+class Exchanges(NamedTuple):
+    """A method's own exchanges in a round.
+
+    Args:
+        sent: the vectors that a worker sends.
+        blocking: those of them that do not travel during the training.
+        waiting_max: the wait at which slices reach a loss as soon, as a share of the training.
+    """
+
+    sent: float
+    blocking: float
+    waiting_max: float = _FURTHER_STEPS
+
+
+def is_too_slow(own: Exchanges, vector_s: float, training_s: float) -> bool:
+    """Return whether slices reach a loss sooner, on links that take `vector_s` for a vector."""
+    waiting_s = max(own.blocking * vector_s, own.sent * vector_s - training_s)
+    return waiting_s > own.waiting_max * training_s + NOISE_S
 
 
 def fitting_share(*, model_s: float, training_s: float, latency_s: float = 0.0) -> float:

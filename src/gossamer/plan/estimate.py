@@ -545,8 +545,8 @@ def _slices_cost(question: Question, method: Method, network: Network) -> RoundC
         return None
     training_s = method.inner_steps * max(question.step_times())
     average_s, _ = _all_reduce(question, network, question.payload_dtype)
-    averages = method.sent_vectors(sites) / slice_sizes.all_reduce_vectors(sites)
-    if not slice_sizes.is_too_slow(averages * average_s, training_s):
+    vector_s = average_s / slice_sizes.all_reduce_vectors(sites)
+    if not slice_sizes.is_too_slow(method.own_exchanges(sites), vector_s, training_s):
         return None
     model_s, model_bytes = _all_reduce(question, network, slice_sizes.SLICE_CODEC)
     share = slice_sizes.fitting_share(model_s=model_s, training_s=training_s)
