@@ -1,6 +1,6 @@
 """A large model merges less often than a small one, so benchmarks are timed as one of six jobs.
 
-Each job has one syncer, which shares the link of site 0.
+As in a launched run, three or more sites have a syncer each, and two have one at site 0.
 """
 
 from __future__ import annotations
@@ -62,8 +62,9 @@ class Job:
         return f"{trained}, {self.sites} sites, {self.bits_per_s / 1e9:g} Gbit/s"
 
     def method(self) -> gm.Method:
-        """Return the default method, with its syncer at site 0."""
-        return gm.build_method("recommended", {"syncers_at": "sites"})
+        """Return the default method, with its syncers on the sites' links."""
+        syncers = self.sites if self.sites > 2 else 1
+        return gm.build_method("recommended", {"syncers_at": "sites", "syncers": syncers})
 
     def network(self) -> gm.Network:
         """Return the sites' links."""

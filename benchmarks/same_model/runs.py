@@ -18,6 +18,7 @@ DDP = "ddp"
 DEFAULT = "default"
 GROW = "grow"  # the default, with the program's whole batch at each site
 FORMER = "0.8.0"  # the default, with the rules of that release
+MEGABITS = " Mbit/s"
 BF16_BYTES = 2
 REAL_STEP_S = 1.0  # for a whole batch, so that real sites which share cores are equally fast
 
@@ -39,7 +40,7 @@ class Run:
             A "restarted site" is away for 30 s in the middle of the run.
             In "whole batch" each site takes the program's batch.
             "real" runs between processes, whose links carry as many bits for each value and step,
-            and "true size" simulates those.
+            and "true size" simulates those. "200 Mbit/s" is the task's job on such links.
     """
 
     task: str
@@ -72,6 +73,9 @@ class Run:
     @property
     def job(self) -> Job:
         """The job as which the run is timed."""
+        if self.case.endswith(MEGABITS):
+            bits_per_s = 1e6 * float(self.case.removesuffix(MEGABITS))
+            return replace(JOBS[TASKS[self.task].job], sites=self.sites, bits_per_s=bits_per_s)
         name = TASKS[self.task].job if self.case == "job" else self.case.split(" on ")[-1]
         return replace(JOBS.get(name, JOBS["A"]), sites=self.sites)
 

@@ -75,7 +75,7 @@ def _method_of(run: Run) -> gm.Method:
         return gm.build_method(run.method, {})
     method = run.job.method()
     if run.method == FORMER:
-        method = method.model_copy(update={"began_with": FORMER})
+        method = method.model_copy(update={"began_with": FORMER, "syncers": 1})
     return method if run.batch_divisor == 1 else method.with_batch_divisor(run.batch_divisor)
 
 

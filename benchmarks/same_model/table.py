@@ -156,17 +156,28 @@ def print_real(cells: Cells, names: Sequence[str]) -> None:
         print_row(name, *(cells.text(cells.value, each, 3) for each in runs))
 
 
-def parse_options(description: str, tasks: list[str]) -> tuple[Cells, list[str]]:
-    """Return the cells and the tasks that the command line asks for; by default `tasks`."""
+def option_parser(description: str, tasks: list[str]) -> argparse.ArgumentParser:
+    """Return the options that all tables have; `tasks` is the default."""
     parser = argparse.ArgumentParser(description=description.splitlines()[0])
     parser.add_argument("tasks", nargs="*", default=tasks, help=", ".join(TASKS))
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--show", action="store_true", help="print the stored runs, and add none")
+    return parser
+
+
+def parse_options(description: str, tasks: list[str]) -> tuple[Cells, list[str]]:
+    """Return the cells and the tasks that the command line asks for; by default `tasks`."""
+    cells, options = parse_with(option_parser(description, tasks))
+    return cells, options.tasks
+
+
+def parse_with(parser: argparse.ArgumentParser) -> tuple[Cells, argparse.Namespace]:
+    """Return the cells that the command line asks for, and all its options."""
     options = parser.parse_args()
     if unknown := [name for name in options.tasks if name not in TASKS]:
         parser.error(f"unknown tasks: {', '.join(unknown)}; choose from {', '.join(TASKS)}")
-    return Cells(Results(options.results, trains=not options.show), options.seeds), options.tasks
+    return Cells(Results(options.results, trains=not options.show), options.seeds), options
 
 
 def main() -> None:
