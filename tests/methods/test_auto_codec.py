@@ -25,7 +25,7 @@ def preset(settings: str = "", rounds: int = 40) -> Method:
     ("settings", "rounds", "codec"),
     [
         ("", 999, "ternary"),
-        ("", 1000, "int4"),
+        ("", 1000, "ternary"),
         ("inner_steps=50", 40, "int4"),
         ("outer_momentum=0.5", 40, "int4"),
         ("codec=ternary,syncers=2", 40, "ternary"),

@@ -278,7 +278,7 @@ class DecoupledDiLoCo(OuterMethod):
         return self._auto_codec() if self.codec == "auto" else self.codec
 
     def _auto_codec(self) -> str:
-        """Return the codec for "auto". An unresolved `outer` counts as that of a short run."""
+        """Return the codec for "auto"."""
         # Few bits in one direction alone would not make merges more frequent.
         keeps_errors = self._may_keep_error(self.codec) and self._may_keep_error(self.codec_down)
         if not keeps_errors or self.merge == "rda" or self.blend:  # those two rescale the errors
@@ -425,6 +425,7 @@ class DecoupledDiLoCo(OuterMethod):
                 ctx.num_rounds * self.inner_steps,
                 share_of_long_run=ctx.num_rounds / MERGES_PER_RUN,
                 is_divided=batch_divisor > 1 and self.scales_steps,
+                starts_early=not self.began_before("0.10.0"),
             )
         return MergeRule(
             schedule=Schedule(len(self.cut(ctx.replica.layout)), self.inner_steps),
@@ -473,7 +474,8 @@ class DecoupledDiLoCo(OuterMethod):
         return self.merge_every == "auto" and self._due_steps(num_workers) is None
 
     def outer_for(self, num_workers: int, num_rounds: int) -> OuterValues:
-        if self._may_merge_often(num_workers) and num_rounds < MERGES_PER_RUN:
+        has_dilocos_step = num_rounds >= MERGES_PER_RUN and self.began_before("0.10.0")
+        if self._may_merge_often(num_workers) and not has_dilocos_step:
             return OuterValues(1.0, 0.0)  # see `IntervalRule`
         return super().outer_for(num_workers, num_rounds)
 

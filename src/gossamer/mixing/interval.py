@@ -11,13 +11,17 @@ from collections import deque
 from collections.abc import Callable
 from statistics import median_low
 
+from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.mixing.costs import FRAGMENT_S, NOT_COMPILED, MergeCosts, loop_s
 
 MERGES_PER_RUN = 1000
 """More merges would cost traffic, and hardly improve the model."""
 
+TARGET_STEPS = 12
+"""Longer intervals harm the model so much that smaller messages, or more CPU time, pay."""
+
 _STEPS_LEAST = 3  # for the pull, for the update, and one on the merged values
-_LOOP_SHARE = 0.05  # of the loop's time, that merges may take
+_LOOP_SHARE = 0.05  # of the loop's time, that merges may take at intervals up to the target
 _COSTS_KEPT = 4
 
 
@@ -37,10 +41,16 @@ def merge_cost_s(
     return seconds
 
 
-def merge_interval(inner_steps: int, num_rounds: int, cost_steps: float) -> int:
+def merge_interval(
+    inner_steps: int, num_rounds: int, cost_steps: float, release: Release = NEWEST
+) -> int:
     """Return the steps between two merges, at most a round's, if one costs `cost_steps`."""
     by_length = inner_steps * num_rounds // MERGES_PER_RUN
-    return min(inner_steps, max(_STEPS_LEAST, by_length, math.ceil(cost_steps / _LOOP_SHARE)))
+    by_cost = cost_steps / _LOOP_SHARE
+    if not is_before(release, "0.10.0"):
+        # Merges waste time as 1 / interval, and drift as the interval: a root has the least sum.
+        by_cost = min(by_cost, math.sqrt(by_cost * TARGET_STEPS))
+    return min(inner_steps, max(_STEPS_LEAST, by_length, math.ceil(by_cost)))
 
 
 class MergeCost:

@@ -15,14 +15,15 @@ from dataclasses import dataclass
 
 from gossamer.outer.rule import MOMENTUM_MAX, OuterValues, outer_rule, rate_for_momentum
 
-_FREQUENT_STEPS = 15  # up to which a merge is a plain average
-_RARE_STEPS = 30  # from which it has the whole momentum
+_RARE_STEPS = 30  # from which a merge has the whole momentum
+_DIVIDED_RARE_STEPS = 12  # likewise for a divided batch, whose noisy steps drift apart sooner
 _DIVIDED_MOMENTUM = 0.5  # the most for a divided batch, unless the run is long
 
 
-def rarity(steps: float) -> float:
-    """Return 0 for the steps of a frequent merge, 1 for those of a rare one, or a share between."""
-    return min(1.0, max(0.0, (steps - _FREQUENT_STEPS) / (_RARE_STEPS - _FREQUENT_STEPS)))
+def rarity(steps: float, rare_steps: float = _RARE_STEPS) -> float:
+    """Return 1 for a merge of `rare_steps` or more, 0 up to half as many, and a share between."""
+    frequent_steps = rare_steps / 2
+    return min(1.0, max(0.0, (steps - frequent_steps) / frequent_steps))
 
 
 @dataclass(frozen=True)
@@ -32,30 +33,41 @@ class IntervalRule:
     Args:
         momentum: that of rare merges.
         lowers_inner_rate: the inner steps get the momentum's lower rate, and not the outer step.
+        rare_steps: see `rarity`.
     """
 
     momentum: float
     lowers_inner_rate: bool = False
+    rare_steps: int = _RARE_STEPS
 
     @classmethod
     def of_run(
-        cls, num_workers: int, run_steps: int, *, share_of_long_run: float, is_divided: bool
+        cls,
+        num_workers: int,
+        run_steps: int,
+        *,
+        share_of_long_run: float,
+        is_divided: bool,
+        starts_early: bool = False,
     ) -> IntervalRule:
         """Return the rule for a run of this size.
 
         Args:
             share_of_long_run: the run's length over that from which it has DiLoCo's values.
             is_divided: the sites divide the batch, and scale their learning rates.
+            starts_early: a divided batch gets momentum at shorter intervals. That needs updates
+                which come soon after their answers.
         """
         _, momentum = outer_rule(num_workers, run_steps / _RARE_STEPS, _RARE_STEPS)
         if is_divided:
             most = _DIVIDED_MOMENTUM + share_of_long_run * (MOMENTUM_MAX - _DIVIDED_MOMENTUM)
             momentum = min(momentum, round(most, 2))
-        return cls(momentum, lowers_inner_rate=is_divided)
+        rare_steps = _DIVIDED_RARE_STEPS if is_divided and starts_early else _RARE_STEPS
+        return cls(momentum, lowers_inner_rate=is_divided, rare_steps=rare_steps)
 
     def outer_values(self, steps: float) -> OuterValues:
         """Return the values of Nesterov's step for a merge of so many steps."""
-        momentum = rarity(steps) * self.momentum
+        momentum = rarity(steps, self.rare_steps) * self.momentum
         rate = 1.0 if self.lowers_inner_rate else rate_for_momentum(momentum)
         return OuterValues(rate, momentum)
 

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from statistics import median_low
 from typing import NamedTuple
 
-from gossamer.codec.partial import RANK_MAX, SIZE_MAX, SLICES_MAX
+from gossamer.codec.partial import RANK_MAX, SLICES_MAX
 from gossamer.comm.coding import Encoding
 from gossamer.comm.syncers.merge_policy import OPEN_SHARE, open_values_max
-from gossamer.comm.syncers.message_size import budget_for, time_of_a_rank
+from gossamer.comm.syncers.message_size import budget_for, fitting_size, time_of_a_rank
 from gossamer.comm.syncers.precision import answer_widths, deserves_precision, is_worth_waiting
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
@@ -171,7 +171,7 @@ def _partial_size(question: Question, method: Method, transfer_s: float, step_s:
         dense_s=transfer_s,
         rank_s=time_of_a_rank(max(cpu_times(question, method, costs)), RANK_MAX),
     )
-    return size if size <= SIZE_MAX else 1.0
+    return fitting_size(size)
 
 
 def merge_cycle(

@@ -393,7 +393,8 @@ class DefaultLearner(Learner):
         period = self.rule.schedule.period
         if not self.rule.is_frequent:
             return period
-        return merge_interval(period, self.ctx.num_rounds, self._cost.seconds / self._step_s)
+        cost_steps = self._cost.seconds / self._step_s
+        return merge_interval(period, self.ctx.num_rounds, cost_steps, self.rule.release)
 
     def _report(self) -> None:
         ctx = self.ctx

@@ -1,8 +1,11 @@
 """The size of a merge's messages: on slow links they shrink, so that merges stay frequent.
 
-Sites that merge rarely drift apart. If dense payloads would need far longer than the target
-interval, a syncer asks for partial ones (`gossamer.codec.partial`) that fill the slowest link for
-that time. Their rank is at most what the slowest process can compute in it.
+Sites that merge rarely drift apart. So a syncer asks for the largest payloads that the slowest link
+carries in the target interval: dense ones if they fit, and else partial ones
+(`gossamer.codec.partial`). Their rank is at most what the slowest process can compute in that time.
+
+Rates are measured between two processes, while payloads are under way. Syncers that share a link
+thus each see their part of it, and need no agreement.
 
 A syncer's first merges are partial on any link, as a dense one could hold an unmeasured link for
 hundreds of steps.
@@ -21,17 +24,25 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import median_low
 from typing import Any, NamedTuple
 
-from gossamer.codec.partial import DENSE, RANK_MAX, PartialCodec, PartialFormat, format_for
+from gossamer.codec.partial import (
+    DENSE,
+    RANK_MAX,
+    SIZE_MAX,
+    PartialCodec,
+    PartialFormat,
+    format_for,
+)
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.merge_policy import MergePolicy, Postpone
 from gossamer.comm.syncers.messages import Capacity, Pull, read_all
 from gossamer.comm.syncers.partial_merge import tiles_in
+from gossamer.migrations.releases import Release, is_before
 from gossamer.mixing.fragments import Fragment
+from gossamer.mixing.interval import TARGET_STEPS
 from gossamer.utils.throughput import MEASURED_BYTES_LEAST
 
 _log = logging.getLogger(__name__)
 
-_TARGET_STEPS = 12  # smaller messages at shorter intervals give no better model
 _TARGET_S_LEAST = 2.0  # shorter intervals depend on latency more than on size
 _FIRST_SIZE = 1 / 16
 _BYTES_LEAST = 1.5 * MEASURED_BYTES_LEAST  # or a link's recovery would go unnoticed
@@ -54,7 +65,7 @@ class Budget(NamedTuple):
 
 
 def _target_s(wanted_steps: int, step_s: float) -> float:
-    return max(max(_TARGET_STEPS, wanted_steps) * step_s, _TARGET_S_LEAST)
+    return max(max(TARGET_STEPS, wanted_steps) * step_s, _TARGET_S_LEAST)
 
 
 def _size_of(part: Fragment, form: PartialFormat | None) -> float:
@@ -76,6 +87,11 @@ def budget_for(*, wanted_steps: int, step_s: float, dense_s: float, rank_s: floa
     target_s = max(_target_s(wanted_steps, step_s), computing_s)
     rank = round(_BUSY_SHARE * target_s / rank_s) - _FIXED_RANKS if rank_s else RANK_MAX
     return Budget(target_s / max(dense_s, target_s), min(rank, RANK_MAX))
+
+
+def fitting_size(size_max: float) -> float:
+    """Return the largest size up to a budget's that payloads have, as a share of a dense one."""
+    return 1.0 if size_max >= 1 else min(size_max, SIZE_MAX)
 
 
 def link_shortfall(pull: Pull, wanted_steps: int, step_s: float) -> float:
@@ -124,13 +140,17 @@ class MessageSizes:
     Args:
         numel: the values in this syncer's fragments.
         saved: the result of `saved`; empty for a syncer that starts.
+        release: the one with which the run began.
 
     Attributes:
         dense_next: the fragments whose next pull must be dense.
     """
 
-    def __init__(self, ctx: LetterContext, numel: int, saved: Mapping[str, Any]) -> None:
+    def __init__(
+        self, ctx: LetterContext, numel: int, saved: Mapping[str, Any], release: Release
+    ) -> None:
         self._ctx = ctx
+        self._release = release
         self._numel = numel
         self.dense_next = set[int]()
         self._measured = _Measured(**deepcopy(saved.get("sizes", {})))
@@ -199,7 +219,7 @@ class MessageSizes:
             form = form._replace(slice_index=index)
             measured.swept[key] = (index + 1) / form.num_slices
             # After a slow dense merge, learners would else hold back their answers for long.
-            pull = replace(pull, delay_max=min(pull.delay_max, _TARGET_STEPS // 4))
+            pull = replace(pull, delay_max=min(pull.delay_max, TARGET_STEPS // 4))
         measured.formats[key] = list(form or ())
         text = "pull of fragment %d, step %d: %s, as a dense merge takes %.1f s"
         _log.debug(text, part.index, pull.step, form or "dense", dense_s)
@@ -220,7 +240,12 @@ class MessageSizes:
         if not self._measured.has_merged:
             size = _FIRST_SIZE
         least = _BYTES_LEAST / self._ctx.rules.size_scale
-        return format_for(tiles_in(part), max(least, size * DENSE.num_bytes(part.numel)), rank)
+        dense_bytes = DENSE.num_bytes(part.numel)
+        if is_before(self._release, "0.10.0"):  # dense payloads may exceed the budget by half
+            num_bytes = size * dense_bytes
+        else:
+            num_bytes = int(fitting_size(size) * dense_bytes)
+        return format_for(tiles_in(part), max(least, num_bytes), rank)
 
     def note_merge(self, part: Fragment, learners: Sequence[int], seconds: float) -> None:
         """Note a merge of these learners' answers, whose arithmetic has taken `seconds` here."""

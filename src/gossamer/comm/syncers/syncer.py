@@ -177,7 +177,7 @@ class SyncerFragments:
         )
         self._sizes = None
         if may_be_partial(ctx, fragments):
-            self._sizes = MessageSizes(ctx, self._own_numel(), saved)
+            self._sizes = MessageSizes(ctx, self._own_numel(), saved, rule.release)
         self._restorer = Restorer(ctx, self._updates.weights, self._reports, self._put_restored)
         self._pulls = None  # under the paper's rule
         if rule.due_steps is None:
