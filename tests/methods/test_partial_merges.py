@@ -163,6 +163,30 @@ def test_only_weights_with_a_gradient_change(link: str, as_programs: bool) -> No
     assert total(result, "exact_updates") == 0
 
 
+class Regression(Slopes):
+    """A matrix whose loss is its squared distance from one of full rank, with noisy gradients."""
+
+    TARGET = torch.randn(128, 128, generator=torch.Generator().manual_seed(0))
+
+    def train_batch(self, worker: int, step: int) -> torch.Tensor:
+        return PureNoise.train_batch(self, worker, step)
+
+    def loss(self, model: Any, batch: torch.Tensor) -> torch.Tensor:
+        return (model.weight - self.TARGET - 0.1 * batch.view(128, 128)).square().sum()
+
+
+def test_a_converged_regression_gets_a_precise_last_merge(pulls: list[Pull]) -> None:
+    def error_with(release: str | None) -> float:
+        method = gm.DecoupledDiLoCo(**SETTINGS | {"fragments": 2, "began_with": release})
+        training = gm.Training(learning_rate=0.2, weight_decay=0)
+        result = run(method, "130Mbit/s", task=Regression(128 * 128), training=training)
+        assert total(result, "merged_tokens") == pytest.approx(2 * result.summary["samples"])
+        return float((result.averaged["weight"] - Regression.TARGET).square().mean())
+
+    assert error_with(None) < 0.75 * error_with("0.9.0")
+    assert sorted(pull.part for pull in pulls if pull.is_precise) == [0, 1]
+
+
 def test_the_outer_momentum_goes_by_the_steps_of_a_sweep(monkeypatch) -> None:
     steps: list[int] = []
     take_step = UpdateSender.take_partial_step
@@ -195,7 +219,7 @@ def test_a_link_that_slows_down_and_recovers_is_followed(pulls: list[Pull], monk
 
     first: list[int] = []
     monkeypatch.setattr(SimLetters, "send", slowly)
-    run(link="300Mbit/s", rounds=14, numerics="none")
+    run(link="350Mbit/s", rounds=14, numerics="none")
     for start, is_partial in (20, False), (200, True), (370, False):
         recent = [pull for pull in pulls if start <= pull.step < start + 40]
         assert len(recent) >= 8

@@ -52,6 +52,7 @@ from gossamer.comm.syncers.recovery import (
     after_update,
     is_short,
 )
+from gossamer.comm.syncers.relearning import Relearning
 from gossamer.comm.syncers.shards import Merging
 from gossamer.comm.syncers.update_log import Stamp
 from gossamer.comm.transfers import WeightTransfer, announced
@@ -103,10 +104,12 @@ class UpdateSender:
     Attributes:
         is_precise: the current merge uses more bits; see `gossamer.comm.syncers.precision`.
         is_last: it may be the fragment's last, so its rounding must not shorten it.
+        relearning: gets the slices of partial merges.
     """
 
     is_precise = False
     is_last = False
+    relearning: Relearning | None = None
 
     def __init__(
         self,
@@ -177,7 +180,13 @@ class UpdateSender:
             shares = [weight / sum(weights) for weight in weights]
             has_weights = not self.weights.is_pending(part)
             payload = partial_merge.merge_answers(
-                part, answers, shares, self._step, error, has_weights=has_weights
+                part,
+                answers,
+                shares,
+                self._step,
+                error,
+                has_weights=has_weights,
+                relearning=self.relearning,
             )
             result = checksum_of_runs(views_of(state.point, part.slices))
         self._keep_step(part, base, payload, result % CHECKSUMS)

@@ -77,6 +77,7 @@ class LearnerState(MethodState):
         highest_rate: the highest inner learning rate at a report; only with `tells_rates`.
         held_steps: by fragment, those of `steps` that partial answers have sent only as factors.
         dense_ms, partial: those of the newest `Pull` on measured links.
+        owed_precise: the fragments whose pull in `owed` asks for more bits.
     """
 
     update_base: ClassVar[str] = "anchor"
@@ -107,6 +108,7 @@ class LearnerState(MethodState):
     held_steps: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
     dense_ms: int = field(default=0, metadata=OPTIONAL)
     partial: list[int] = field(default_factory=list, metadata=OPTIONAL)
+    owed_precise: list[int] = field(default_factory=list, metadata=OPTIONAL)
 
     def __post_init__(self) -> None:
         # By fragment. An update is in the anchor before it is applied, and counts in `versions`.
@@ -142,6 +144,7 @@ class LearnerState(MethodState):
                     version=version,
                     delay_max=delay_max,
                     partial=tuple(form),
+                    is_precise=p in self.owed_precise,
                 )
             yield FragmentRecord(
                 p,
@@ -158,6 +161,7 @@ class LearnerState(MethodState):
     def store(self, records: list[FragmentRecord]) -> None:
         """Write each fragment's merge status to this state's fields, for the next checkpoint."""
         self.owed = {}
+        self.owed_precise = [each.index for each in records if each.pull and each.pull.is_precise]
         self.sent = {}
         self.carried = {}
         self.lacking = {}

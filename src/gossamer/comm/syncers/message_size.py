@@ -36,6 +36,8 @@ from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.merge_policy import MergePolicy, Postpone
 from gossamer.comm.syncers.messages import Capacity, Pull, read_all
 from gossamer.comm.syncers.partial_merge import tiles_in
+from gossamer.comm.syncers.precision import LARGE_SHARE, precise_size
+from gossamer.comm.syncers.relearning import Relearning
 from gossamer.migrations.releases import Release, is_before
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.interval import TARGET_STEPS
@@ -49,6 +51,8 @@ _BYTES_LEAST = 1.5 * MEASURED_BYTES_LEAST  # or a link's recovery would go unnot
 _BUSY_SHARE = 0.9  # of the interval, for which a process may compute
 _RANK_LEAST = 8  # for less, the interval grows
 _FIXED_RANKS = 16  # a partial merge's passes over memory take as long as this much more rank
+_SWEEP_MERGES = 2  # a sweep takes about as long as so many dense merges
+_SENSITIVE_SHARE = 0.5  # of `Relearning`
 _TIMES_KEPT = 5
 _FORGETTING = 0.98  # in each dense merge, so that processes which were slow are tried again
 _AWAY_SHARE = 2 / 3  # of a link: as much as updates take when they alternate with answers
@@ -124,6 +128,7 @@ class _Measured:
         formats: that of each fragment's newest pull, if it is partial.
         last_seen: the time of a dense merge on each learner's link, and the global step, when it
             last took part.
+        relearnt: the sums of `Relearning`.
     """
 
     has_merged: bool = False
@@ -132,6 +137,7 @@ class _Measured:
     swept: dict[str, float] = field(default_factory=dict)
     formats: dict[str, list[int]] = field(default_factory=dict)
     last_seen: dict[str, list[float]] = field(default_factory=dict)
+    relearnt: list[float] = field(default_factory=lambda: [0.0, 0.0])
 
 
 class MessageSizes:
@@ -144,6 +150,7 @@ class MessageSizes:
 
     Attributes:
         dense_next: the fragments whose next pull must be dense.
+        relearning: None in a run that began before 0.10.0.
     """
 
     def __init__(
@@ -154,6 +161,9 @@ class MessageSizes:
         self._numel = numel
         self.dense_next = set[int]()
         self._measured = _Measured(**deepcopy(saved.get("sizes", {})))
+        self.relearning: Relearning | None = None
+        if not is_before(release, "0.10.0"):
+            self.relearning = Relearning(self._measured.relearnt)
 
     def set_share(self, numel: int) -> None:
         """Note that this syncer's fragments now have so many values."""
@@ -209,6 +219,8 @@ class MessageSizes:
         form = None
         if not (policy.needs_dense(part.index) or part.index in self.dense_next):
             form = self._fitting(part, policy, max(dense_s, lagging_s))
+        if form is None and self._needs_precise_end(pull, part, policy, dense_s):
+            pull = replace(pull, is_precise=True)
         self.dense_next.discard(part.index)
         if lagging_s:  # no answer comes over that link, which would set the pace
             target_s = _target_s(policy.wanted_interval(), policy.fastest_step_s())
@@ -229,6 +241,17 @@ class MessageSizes:
             dense_ms=round(1000 * dense_s),
             partial=tuple(form or ()),
         )
+
+    def _needs_precise_end(
+        self, pull: Pull, part: Fragment, policy: MergePolicy, dense_s: float
+    ) -> bool:
+        """Return whether this is a last merge whose rounding would spoil the model."""
+        if self.relearning is None or self.relearning.share < _SENSITIVE_SHARE:
+            return False
+        run_s = pull.step * policy.fastest_step_s()
+        holds_much = _SWEEP_MERGES * dense_s > LARGE_SHARE * run_s
+        is_affordable = precise_size(self._ctx.encoding) * dense_s < run_s
+        return holds_much and is_affordable and policy.ends_run(part.index)
 
     def _fitting(self, part: Fragment, policy: MergePolicy, dense_s: float) -> PartialFormat | None:
         size, rank = budget_for(
@@ -255,6 +278,8 @@ class MessageSizes:
         if form is None:
             measured.rank_s = [_FORGETTING * each for each in measured.rank_s]
             return
+        if self.relearning is not None:
+            self.relearning.end_merge()
         own_s = time_of_a_rank(seconds * self._numel / part.numel, form.rank)
         others_s = [rank_ns / 1e9 for _, rank_ns in self._capacities(learners)]
         measured.rank_s = [*measured.rank_s[1:], max([own_s, *others_s])]

@@ -35,6 +35,7 @@ from gossamer.codec.tiles import Tile, TileKind, tiles_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.syncers.answers import memory_for_update, placement_of
 from gossamer.comm.syncers.outer_step import Coefficients, OuterStep
+from gossamer.comm.syncers.relearning import Relearning
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.mixing.fragments import Fragment
 from gossamer.sharding import (
@@ -289,6 +290,7 @@ def merge_answers(
     error: Tensor,
     *,
     has_weights: bool = True,
+    relearning: Relearning | None = None,
 ) -> Tensor:
     """Take the outer step with the mean of answers of one format, as that format rounds the step.
 
@@ -324,6 +326,8 @@ def merge_answers(
             tile_codec.masked(mask, base).add_products(bodies, list(compress(rates, alike)), step)
         mean = _dense_mean(tile_codec, given, shares)
         rule = no_momentum if tile_codec.tile.kind == TileKind.THIN else with_momentum
+        if relearning is not None and tile_codec.rank:
+            relearning.compare(index, errors[index][tile_codec.dense], mean)
         _add_dense_step(step, tile_codec.dense, mean, rule, momentum[index])
         if has_weights:
             update_masks[index] = tile_codec.mask_for(masks, base)

@@ -178,6 +178,7 @@ class SyncerFragments:
         self._sizes = None
         if may_be_partial(ctx, fragments):
             self._sizes = MessageSizes(ctx, self._own_numel(), saved, rule.release)
+            self._updates.relearning = self._sizes.relearning
         self._restorer = Restorer(ctx, self._updates.weights, self._reports, self._put_restored)
         self._pulls = None  # under the paper's rule
         if rule.due_steps is None:
@@ -355,6 +356,8 @@ class SyncerFragments:
             steps *= pulled.form.num_slices
             answers = [self._by_speed(answer, steps) for answer in answers]
         self._outer.occasion = pulled.occasion._replace(steps=steps)
+        if self._is_partial and self._updates.relearning is not None:
+            self._outer.occasion = self._updates.relearning.limited(self._outer.occasion)
         self._updates.is_last = kind != MergeKind.USUAL and self._sizes is not None
         has_shared_data = self._ctx.data_weights is None
         self._may_be_apart = steps > APART_STEPS and has_shared_data and kind == MergeKind.OVERDUE
