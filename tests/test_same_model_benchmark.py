@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -74,6 +76,13 @@ def test_a_page_has_the_table_of_the_presets_on_slow_links() -> None:
     table = output_of(str(FOLDER / "presets.py"), "--show").strip()
     assert "bert_w128" in table
     assert table in (ROOT / "docs" / "performance.md").read_text("utf-8")
+
+
+@pytest.mark.parametrize(("loss", "seconds"), [(0.8, 125), (0.4, 250), (1.6, 62.5), (0, math.inf)])
+def test_the_search_finds_the_time_to_a_loss(loss: float, seconds: float) -> None:
+    search = runpy.run_path(str(FOLDER / "time_to_loss.py"))["time_to_loss"]
+    found = search(lambda length: {"loss": 1 / length, "seconds": 100 * length}, loss)
+    assert found == pytest.approx(seconds, rel=0.03)
 
 
 def texts_in(picture: Path) -> list[str]:

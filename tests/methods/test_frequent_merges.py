@@ -77,7 +77,9 @@ def test_a_full_link_carries_answers_and_updates_at_the_same_time() -> None:
 
 
 def test_a_long_run_merges_less_often() -> None:
-    assert [merge_interval(30, rounds, 0.0) for rounds in (10, 500, 5000)] == [3, 15, 30]
+    assert [merge_interval(30, rounds, 0.0) for rounds in (10, 500, 5000)] == [3, 15, 24]
+    assert merge_interval(120, 5000, 0.0) == 24  # with the longer rounds of a divided batch
+    assert merge_interval(120, 5000, 0.0, "0.9.0") == 120
 
 
 @pytest.mark.parametrize("interval", [2, 10])

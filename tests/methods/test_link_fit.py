@@ -119,8 +119,8 @@ def test_momentum_lowers_the_outer_rate_if_the_inner_one_is_fixed(
 
 
 def test_a_slow_first_round_does_not_hide_slow_links() -> None:
-    compiling = Faults(slow=[SlowPhase(worker=0, start=0, duration=500, factor=500)])
-    result = run(preset(), faults=compiling, network=Network(bandwidth="500Mbit/s", deadline=1000))
+    compiling = Faults(slow=[SlowPhase(worker=0, start=0, duration=2000, factor=2000)])
+    result = run(preset(), faults=compiling, network=Network(bandwidth="500Mbit/s", deadline=4000))
     assert result.ledger.total(kind="mix") == result.ledger.total(kind="mix", round_index=0) > 0
     assert result.ledger.total(kind="final") == pytest.approx(FINAL_BYTES, rel=0.05)
 

@@ -21,6 +21,7 @@ from gossamer.training.step_factor import Scaling
 from harnesses.decoupled_runs import run
 
 DIVIDED = IntervalRule(0.5, lowers_inner_rate=True)
+EARLY = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=True, starts_early=True)
 PLAIN = OuterValues(1.0, 0.0)
 LARGE = gm.Timing(step_time=1.0, parameters=8 * 10**9, ranks=8)
 
@@ -42,6 +43,9 @@ def moves(rule: IntervalRule, occasions: list[Occasion]) -> list[float]:
         (DIVIDED, 15, 1, 0),
         (DIVIDED, 21, 1, 0.2),
         (DIVIDED, 180, 1, 0.5),
+        (EARLY, 6, 1, 0),
+        (EARLY, 9, 1, 0.25),
+        (EARLY, 13, 1, 0.5),
         (IntervalRule(0.8), 30, 0.7, 0.8),
     ],
 )
@@ -142,7 +146,7 @@ def test_a_slow_link_lowers_the_rate_of_a_divided_batch(
         rounds=4,
         training=gm.Training(global_batch=batch, learning_rate=0.01, schedule="constant"),
         network=gm.Network(bandwidth=link),
-        timing=gm.Timing(step_time=1.0, parameters=2 * 10**9, ranks=8),
+        timing=gm.Timing(step_time=2.0, parameters=2 * 10**9, ranks=8),
     )
     assert min(rates) == pytest.approx(0.01 * share)
 

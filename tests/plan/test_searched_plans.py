@@ -28,7 +28,7 @@ LLAMA_3 = {"vocab_size": 128256, "dim": 4096, "num_layers": 32, "num_heads": 32}
 LLAMA_3 |= {"num_kv_heads": 8, "ffn_dim": 14336}
 LORA = {"parameters": LLAMA_3, "lora": 16, "tokens": "50M", "network": "20Mbit/s"}
 LORA |= {"sites": [{"gpus": "RTX4090"}] * 2}
-LONG = {"tokens": "600B"}  # the preset no longer sends three levels
+LONG = {"tokens": "600B"}
 LARGE = {"parameters": "70B", "tokens": "1.4T", "sites": [{"gpus": "64xH100"}] * 4}
 
 
@@ -55,11 +55,11 @@ def test_no_hand_set_value_beats_the_search(changes: dict[str, Any], method: str
     ("expected", "sites", "changes"),
     [
         ("recommended", 3, {"tokens": "40B"}),
-        ("decoupled_diloco", 3, {}),  # in a longer run the preset merges rarely
+        ("recommended", 3, {}),
         ("recommended", 2, LORA),
         ("recommended", 2, LORA | {"network": "200kbit/s"}),  # the search has no fewer bits
-        ("GlobalM1", 8, LONG | {"network": "250Mbit/s", "spread_syncers": False}),
-        *scheduled(("gasloc", 4, LONG | {"network": ["10Gbit/s"] * 3 + ["15Mbit/s"]})),
+        ("GlobalM1", 16, LONG | {"network": "500Mbit/s", "spread_syncers": False}),
+        *scheduled(("gasloc", 4, LONG | {"network": ["10Gbit/s"] * 3 + ["5Mbit/s"]})),
     ],
 )
 def test_each_system_wins_somewhere(expected: str, sites: int, changes: dict[str, Any]) -> None:
@@ -81,7 +81,7 @@ def test_the_preset_has_the_rounds_of_a_program_that_accumulates(sites: int) -> 
     division = BatchDivision(None, sites, by_default=True)
     assert division.lower_accumulation(8, has_divided_epochs=True) == 8 // sites
     in_run = build_method("recommended", {}).with_batch_divisor(round(division.divisor))
-    steps = 48_000  # enough for outer momentum with whole batches, and too few with divided ones
+    steps = 24_000
     asked = question(sites=[{"gpus": "8xH100"}] * sites, tokens=steps * 2e6, network="100Gbit/s")
     found = estimate(asked, "recommended")
     assert found.inner_steps == in_run.inner_steps == 30 * sites

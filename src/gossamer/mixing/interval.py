@@ -21,6 +21,7 @@ TARGET_STEPS = 12
 """Longer intervals harm the model so much that smaller messages, or more CPU time, pay."""
 
 _STEPS_LEAST = 3  # for the pull, for the update, and one on the merged values
+_LONG_RUN_STEPS = 24  # that of Decoupled DiLoCo's published runs, of up to 1.3T tokens
 _LOOP_SHARE = 0.05  # of the loop's time, that merges may take at intervals up to the target
 _COSTS_KEPT = 4
 
@@ -48,6 +49,7 @@ def merge_interval(
     by_length = inner_steps * num_rounds // MERGES_PER_RUN
     by_cost = cost_steps / _LOOP_SHARE
     if not is_before(release, "0.10.0"):
+        by_length = min(by_length, _LONG_RUN_STEPS)
         # Merges waste time as 1 / interval, and drift as the interval: a root has the least sum.
         by_cost = min(by_cost, math.sqrt(by_cost * TARGET_STEPS))
     return min(inner_steps, max(_STEPS_LEAST, by_length, math.ceil(by_cost)))

@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from gossamer.outer.rule import MOMENTUM_MAX, OuterValues, outer_rule, rate_for_momentum
 
 _RARE_STEPS = 30  # from which a merge has the whole momentum
-_DIVIDED_RARE_STEPS = 12  # likewise for a divided batch, whose noisy steps drift apart sooner
+_EARLY_RARE_STEPS = 24  # likewise with `starts_early`: the interval of a long run
+_DIVIDED_RARE_STEPS = 12  # and then for a divided batch, whose noisy steps drift apart sooner
 _DIVIDED_MOMENTUM = 0.5  # the most for a divided batch, unless the run is long
 
 
@@ -55,14 +56,16 @@ class IntervalRule:
         Args:
             share_of_long_run: the run's length over that from which it has DiLoCo's values.
             is_divided: the sites divide the batch, and scale their learning rates.
-            starts_early: a divided batch gets momentum at shorter intervals. That needs updates
-                which come soon after their answers.
+            starts_early: momentum begins at shorter intervals. That needs updates which come
+                soon after their answers.
         """
         _, momentum = outer_rule(num_workers, run_steps / _RARE_STEPS, _RARE_STEPS)
         if is_divided:
             most = _DIVIDED_MOMENTUM + share_of_long_run * (MOMENTUM_MAX - _DIVIDED_MOMENTUM)
             momentum = min(momentum, round(most, 2))
-        rare_steps = _DIVIDED_RARE_STEPS if is_divided and starts_early else _RARE_STEPS
+        rare_steps = _RARE_STEPS
+        if starts_early:
+            rare_steps = _DIVIDED_RARE_STEPS if is_divided else _EARLY_RARE_STEPS
         return cls(momentum, lowers_inner_rate=is_divided, rare_steps=rare_steps)
 
     def outer_values(self, steps: float) -> OuterValues:

@@ -53,7 +53,7 @@ def merge_at(bytes_per_s: float, rounds: int, release: str = "0.10.0") -> Merge:
     return Merge(num_bytes, steps, num_slices * steps)
 
 
-@pytest.mark.parametrize(("rounds", "target"), [(10, 12), (700, 21), (5000, 30)])
+@pytest.mark.parametrize(("rounds", "target"), [(10, 12), (700, 21), (5000, 24)])
 def test_a_faster_link_carries_more_and_keeps_the_interval(rounds: int, target: int) -> None:
     merges = [merge_at(rate, rounds) for rate in np.geomspace(5e6, 2e10, 80)]
     assert max(merge.steps for merge in merges) < 1.01 * target
