@@ -11,7 +11,7 @@ DEMO_STAMP := .venv/.made-for-demo
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 FASHION := /usr/share/datasets/fashion-mnist
 KUBERNETES := $(CURDIR)/build/kubernetes
-SITE_CHECKS := site_files over_ssh lost_hosts slurm kubernetes torchtitan_sites
+SITE_CHECKS := site_files over_ssh lost_hosts shared_merging slurm kubernetes torchtitan_sites
 DEBIAN_FOR_SITES := slurm-wlm munge iproute2 nftables openssl openssh-server rsync tcsh
 
 .PHONY: help demo test quick sites check-sites lint docs format environment constraints data clean

@@ -61,12 +61,14 @@ def check_namespace(hosts: SshHosts) -> None:
     assert str(Path(_NAMESPACE).readlink()) not in hosts.run(sys.executable, "-c", shows).output()
 
 
-def launch(hosts: SshHosts, names: tuple[str, ...], *options: str, seed: int = 0) -> Command:
-    """Start a run through tunnels, with the folder `run`."""
+def launch(
+    hosts: SshHosts, names: tuple[str, ...], *options: str, seed: int = 0, way: str = "--tunnel"
+) -> Command:
+    """Start a run, by default through tunnels, with the folder `run`."""
     check_namespace(hosts)
     put(hosts.work, {"train.py": _TRAIN})
     addresses = ",".join(address_of(hosts, name) for name in names)
-    words = ["launch", f"--hosts={addresses}", "--tunnel", "--out=run", *ACTIVATE, *options]
+    words = ["launch", f"--hosts={addresses}", way, "--out=run", *ACTIVATE, *options]
     return hosts.gossamer(*words, "--", "python", "train.py", str(hosts.root), str(seed))
 
 

@@ -268,11 +268,21 @@ def test_new_hosts_need_only_the_bucket(names: str, others: str, hosts: FolderHo
         assert "--rate=8Mbit/s" in starts(hosts, "d", name)[0]
 
 
-def test_the_spread_syncer_of_a_lost_host_moves_to_the_coordinator(hosts: FolderHosts) -> None:
+def test_a_lost_hosts_syncer_restarts_nobody_and_goes_to_its_successor(hosts: FolderHosts) -> None:
+    launch(hosts, "a,b,c")
+    hosts.power_off("b")
+    assert resume("--hosts=a,c,d") == 0
+    hosts.wait_for("a/coordinator a/site-0 d/site-1 c/site-2")
+    assert len(starts(hosts, "c", "site-2")) == 1
+    assert read_site_file(hosts.run_on("d") / "site-1/site-1.json").syncers == (1,)
+
+
+def test_a_lost_spread_syncer_of_an_older_run_moves_to_the_coordinator(hosts: FolderHosts) -> None:
     def syncers(host: str, name: str) -> tuple[int, ...]:
         return read_site_file(hosts.run_on(host) / name / f"{name}.json").syncers
 
     launch(hosts, "a,b", "--spread-syncers")
+    HostsRecord.update(RUN, {"moves_fragments": False})
     assert (syncers("a", "coordinator"), syncers("b", "site-1")) == ((), (1,))
     hosts.hide("b")  # where the syncer runs on
     assert resume() == 0

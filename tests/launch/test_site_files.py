@@ -23,7 +23,12 @@ pytestmark = pytest.mark.usefixtures("folder")
 AGAIN = ("prepare", "--out", "run")
 NEW = (*AGAIN, "--coordinator", "127.0.0.1:1", "--workers", "2", "--rounds", "3")
 AT_SITES = "decoupled_diloco:syncers=2,syncers_divide=learners"
+APART = (*AGAIN, "--coordinator", "first.invalid:1", "--workers", "3")
 SITE = Path("run/site-1.json")
+
+
+def syncers_by_file() -> dict[str, tuple[int, ...]]:
+    return {path.stem: read_site_file(path).syncers for path in Path("run").glob("*.json")}
 
 
 def contents() -> dict[Path, bytes]:
@@ -169,7 +174,7 @@ def test_a_run_that_cannot_grow_says_what_to_do(gossamer: Any) -> None:
         (lambda text: "", "damaged"),
         (lambda text: text.replace("127.0.0.1:1", "127.0.0.1:2"), "damaged"),
         (lambda text: text.replace('"worker": 1', '"worker": NaN'), "damaged"),
-        (lambda text: text.replace('"version": 2', '"version": 3'), "another version"),
+        (lambda text: text.replace('"version": 3', '"version": 4'), "another version"),
         (lambda text: '{"hidden_size": 8}', "not a site file"),
         (lambda text: "[train]", "not a site file"),
     ],
@@ -246,14 +251,59 @@ def test_a_start_that_cannot_work_is_refused(gossamer: Any, line: str, fact: str
 
 def test_spread_syncers_are_at_the_planned_sites_and_share_their_rate(gossamer: Any) -> None:
     assert "gasloc" in gossamer(*NEW, "--spread-syncers", "--method=gasloc").error_line
-    assert "at most 2" in gossamer(*NEW, "--spread-syncers", "--set=method.syncers=3").error_line
+    too_many = "--method=decoupled_diloco:syncers=3,due_steps=2"
+    assert "at most 2" in gossamer(*NEW, "--spread-syncers", too_many).error_line
     gossamer(*NEW, "--spread-syncers")
     gossamer(*AGAIN, "--add-site")
-    found = {path.stem: read_site_file(path).syncers for path in Path("run").glob("*.json")}
-    assert found == {"coordinator": (), "site-0": (0,), "site-1": (1,), "site-4": ()}
+    assert syncers_by_file() == {"coordinator": (), "site-0": (0,), "site-1": (1,), "site-4": ()}
     assert "has a syncer" in gossamer("start", "run/site-4.json", "--only-syncer").error_line
 
     site = SitePrograms(SITE, read_site_file(SITE), SiteOptions(words=("true",), rate="80Mbit/s"))
     site.has_spread_syncer = True
     worker, syncer = site.by_name().values()
     assert "40Mbit/s" in worker.variables(None).values() and "--rate=40Mbit/s" in syncer.words
+
+
+def test_three_sites_share_the_merging_unasked_and_so_does_an_added_one(gossamer: Any) -> None:
+    gossamer(*APART, "--method=recommended")
+    planned = {"coordinator": (0,), "site-0": (), "site-1": (1,), "site-2": (2,)}
+    assert syncers_by_file() == planned
+    before = contents()
+    assert gossamer(*APART, "--method=recommended").code == 0
+    Path("run/coordinator.json").unlink()
+    gossamer(*APART)
+    assert contents() == before
+    gossamer(*AGAIN, "--add-site")
+    assert syncers_by_file() == planned | {"site-4": (3,)}
+    assert read_site_file(Path("run/site-4.json")).worker == 3 + 6
+    assert "site-4.json" in gossamer(*AGAIN, "--revoke=4").out
+    gossamer(*AGAIN, "--workers=7")
+    assert [syncers_by_file()[f"site-{site}"] for site in range(3, 7)] == [(3,), (4,), (5,), ()]
+    gossamer(*AGAIN, "--new-run", "--method=gasloc")
+    assert set(syncers_by_file().values()) == {()}
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        "--workers=2",
+        "--workers=3:4",
+        "--coordinator=localhost:1",
+        "--set=method.syncers=1",
+        "--set=method.due_steps=2",
+    ],
+)
+def test_other_runs_get_one_syncer_and_keep_it(gossamer: Any, option: str) -> None:
+    for words in ((*APART, option), APART):
+        assert gossamer(*words).code == 0
+        assert [path.name for path in Path("run/certs").glob("syncer-?.pem")] == ["syncer-0.pem"]
+
+
+def test_a_recipes_sites_get_the_default_syncers_as_its_coordinator_does(gossamer: Any) -> None:
+    recipe = Path("my.toml")
+    recipe.write_text('[method]\nname = "recommended"\n[train]\nrounds = 3\n')
+    assert gossamer(*APART, "my.toml").code == 0
+    for path in (SITE, Path("run/coordinator.json")):
+        site = SitePrograms(path, read_site_file(path), SiteOptions(recipe=recipe))
+        main, syncer = site.by_name().values()
+        assert "--set=method.syncers=6" in set(main.words) & set(syncer.words)

@@ -22,6 +22,7 @@ from gossamer.utils.checkpoint_folders import complete
 from harnesses.command_line import folder, gossamer
 from harnesses.machines import Machines
 from harnesses.polling import wait_for, wait_until
+from harnesses.tiers import scheduled
 
 __all__ = ["folder", "gossamer"]
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
@@ -283,12 +284,44 @@ with gm.join(model=model, optimizer=optimizer) as run:
 
 
 @pytest.mark.extended
-def test_a_spread_syncer_outlasts_its_worker_and_moves_to_another_machine(
+def test_sites_come_and_go_with_the_syncers_that_they_have_by_default(
     gossamer: Any, machines: Machines
+) -> None:
+    own_method = 'gm.join(method=gm.build_method("recommended", {}), '
+    Path("train.py").write_text(RISING.replace("gm.join(", own_method))
+    run = ("--workers=3", "--rounds=999", "--out=run")
+    gossamer("prepare", *run, "--coordinator=first.invalid:1")
+    gossamer("prepare", "--out=run", "--coordinator", machines.address, "--add-site")
+    sites = [f"run/site-{number}.json" for number in (0, 1, 2, 4)]
+    words = ("--out=out", "--rate=1Gbit/s", "--", sys.executable, "train.py")
+    machines.start(COORDINATOR)
+    for site in sites[:3]:
+        machines.start(site, *words)
+    machines.await_line(COORDINATOR, "its syncer included")
+    machines.start(sites[3], *words)
+    machines.await_line(COORDINATOR, "worker 9 takes part")
+    for number in (1, 4):
+        assert gossamer("drain", COORDINATOR, str(number)).code == 0
+    for site in sites[1::2]:
+        assert "not merged" not in machines.end(site, 130)
+    gossamer("stop", COORDINATOR)
+    for file in (*sites[::2], COORDINATOR):
+        machines.end(file, 130)
+
+    rounds = max(complete(Path("out/worker-000")))
+    assert gossamer("export", "out", "--out=model").code == 0
+    for tensor in load_file("model/model.safetensors").values():  # each step has added 1 or more
+        assert tensor.min() > 0.8 * 30 * rounds
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("release", scheduled("0.9.0"))
+def test_a_spread_syncer_with_a_fixed_share_outlasts_its_worker_and_moves_to_another_machine(
+    gossamer: Any, machines: Machines, release: str
 ) -> None:
     Path("train.py").write_text(RISING)
     # Merges that a busy machine made rarer than every 15 steps would get momentum.
-    method = "--method=recommended:merge_every=auto,inner_steps=15"
+    method = f"--method=recommended:merge_every=auto,inner_steps=15,began_with={release}"
     run = (method, "--workers=2", "--rounds=999", "--out=run")
     gossamer("prepare", *run, "--spread-syncers", "--coordinator", machines.address)
     other, words = "run/site-1.json", ("--", sys.executable, "train.py")

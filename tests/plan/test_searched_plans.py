@@ -228,14 +228,26 @@ def test_the_preset_replaces_a_recipes_outer_values_and_yields_to_written_ones()
     assert dict(variant(recipe, "recommended:outer_momentum=0.3").method)["outer_momentum"] == 0.3
 
 
-def test_syncers_are_spread_only_where_their_link_is_the_limit() -> None:
-    for rate, is_spread in ("250Mbit/s", True), ("10Gbit/s", False):
-        asked = question(sites=[{"gpus": "8xH100"}] * 8, network=rate)
-        best = best_for(["recommended"], asked)
-        assert best is not None
-        _, prepare, _, coordinator, *_ = start_together(asked, best).commands
-        assert ("--spread-syncers" in prepare) == ("--syncer-port" not in coordinator) == is_spread
-        assert "--method" not in prepare
+@pytest.mark.parametrize(
+    ("sites", "given", "is_spread", "option"),
+    [
+        (2, {}, False, ""),
+        (4, {}, True, ""),
+        (2, {"spread_syncers": True}, True, "--spread-syncers"),
+        (4, {"spread_syncers": False}, False, "method.syncers=1"),
+    ],
+)
+def test_a_plan_names_its_syncers_only_where_prepare_would_choose_others(
+    sites: int, given: dict[str, bool], is_spread: bool, option: str
+) -> None:
+    hosts = [{"gpus": "8xH100", "host": f"gpu{index}.invalid"} for index in range(sites)]
+    asked = question(sites=hosts, network="10Gbit/s", **given)
+    best = best_for(["recommended"], asked)
+    assert best is not None and best.syncer.is_spread == is_spread
+    _, prepare, *starts = start_together(asked, best).commands
+    assert [word for word in prepare.split() if "syncers" in word] == option.split()
+    assert sum("--syncer-port" in line for line in starts) == (sites if is_spread else 1)
+    assert "--method" not in prepare
 
 
 def test_pulls_that_just_miss_the_end_of_a_step_wait_for_the_next() -> None:

@@ -60,17 +60,6 @@ def lose(name: str, moment: str, who: str, hosts: SshHosts) -> None:
     launcher.output()
 
 
-def spread_syncers(hosts: SshHosts) -> None:
-    """A host is lost with its part of the syncer."""
-    launcher = launch(hosts, NAMES, DEADLINE, "--spread-syncers", "--rate=100Mbit/s")
-    train_until(hosts, launcher, EXAMPLES // 5)
-    (hosts.root / "slow").touch()  # a run that does most of its steps without a syncer is spoilt
-    remove(hosts, "gpu3")
-    launcher.wait_for("Ctrl-C stops it", times=2)
-    (hosts.root / "slow").unlink()
-    launcher.output()
-
-
 def returning(hosts: SshHosts) -> None:
     """Two launchers watch while the first host is cut off, trains on by itself, and returns."""
     first = launch(hosts, NAMES, DEADLINE)
@@ -147,7 +136,7 @@ def all_cases() -> dict[str, Callable[[SshHosts], None]]:
     cases = {f"undisturbed-{seed}": partial(undisturbed, seed) for seed in SEEDS}
     for words in product(NAMES, MOMENTS, ("watched", "unwatched")):
         cases["-".join(words)] = partial(lose, *words)
-    others = (returning, second_loss, offline_laptop, full_disk, only_bucket, spread_syncers)
+    others = (returning, second_loss, offline_laptop, full_disk, only_bucket)
     return cases | {case.__name__: case for case in others}
 
 

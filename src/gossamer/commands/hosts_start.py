@@ -86,7 +86,11 @@ class Start:
             )
         if state == "stopped":  # perhaps while no launcher was there
             kept.was_stopped = True
-        if state in ("killed", "failed") and _may_have_trained(census):
+        has_crashed = state in ("killed", "failed") and _may_have_trained(census)
+        # An added site's index lies beyond all syncers', so a plan up to it would be mostly vacant.
+        added = [index for index in (*kept.indices, *kept.away) if index >= kept.workers]
+        keeps_added_site = kept.moves_fragments and any(i in record.indices for i in added)
+        if has_crashed or keeps_added_site:
             growth.keep_plan(folder, record, kept)
         return self._restart(folder, census, record, state)
 
@@ -134,8 +138,11 @@ class Start:
             coordinator=address,
             bucket=record.bucket,
             spreads_syncers="spread_syncers" in self._given,
-            vacant_sites=record.vacant_sites,
+            vacant_sites=[site for site in record.vacant_sites if site < record.needed_syncers],
+            is_one_machine=len({host.name for host in record.hosts}) == 1,
         )
+        if prepared.is_new:
+            record.moves_fragments = prepared.moves_fragments
         record.remote = record.remote or f"{_project_of(record)}/{prepared.written[0].run}"
         record.deadline_s = prepared.deadline_s
         record.spread_syncers = prepared.spread_syncers

@@ -139,9 +139,9 @@ def methods(
     for label, (base, settings) in PRESETS.items():
         console.print(f"    {label}: {base} with {_written(settings)}", soft_wrap=True)
     console.print(
-        "\nGive no method, and `launch` and `prepare` take the preset `recommended`. If its "
-        "syncer needs too much memory or bandwidth, give `prepare` --spread-syncers, or choose "
-        "another method; `gossamer plan` compares them."
+        "\nGive no method, and `launch` and `prepare` take the preset `recommended`. From three "
+        "sites on, their machines share its merging. If that needs too much memory or bandwidth, "
+        "choose another method; `gossamer plan` compares them."
     )
 
 

@@ -136,7 +136,7 @@ _BUCKET = typer.Option(
 )
 _RATE = typer.Option("--rate", metavar="RATE", help="Upload bandwidth of each host: 100Mbit/s.")
 _SPREAD = typer.Option(
-    "--spread-syncers", help="Run a syncer on each host, for its part of the model."
+    "--spread-syncers", help="Run a syncer on each host; the default from three hosts on."
 )
 
 

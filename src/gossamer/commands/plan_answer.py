@@ -423,12 +423,9 @@ def _limit_of_merges(shown: RunEstimate, syncer: SyncerNeeds) -> str | None:
 
 
 def _spread_lines(question: Question, shown: RunEstimate, syncer: SyncerNeeds) -> list[str]:
-    """Return the price of spread syncers, or the memory that they would save."""
+    """Return the alternative to spread syncers, or the memory that they would save."""
     if syncer.is_spread:
-        return [
-            "While a site is away, its part of the model is not merged. For one syncer, plan with "
-            "--set spread_syncers=false."
-        ]
+        return ["For one syncer, plan with --set spread_syncers=false."]
     if syncer.memory > _LARGE_SYNCER_BYTES:
         asked = shown.applied_to(question).changed({"spread_syncers": True})
         other = estimate_or_reason((asked, shown.method))

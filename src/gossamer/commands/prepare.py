@@ -52,7 +52,7 @@ SpreadOption = Annotated[
     typer.Option(
         "--spread-syncers",
         help="Run a syncer at each site, for its part of the model, and none beside the "
-        "coordinator. That divides the syncer's traffic and memory; the run then needs every site.",
+        "coordinator. Without it, the default method spreads them from three site files on.",
     ),
 ]
 

@@ -76,7 +76,7 @@ OnlySyncerOption = Annotated[
     typer.Option(
         "--only-syncer",
         help="Start a site's syncer without its worker, on any machine, if that site has left a "
-        "run with spread syncers.",
+        "run whose spread syncers do not take over from each other.",
     ),
 ]
 NodeRankOption = Annotated[

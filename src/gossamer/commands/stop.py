@@ -84,6 +84,9 @@ def drain(
     async def request(client: Client) -> tuple[int, bool, int]:
         status = await client.status()
         index = _index_of(worker, status)
+        syncers = (await client.settings()).sharing_syncers
+        if status.num_workers < index < status.num_workers + syncers:
+            index += syncers - 1  # no worker's index, but the number of an added site's file
         is_here = any(row.worker == index and row.alive for row in status.workers)
         return index, is_here, await client.drain(index)
 

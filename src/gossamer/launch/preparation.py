@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossamer.cluster.changes import changes_between, check_changes
-from gossamer.cluster.net.addresses import check_dialable
+from gossamer.cluster.net.addresses import check_dialable, is_loopback, split_address
 from gossamer.cluster.net.certs import (
     COORDINATOR,
     RELAY_NAME,
@@ -45,7 +45,9 @@ from gossamer.recipe.loading import (
 )
 from gossamer.recipe.runtime_support import of_the_coordinator
 from gossamer.recipe.validation import prepare
+from gossamer.runtime.default_syncers import default_syncers, may_spread
 from gossamer.utils.checkpoint_folders import FolderLock
+from gossamer.utils.files import HOSTS_JSON
 from gossamer.utils.urls import without_secrets
 
 _REPLACED = {
@@ -73,6 +75,7 @@ class Preparation:
         needs_stop: a run that is under way takes the changes only after a stop.
         spread_syncers: their number, if the syncers are spread over the sites.
         coordinator_syncers: the indices of the syncers that run beside the coordinator.
+        moves_fragments: see `Method`; not true of a run that has begun before 0.10.0.
     """
 
     settings: PreparedSettings
@@ -82,6 +85,7 @@ class Preparation:
     deadline_s: float
     spread_syncers: int
     coordinator_syncers: list[int]
+    moves_fragments: bool
 
 
 def prepare_run(
@@ -97,6 +101,7 @@ def prepare_run(
     spreads_syncers: bool = False,
     is_for_new_run: bool = False,
     vacant_sites: Collection[int] = (),
+    is_one_machine: bool | None = None,
 ) -> Preparation:
     """Prepare a run, or change the one in `folder` and renew its certificates.
 
@@ -108,6 +113,7 @@ def prepare_run(
         spreads_syncers: see `_with_spread_syncers`.
         is_for_new_run: allow settings with which the run so far could not continue.
         vacant_sites: sites without a machine, whose spread syncers run beside the coordinator.
+        is_one_machine: None: if the coordinator has a loopback address.
 
     Raises `ConfigError`, before anything is written.
     """
@@ -115,6 +121,54 @@ def prepare_run(
     kept = None if former is None else former.settings
     if kept is None and (adds_site or revoked):
         raise ConfigError(f"{folder} has no {COORDINATOR_FILE}; give a prepared run as --out")
+    coordinator, bucket = _locations(former, coordinator, bucket)
+    settings = _changed(kept or PreparedSettings(), given, changes)
+    if spreads_syncers and not settings.default_syncers:
+        settings = _with_spread_syncers(settings)
+    if is_one_machine is None:
+        is_one_machine = is_loopback(split_address(coordinator)[0])
+    if kept is None and not is_one_machine and not settings.is_shared:
+        settings = _with_default_syncers(folder, settings)
+    elif settings.default_syncers and not may_spread(_as_given(settings).method):
+        settings = settings.model_copy(update={"default_syncers": 0})
+    settings = _with_further_site(settings) if adds_site else settings
+    recipe, configuration = _resolved(settings)
+    needs_stop = False
+    if kept is not None and kept != settings and not is_for_new_run:
+        needs_stop = _differs(folder, kept, recipe, configuration)
+    if settings.default_syncers:  # closed sites reach only the coordinator's machine
+        vacant_sites = [0]
+    places = _syncers_by_site(recipe, _most_workers(recipe, settings), vacant_sites)
+    _check_supported(recipe, settings, has_site_syncers=bool(places[0]))
+    layout = _layout(folder, places, settings, has_relay=has_relay)
+    holders = [name for word in revoked for name in _revoked_holders(folder, layout, word)]
+    common: dict[str, Any] = {"coordinator": coordinator, "restarts": recipe.cluster.restarts}
+    common |= {"changes": _changes_of_sites(settings), "bucket": bucket or None}
+    lock = _locked(folder)
+    try:
+        name = _issue(folder, places, layout, holders, recipe.method.num_syncers)
+        common["run"] = name if former is None else former.run
+        files = [_file_of(folder, content, common) for content in layout.values()]
+        written = [file for file in files if file.write(folder)]
+    finally:
+        lock.release()
+    spread = recipe.method.num_syncers if recipe.method.spreads_syncers else 0
+    return Preparation(
+        settings,
+        written,
+        is_new=former is None,
+        needs_stop=needs_stop,
+        deadline_s=configuration["deadline_s"],
+        spread_syncers=spread,
+        coordinator_syncers=places[None],
+        moves_fragments=recipe.method.moves_fragments,
+    )
+
+
+def _locations(
+    former: SiteFile | None, coordinator: str | None, bucket: str | None
+) -> tuple[str, str | None]:
+    """Return the coordinator's address and the bucket, as given or kept. Raises `ConfigError`."""
     coordinator = coordinator or (None if former is None else former.coordinator)
     if coordinator is None:
         raise ConfigError("--coordinator is missing; give the HOST:PORT that all sites can dial")
@@ -123,41 +177,25 @@ def prepare_run(
         check_bucket(bucket)
     elif bucket is None and former is not None:
         bucket = former.bucket
-    settings = _changed(kept or PreparedSettings(), given, changes)
-    settings = _with_spread_syncers(settings) if spreads_syncers else settings
-    settings = _with_further_site(settings) if adds_site else settings
-    recipe, configuration = _resolved(settings)
-    needs_stop = False
-    if kept is not None and kept != settings and not is_for_new_run:
-        needs_stop = _differs(folder, kept, recipe, configuration)
-    places = _syncers_by_site(recipe, _most_workers(recipe, settings), vacant_sites)
-    _check_supported(recipe, settings, has_site_syncers=bool(places[0]))
-    layout = _layout(folder, places, settings, has_relay=has_relay)
-    holders = [name for word in revoked for name in _revoked_holders(folder, layout, word)]
-    common: dict[str, Any] = {"coordinator": coordinator, "restarts": recipe.cluster.restarts}
-    common |= {"changes": _changes_of_sites(settings), "bucket": bucket or None}
+    return coordinator, bucket
+
+
+def _locked(folder: Path) -> FolderLock:
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        lock = FolderLock(folder)
+        return FolderLock(folder)
     except OSError as error:
         raise ConfigError(f"--out {folder}: cannot write there: {error.strerror}") from None
-    try:
-        name = _issue(folder, places, layout, holders)
-        common["run"] = name if former is None else former.run
-        files = [_file_of(folder, content, common) for content in layout.values()]
-        written = [file for file in files if file.write(folder)]
-    finally:
-        lock.release()
-    spread = recipe.method.num_syncers if recipe.method.spreads_syncers else 0
-    is_new = former is None
-    deadline_s = configuration["deadline_s"]
-    return Preparation(settings, written, is_new, needs_stop, deadline_s, spread, places[None])
 
 
 def check_syncers(file: SiteFile, path: Path, changes: Sequence[str]) -> None:
     """Raise `ConfigError` if an edited recipe needs other syncers than a coordinator's file has."""
     recipe = load_recipe(path, [*changes, "run.world=cluster"])
-    if _syncers_by_site(recipe, recipe.train.workers)[None] != list(file.syncers):
+    if file.settings and file.settings.default_syncers:
+        fits = may_spread(recipe.method)
+    else:
+        fits = _syncers_by_site(recipe, recipe.train.workers)[None] == list(file.syncers)
+    if not fits:
         raise ConfigError(
             f"{path}: {recipe.method.name} needs other syncers than were prepared; repeat "
             f"`gossamer prepare` with --new-run, and copy the files that it lists"
@@ -211,6 +249,7 @@ def _changed(
 
 def _resolved(settings: PreparedSettings) -> tuple[Recipe, dict[str, Any]]:
     """Return the run's recipe, and its configuration with outer values. Raises `ConfigError`."""
+    settings = settings.in_effect()
     if settings.recipe is not None:
         recipe = load_recipe(Path(settings.recipe), [*settings.changes, "run.world=cluster"])
         prepare(recipe)
@@ -265,6 +304,23 @@ def _with_spread_syncers(settings: PreparedSettings) -> PreparedSettings:
     return _changed(settings, {}, [f"method.syncers={count}", "method.syncers_at=sites"])
 
 
+def _as_given(settings: PreparedSettings) -> Recipe:
+    """Return the run's recipe without default syncers. Raises `ConfigError`."""
+    if settings.recipe is not None:
+        return load_recipe(Path(settings.recipe), [*settings.changes, "run.world=cluster"])
+    return _resolved(settings.model_copy(update={"default_syncers": 0}))[0]
+
+
+def _with_default_syncers(folder: Path, settings: PreparedSettings) -> PreparedSettings:
+    recipe = _as_given(settings)
+    count = default_syncers(recipe.method, recipe.train.workers)
+    is_written_again = any(folder.glob("site-*.json"))  # only the coordinator's file was removed
+    if is_written_again and may_spread(recipe.method):
+        issued = len(list(folder.glob("certs/syncer-*-key.pem")))
+        count = issued if issued > 1 else 0
+    return settings.model_copy(update={"default_syncers": count})
+
+
 def _with_further_site(settings: PreparedSettings) -> PreparedSettings:
     recipe, _ = _resolved(settings)
     method, workers = recipe.method, recipe.train.workers
@@ -314,8 +370,8 @@ def _syncers_by_site(recipe: Recipe, most: int, vacant: Collection[int] = ()) ->
             places[first_site.get(index)].append(index)
         elif index in vacant:
             places[None].append(index)
-        else:
-            places[index].append(index)
+        elif index < len(sites):  # the others are spare
+            places[sites[index]].append(index)
     return places
 
 
@@ -323,7 +379,8 @@ def _changes_of_sites(settings: PreparedSettings) -> tuple[str, ...] | None:
     if settings.recipe is None:
         return None
     check_names_no_code(settings.changes)
-    return tuple(change for change in settings.changes if not of_the_coordinator([change]))
+    changes = settings.in_effect().changes
+    return tuple(change for change in changes if not of_the_coordinator([change]))
 
 
 def check_bucket(url: str) -> None:
@@ -351,9 +408,13 @@ def _layout(
         own = {"worker": 0, "syncers": (), "places": sites}
         files["site"] = _Content([SITES_NAME, RELAY_NAME, *names], own)
     else:
-        for site, syncers in sites.items():
-            own = {"worker": site, "syncers": syncers}
-            files[str(site)] = _Content(holders_at(site, syncers), own)
+        # An added site's index comes after all syncers'. Scripts name its file as with one syncer.
+        is_renumbered = settings.default_syncers and not (folder / HOSTS_JSON).exists()
+        for position, (site, syncers) in enumerate(sites.items()):
+            is_added = site != position
+            number = position + 1 if is_added and is_renumbered else None
+            own = {"worker": site, "number": number, "syncers": syncers}
+            files[str(number or site)] = _Content(holders_at(site, syncers), own)
     if has_relay or (folder / f"{RELAY_NAME}.json").exists():
         own = {"worker": None, "syncers": (), "is_relay": True}
         files[RELAY_NAME] = _Content([RELAY_NAME], own)
@@ -373,14 +434,18 @@ def _revoked_holders(folder: Path, files: Mapping[str, _Content], given: int | s
 
 
 def _issue(
-    folder: Path, places: _Places, files: Mapping[str, _Content], revoked: Sequence[str]
+    folder: Path,
+    places: _Places,
+    files: Mapping[str, _Content],
+    revoked: Sequence[str],
+    num_syncers: int,
 ) -> str:
     """Issue, renew and revoke certificates, and return a name for the run."""
     certs = folder / "certs"
     issue(
         certs,
         1 + max(site or 0 for site in places),
-        num_syncers=sum(map(len, places.values())),
+        num_syncers=num_syncers,
         extend=any(certs.glob("*.pem")),
         relay=any(RELAY_NAME in content.holders for content in files.values()),
         sites="site" in files,

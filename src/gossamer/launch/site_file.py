@@ -35,7 +35,7 @@ COORDINATOR_FILE = "coordinator.json"
 SHARED_FILE = "site.json"
 STORE_FILE = "coordinator.sqlite"
 _FORMAT = "gossamer site file"
-_VERSIONS = (1, 2)  # 2 adds fields that have defaults
+_VERSIONS = (1, 2, 3)  # 2 and 3 add fields that have defaults
 _BYTES_MAX = 2**24
 
 _FileName = Annotated[str, Field(pattern=r"^\w[\w.-]*$")]
@@ -49,6 +49,7 @@ class PreparedSettings(BaseModel):
         method, workers, rounds: the settings of a run of programs.
         newcomers: sites that were added beyond the planned workers.
         is_shared: one file serves all sites, up to `cluster.max_workers`.
+        default_syncers: see `runtime.default_syncers`; `method` and `changes` do not name them.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -60,6 +61,20 @@ class PreparedSettings(BaseModel):
     changes: tuple[str, ...] = ()
     newcomers: int = 0
     is_shared: bool = False
+    default_syncers: int = 0
+
+    def in_effect(self) -> PreparedSettings:
+        """Return the settings as processes get them, with the default syncers written out."""
+        if not self.default_syncers:
+            return self
+        values = [f"syncers={self.default_syncers}", "syncers_at=sites"]
+        update: dict[str, Any] = {"default_syncers": 0}
+        if self.method is None:
+            update["changes"] = (*self.changes, *(f"method.{value}" for value in values))
+        else:
+            separator = "," if "=" in self.method else ":"
+            update["method"] = self.method + separator + ",".join(values)
+        return self.model_copy(update=update)
 
 
 class SiteFile(BaseModel):
@@ -69,6 +84,7 @@ class SiteFile(BaseModel):
         run: the prepared run's name, which no other has.
         coordinator: its address, HOST:PORT.
         worker: the site's index; None in the coordinator's and the relay's file, 0 in a shared one.
+        number: that in the file's name, if it is not `worker`.
         syncers: the indices of those that run here.
         changes: KEY=VALUE to apply to the site's recipe; None: the sites run programs.
         restarts: how often in a row a process that dies is restarted.
@@ -82,6 +98,7 @@ class SiteFile(BaseModel):
     run: _FileName
     coordinator: str
     worker: int | None = Field(ge=0)
+    number: int | None = Field(default=None, ge=1)
     syncers: tuple[int, ...]
     changes: tuple[str, ...] | None
     restarts: int
@@ -96,7 +113,7 @@ class SiteFile(BaseModel):
         """Return the name of the file without its suffix, and of its folder in `--out`."""
         if self.worker is None:
             return RELAY_NAME if self.is_relay else COORDINATOR
-        return "site" if self.places else f"site-{self.worker}"
+        return "site" if self.places else f"site-{self.number or self.worker}"
 
     def at(self, place: int) -> SiteFile:
         """Return the numbered file of one of a shared file's places."""

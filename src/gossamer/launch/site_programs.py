@@ -77,7 +77,7 @@ class SitePrograms:
         root_bucket: the URL of the first run, below which the later ones are.
         folder: the run's, which several sites may share.
         own_folder: the subfolder for this node's logs and certificates.
-        has_spread_syncer: a syncer that all sites need runs beside this worker.
+        has_spread_syncer: a syncer runs beside this worker, and no other could take over from it.
     """
 
     has_spread_syncer = False
@@ -130,7 +130,7 @@ class SitePrograms:
 
     @property
     def _rate(self) -> float | str | None:
-        """The limit of each process: a spread syncer sends about as much as its site's worker."""
+        """The limit of each process: half for a fixed share; else see `locality.link_share`."""
         given = self.options.rate
         if given is None or not self.has_spread_syncer:
             return given
@@ -183,7 +183,7 @@ class SitePrograms:
     def _command(self, name: str, options: Mapping[str, object]) -> SiteProgram:
         """Return `gossamer coordinator`, `worker` or `syncer` with the run's settings."""
         role = name.partition(" ")[0]
-        settings = self.file.settings
+        settings = self.file.settings and self.file.settings.in_effect()
         words = [sys.executable, "-m", "gossamer", role]
         changes = self.file.changes or ()
         if self.file.worker is None and settings is not None:

@@ -8,8 +8,8 @@ with the settings of the next coordinator.
 A worker that has not joined hears nothing, so the session watches the run for it: the coordinator,
 or without an answer the run's files (`finished_run`). At a stop or the run's end the site ends too.
 
-A spread syncer outlasts its site's worker, as the others need it. With `--only-syncer` it is the
-main process.
+A spread syncer outlasts its site's worker while the run stops or ends, and all along if no other
+could take over from it. With `--only-syncer` it is the main process.
 """
 
 from __future__ import annotations
@@ -215,6 +215,7 @@ class SiteSession:
         self._loads = asyncio.Event()  # the worker has died or was started, and has yet to join
         self._before: Status | None = None  # the status at that start
         self._recipe: ProgramFingerprint | None = None  # a program records its own as it joins
+        self._shares_merging = False  # it has a syncer, whose fragments others can take over
         self._is_by_user = False  # the interruption: Ctrl-C, and not a scheduler's SIGTERM
         self._is_interrupted = self._is_ending = self._syncer_has_ended = False
 
@@ -284,7 +285,7 @@ class SiteSession:
                     "this site's worker has finished; its syncer ends with the run",
                     severity="info",
                 )
-            timeout_s = math.inf if is_needed else LINGER_S
+            timeout_s = math.inf if is_needed else await self._linger_s()
             await self._until(lambda: self._is_interrupted or not supervisor.alive, timeout_s)
         syncers = set(supervisor.workers) - {MAIN}
         if isinstance(self._failure, CoordinatorReplaced):
@@ -293,6 +294,16 @@ class SiteSession:
         # A worker needs its syncer until it has saved, and syncers take leave of the coordinator.
         for group in (syncers, {MAIN}) if self._is_coordinator else ({MAIN}, syncers):
             await self._end(group)
+
+    async def _linger_s(self) -> float:
+        """Return how long syncers get to end by themselves, after the main process was stopped."""
+        if not self._shares_merging or self._is_interrupted or self._missed_end:
+            return LINGER_S
+        with suppress(RunFailed, LaterRun):
+            status = await self._status_if_there()
+            if status and status.prepared and status.prepared.stop:
+                return math.inf  # other sites may be in their last round
+        return LINGER_S
 
     async def _keep_syncer(self) -> None:
         """Supervise a spread syncer until the run ends; warn if this command has to end sooner."""
@@ -359,8 +370,10 @@ class SiteSession:
             prepared = status.prepared
             if len(self._names) > 1 and not self._has_begun.is_set():
                 async with self._client() as client:
-                    method = (await client.settings()).method or {}
-                site.has_spread_syncer = method.get("syncers_at") == "sites"
+                    run = await client.settings()
+                self._shares_merging = run.sharing_syncers > 0
+                is_spread = (run.method or {}).get("syncers_at") == "sites"
+                site.has_spread_syncer = is_spread and not self._shares_merging
             is_worker = number == MAIN and not site.options.only_syncer
             if is_worker and prepared is not None and not prepared.stop:
                 self._before = status

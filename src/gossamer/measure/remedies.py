@@ -88,7 +88,7 @@ _REMEDIES: dict[Kind, tuple[_Remedy, ...]] = {
     ),
     "busy_syncer": (
         _Remedy("give it up to {cores} free cores"),
-        _Remedy("divide the model among more syncers (a new run with --spread-syncers)"),
+        _Remedy("share the merging among more sites (with two: a new run with --spread-syncers)"),
     ),
     "busy_worker": (
         _Remedy("leave a core free for each of its ranks, as with fewer workers in its loaders"),

@@ -1104,6 +1104,7 @@ class RunSettings(Message):
     rejoin_moments: Literal["donor", "reset", "keep"]
     state_on: StateOn = "auto"
     began_with: Release = NEWEST  # as far as the coordinator's store shows
+    sharing_syncers: Counter = 0  # their number, if fragments move between them
     num_values: Counter = 0  # as in the newest `Declaration` of a start; 0: there was none
 
 

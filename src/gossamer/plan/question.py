@@ -187,7 +187,7 @@ class Question(Settings):
     spread_syncers: bool = Field(
         False,
         description="whether decoupled_diloco has a syncer at each site, for a part of the model; "
-        "if unset: only if that is clearly faster",
+        "if unset: with three or more open sites, unless the other choice is clearly faster",
     )
     syncer_cores: int = Field(
         THREADS_MAX,

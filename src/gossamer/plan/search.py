@@ -20,6 +20,7 @@ from gossamer.plan.estimate import (
 )
 from gossamer.plan.evidence import INNER_STEPS_MAX
 from gossamer.plan.question import Question
+from gossamer.runtime.default_syncers import SITES_MIN
 from gossamer.runtime.remedies import EACH_STEP
 from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype
 
@@ -66,8 +67,11 @@ def _with_best_syncers(question: Question, method: str, limit_s: float) -> RunEs
     if is_open and evidence_name(method) == evidence_name(RECOMMENDED):
         with suppress(ConfigError):  # the model has too few tensors
             spread = _searched(question.changed({"spread_syncers": True}), method, limit_s)
-            is_faster = _SPREAD_GAIN * spread.equal_loss_time_s < found.equal_loss_time_s
-            if spread.is_accepted(question) and (is_faster or not found.is_accepted(question)):
+            # The plan departs from what `prepare` does by itself only for a clear gain.
+            is_default = question.num_sites >= SITES_MIN and not question.closed_sites()
+            margin = 1 / _SPREAD_GAIN if is_default else _SPREAD_GAIN
+            is_better = margin * spread.equal_loss_time_s < found.equal_loss_time_s
+            if spread.is_accepted(question) and (is_better or not found.is_accepted(question)):
                 return spread
     return found
 

@@ -15,6 +15,7 @@ from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method
 from gossamer.plan.estimate import RunEstimate, as_run, planned_method, planned_settings, settled
 from gossamer.plan.question import PlannedSite, Question
+from gossamer.runtime.default_syncers import default_syncers
 from gossamer.training.step_plan import StepPlan
 from gossamer.utils.limits import BATCH_SIZE_MAX
 from gossamer.utils.shell import gossamer_command, installed_program, printable
@@ -44,7 +45,7 @@ class Start:
 def start_alone(question: Question, site: PlannedSite) -> Start:
     """Return the start of the plan's tokens at one site, as a run with one worker."""
     settings = {"inner_steps": question.inner_steps}
-    hub = _Hub(site.host or _LOOPBACK, str(site), is_local=not site.host)
+    hub = _Hub(site.host or _LOOPBACK, str(site), is_local=not site.host, site=0)
     plan = StepPlan(steps=question.step_plan().steps)
     return _start(question, [(site, 1.0)], hub, ("local_sgd", settings), plan)
 
@@ -86,6 +87,7 @@ class _Hub:
     host: str
     place: str
     is_local: bool
+    site: int | None  # whose machine it is
 
     def host_of(self, site: PlannedSite) -> str:
         return site.host or _default_host(is_local=self.is_local)
@@ -117,7 +119,7 @@ def _hub(question: Question, num_syncers: int) -> _Hub:
         place = str(question.sites[index])
     if network.relayed_pairs():
         place += ", which also relays"
-    return _Hub(host or _default_host(is_local=is_local), place, is_local)
+    return _Hub(host or _default_host(is_local=is_local), place, is_local, index)
 
 
 def _default_host(*, is_local: bool) -> str:
@@ -136,8 +138,14 @@ def _start(
     method = as_run(build_method(name, settings), plan)
     address = join_address(hub.host, question.port)
     run = [*_method_option(name, settings), "--workers", str(len(sites))]
-    if method.spreads_syncers:
+    unasked = build_method(name, _without_syncers(settings))
+    is_spread_unasked = default_syncers(unasked, len(sites)) > 0 and not hub.is_local
+    # Without the flag, the coordinator's machine runs the first site's syncer.
+    has_flag = method.spreads_syncers and not (is_spread_unasked and hub.site == 0)
+    if has_flag:
         run.append("--spread-syncers")
+    elif is_spread_unasked and not method.spreads_syncers:
+        run += ["--set", "method.syncers=1"]
     if plan.batch_divisor > 1:  # "auto" would divide only an accumulation, and only for epochs
         run += ["--set", "train.global_batch=keep"]
     if question.checkpoint_every is not None:
@@ -148,7 +156,7 @@ def _start(
         sizes = [max(1, round(size / unit)) for size in tokens]
         run += ["--set", f"train.batch_sizes={json.dumps(sizes, separators=(',', ':'))}"]
     prepare = hub.line("gossamer", "prepare", *run, "--coordinator", address, "--out", _FOLDER)
-    has_open_syncer = method.num_syncers and question.syncer_inbound and not method.spreads_syncers
+    has_open_syncer = method.num_syncers and question.syncer_inbound and not has_flag
     first_site_port = question.port + 1
     first_syncer_port = first_site_port + len(sites)
     syncer = ["--syncer-port", str(first_syncer_port)] if has_open_syncer else []
@@ -163,16 +171,20 @@ def _start(
         listen = []
         if is_open and not hub.is_local:
             listen += ["--listen", join_address(site.host or "0.0.0.0", first_site_port + index)]
-            if method.spreads_syncers:  # sites may share a host
+            if method.spreads_syncers and (has_flag or index > 0):  # sites may share a host
                 listen += ["--syncer-port", str(first_syncer_port + 2 * index)]
         commands += _site_lines(hub, site, index, tokens[index], listen)
     assert plan.steps is not None
     return Start(math.ceil(plan.steps / method.inner_steps), _call(method, plan), tuple(commands))
 
 
+def _without_syncers(settings: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in settings.items() if not key.startswith("syncers")}
+
+
 def _method_option(name: str, settings: dict[str, Any]) -> list[str]:
     """Return `--method` with the settings but those of syncers; nothing for the plain default."""
-    written = ",".join(f"{k}={v}" for k, v in settings.items() if not k.startswith("syncers"))
+    written = ",".join(f"{k}={v}" for k, v in _without_syncers(settings).items())
     if written:
         return ["--method", f"{name}:{written}"]
     if name == RECOMMENDED:

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.coordinator.reservations import free_port
+from gossamer.cluster.coordinator.run_settings import with_syncers_of
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.program_hooks import ProgramHooks
@@ -849,7 +850,7 @@ class SiteRun(Run):
         with self._reservation.holder:
             free_port(self._reservation.holder, options.listen)
             work = UserJob(
-                method=self.sites.method,
+                method=with_syncers_of(self._reservation.settings(), self.sites.method),
                 training=options.training(self._reservation.settings()),
                 settings=options.shared_settings(self._reservation.settings()),
                 checkpoint_every=options.checkpoint_every,

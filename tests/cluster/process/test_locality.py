@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from gossamer.cluster.process.locality import is_unlimited
+from gossamer.cluster.process.locality import is_unlimited, link_share
 from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import NOTHING
 from gossamer.comm.tags import Tag
@@ -38,3 +38,18 @@ def test_a_limit_applies_to_real_and_imitated_links_only(
         for kind in ("weights", "fragment")
         if is_unlimited(view, 0, Outgoing(dst, Tag(kind, 0), NOTHING), is_played=is_played)
     }
+
+
+@pytest.mark.parametrize(
+    ("owners", "of_worker", "of_syncer"),
+    [((3, 4, 5), 1 / 2, 1 / 2), ((3, 3, 4), 1 / 5, 4 / 5), ((4, 5), 1, 1), ((3,), 1, 1)],
+)
+def test_a_worker_and_its_syncer_divide_a_limit_by_the_fragments_that_they_send(
+    owners: tuple[int, ...], of_worker: float, of_syncer: float
+) -> None:
+    peers = tuple(
+        Peer(worker=i, role=role, address="", incarnation=1, phase="running", network="abcabc"[i])
+        for i, role in enumerate(3 * ["worker"] + 3 * ["syncer"])
+    )
+    view = View.model_construct(peers=peers, owners=owners)
+    assert (link_share(view, 0), link_share(view, 3)) == (of_worker, of_syncer)

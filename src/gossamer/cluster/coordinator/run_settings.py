@@ -15,6 +15,7 @@ from gossamer.membership.protocol import RunSettings
 from gossamer.methods import FORMER_METHODS, METHODS
 from gossamer.methods.base import Method
 from gossamer.migrations.releases import NEWEST, Release
+from gossamer.runtime.default_syncers import may_spread, with_spread_syncers
 
 _BUILT_IN = METHODS | FORMER_METHODS
 
@@ -32,6 +33,7 @@ def settings_to_share(
     values = stored if given is None else given.model_dump(mode="json")
     # A user's class may have the name of a built-in one.
     is_built_in = given is None or type(given) is _BUILT_IN.get(name)
+    moves_fragments = settings.method is not None and settings.method.moves_fragments
     return RunSettings(
         has_recipe=configuration.get("task") != USER_TASK,
         method_name=name,
@@ -52,6 +54,7 @@ def settings_to_share(
         rejoin_moments=configuration.get("rejoin_moments", "donor"),
         state_on=settings.state_on,
         began_with=began_with,
+        sharing_syncers=settings.syncers if moves_fragments else 0,
     )
 
 
@@ -64,6 +67,13 @@ async def fetch_settings(
         return await client.settings()
     finally:
         await client.close()
+
+
+def with_syncers_of(settings: RunSettings, method: Method) -> Method:
+    """Return a program's own method with the run's syncers, which its user may never have set."""
+    if settings.sharing_syncers and may_spread(method):
+        return with_spread_syncers(method, settings.sharing_syncers)
+    return method
 
 
 def method_of(settings: RunSettings, *, option: str) -> Method:

@@ -35,7 +35,7 @@ from gossamer.cluster.outcome import (
 )
 from gossamer.cluster.process.continuing import method_in, task_in, with_defaults_of
 from gossamer.cluster.process.folder import ProcessFolder
-from gossamer.cluster.process.locality import is_unlimited
+from gossamer.cluster.process.locality import is_unlimited, link_share
 from gossamer.cluster.process.logged import LoggedValues
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
@@ -614,6 +614,9 @@ class Process(Participant):
     def apply(self, view: View) -> None:
         self._transport.revoke(dict(view.editions))  # before any connection to a peer in it
         super().apply(view)
+        if self._link.rate is not None and view.owners and not self._link.is_played:
+            share = link_share(self._newest_view(), self.peer_id)
+            self._transport.limit_rate(share * self._link.rate)
         self._folder.follow(self._newest_view())
 
     def _settle_job(self, offer: Offer) -> None:

@@ -1,4 +1,4 @@
-"""The peers on a process's own machine, and the messages to them that pass no bandwidth limit.
+"""The peers on a process's own machine, which share its bandwidth limit and pass it freely.
 
 A limit describes a machine's link to other machines. But in a run on a single machine, or with
 `run.play`, it imitates a link between each two processes. Then only a syncer's copy of a learner's
@@ -23,3 +23,18 @@ def is_unlimited(view: View, sender: int, message: Outgoing, *, is_played: bool)
     if has_other_machines and not is_played:
         return True
     return message.tag.kind in _COPIES and message.dst in view.running_syncers()
+
+
+def link_share(view: View, peer_id: int) -> float:
+    """Return a process's part of its machine's limit, by the bytes that it sends in a merge.
+
+    It is 1 where fragments do not move, and for a process that sends no merge over the link.
+    """
+    local = view.on_machine_of(peer_id)
+    workers = view.running_workers()
+    remote_workers = sum(worker not in local for worker in workers)
+    remote_fragments = sum(owner not in local for owner in view.owners)
+    sent = {peer: view.owners.count(peer) * remote_workers for peer in local}
+    sent |= {worker: remote_fragments for worker in workers if worker in local}
+    own = sent.get(peer_id)
+    return own / sum(sent.values()) if own else 1.0

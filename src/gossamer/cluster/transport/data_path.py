@@ -117,6 +117,11 @@ class DataPath:
             self._number = data_port
             self.ends.reserve_port(host, data_port)
 
+    def limit_rate(self, rate: float) -> None:
+        """Change the limit of the link, in bytes per second each way."""
+        self.ends.up.rate = rate
+        self.ends.down.rate = rate
+
     async def close(self) -> None:
         """End all connections and threads."""
         if self.ends.is_open:

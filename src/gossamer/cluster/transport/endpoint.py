@@ -394,6 +394,10 @@ class GrpcTransport(Transport, Mail):
         sent = sum(route.sent.total_bytes for route in routes)
         return received, sent
 
+    def limit_rate(self, rate: float) -> None:
+        """Change the `rate` of a transport that has one."""
+        self._data_path.limit_rate(rate)
+
     def link_rate(self, worker: int) -> float | None:
         """See `LetterContext.link_rate`."""
         return self._peer(worker).achieved.recent_rate

@@ -333,6 +333,13 @@ class SitePath(DataPath):
                 self._note_taken(self._arrivals[token], rank, part, at)
         self._share_rate()
 
+    def limit_rate(self, rate: float) -> None:
+        if rate != self._rate:
+            self._rate = rate
+            super().limit_rate(rate)
+            self._sharers = [0, 0]  # so that ranks with work get their new parts
+            self._share_rate()
+
     def _share_rate(self) -> None:
         """Divide a limited rate among the ranks that have work; with none, chunks get it all."""
         if self._rate is not None:

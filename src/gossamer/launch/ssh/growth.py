@@ -90,7 +90,7 @@ def _comes_in_time(first: Node, host: Host) -> bool:
 
 
 def keep_plan(folder: Path, record: HostsRecord, kept: HostsRecord) -> None:
-    """Fit other hosts into the planned sites of a crashed run, whose coordinator keeps those.
+    """Fit other hosts into the planned sites of a run, as after a crash, which keeps those.
 
     Sites without a host stay vacant, and further hosts come on top, as in a run that trains.
     """

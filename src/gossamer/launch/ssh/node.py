@@ -28,6 +28,7 @@ _ROUTINE = (  # the notices of `gossamer start` that a launcher's user does not 
     "site_starts",
     "stopping",
     "waits_for_coordinator",
+    "waits_for_syncer",
     "coordinator_connected",
     "setting_overridden",
     "model_delivered",

@@ -18,7 +18,7 @@ from gossamer.utils.files import HOSTS_JSON, write_atomically
 class HostsRecord(BaseModel):
     """The content of hosts.json. The training settings are in coordinator.json beside it."""
 
-    version: Literal[3] = 3
+    version: Literal[4] = 4
     directory: Path  # the working folder
     hosts: list[Host]
     indices: list[int] = []  # of the hosts' sites
@@ -43,6 +43,7 @@ class HostsRecord(BaseModel):
     rate: str | None = None
     deadline_s: float = DEADLINE_S
     spread_syncers: int = 0  # their number; syncer N belongs to site N
+    moves_fragments: bool = False  # they take over from each other
     first_syncers: list[int] = []  # that run beside the coordinator
     port: int | None = None  # at which the coordinator listens; None: that in its address
     listens_at: str | None = None  # its --listen, if a provider maps another port to that
@@ -103,8 +104,15 @@ class HostsRecord(BaseModel):
         return [index for index in range(self.workers) if index not in self.indices]
 
     @property
+    def needed_syncers(self) -> int:
+        """The number of spread syncers, from the first on, that each start must place on a host."""
+        return 1 if self.moves_fragments else self.spread_syncers
+
+    @property
     def spread_sites(self) -> list[int]:
         """The sites that run a syncer which all others need."""
+        if self.moves_fragments:
+            return []
         return [index for index in range(self.spread_syncers) if index not in self.first_syncers]
 
     def has_changed_since(self, earlier: Self) -> bool:
@@ -168,7 +176,7 @@ class HostsRecord(BaseModel):
                 by_position[position] = free.pop(0)
         self.indices = [by_position[position] for position in positions]
         if former is None or set(self.indices) != set(former.indices):
-            self.workers = max(max(self.indices) + 1, self.spread_syncers)
+            self.workers = max(max(self.indices) + 1, self.needed_syncers)
         if former:
             present = [host.name for host in self.hosts]
             self.former_hosts = [name for name in former.hosts_with_files if name not in present]
@@ -207,6 +215,6 @@ def _migrated(fields: dict[str, Any]) -> dict[str, Any]:
             "was_stopped": fields["is_fetched"],  # that release always took the current code
             "has_model_here": fields["is_fetched"],
         }
-    if fields["version"] == 2:  # 3 adds fields that have defaults
-        fields = fields | {"version": 3}
+    if fields["version"] in (2, 3):  # later ones add fields that have defaults
+        fields = fields | {"version": 4}
     return fields
