@@ -8,10 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from gossamer.cluster.progress_lines import troubles_to_show
 from gossamer.launch.ssh import growth
 from gossamer.launch.ssh.console import with_host_names
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.login import Login
+from gossamer.membership.protocol import Trouble
 from gossamer.printing import folded
 from gossamer.report import bill
 from gossamer.report.event_lines import job_line
@@ -41,8 +43,22 @@ def test_a_loss_is_news_and_the_steps_of_a_move_are_not() -> None:
         return job_line(kind, {"worker": 0, "reason": "x", **fields}, str, is_of_syncer=False)
 
     assert line("lost", cause="crashed") == "0 is lost: x"
+    assert line("lost", cause="replaced") == "0 has started again"
     assert line("retired") == "0 is retired: x"
     assert not any([line("retired", is_drained=True), line("lost", cause="stopped")])
+
+
+def test_an_absent_host_gets_one_reminder_that_stays_true_while_it_loads() -> None:
+    processes = [("worker", "a"), ("worker", "b"), ("syncer", "a"), ("syncer", "b")]
+    rows = [
+        SimpleNamespace(worker=peer, role=role, name=name, phase="lost" if peer else "running")
+        for peer, (role, name) in enumerate(processes)
+    ]
+    lost = [
+        Trouble(kind="lost", text=f"{peer} is lost", age_s=9, worker=peer) for peer in (1, 2, 3)
+    ]
+    shown = troubles_to_show(SimpleNamespace(workers=rows, troubles=lost, owners=()))
+    assert [trouble.text for trouble in shown] == ["training without worker 1", "2 is lost"]
 
 
 def test_only_a_refused_login_is_blamed_on_the_login() -> None:

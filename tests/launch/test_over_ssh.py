@@ -445,6 +445,7 @@ def test_ctrl_c_while_the_hosts_start_stops_the_run(
             os.kill(os.getpid(), signal.SIGINT)
 
     monkeypatch.setattr(Node, "start", start)
+    monkeypatch.setattr("gossamer.launch.ssh.models.newest_round", lambda _: 3)
     nodes[0].record.write(tmp_path)
     with pytest.raises((Interrupted, KeyboardInterrupt)):
         hosts_ending.follow(tmp_path, nodes, unstarted=nodes)

@@ -29,6 +29,7 @@ BRIEF_S = 2.0  # younger troubles may be part of an orderly change
 LOOK_EVERY_S = 0.5
 LOOKS_TIMED = 2000  # the newest that saw progress: the pace changes when workers come and go
 LINE_WIDTH = 91  # and a time before it
+_ABSENCES = ("lost", "silent")
 
 
 class TransfersLeft(NamedTuple):
@@ -130,6 +131,25 @@ def position_of(status: Status) -> ProgressPoint | None:
         merges=max(counts) if status.owners else min(counts),  # a syncer may have had no share
         transfers=TransfersLeft.of(transferring),
     )
+
+
+def troubles_to_show(status: Status) -> list[Trouble]:
+    """Return a run's troubles as a launcher's user gets them: one for each site."""
+    troubled = {trouble.worker for trouble in status.troubles if trouble.kind in _ABSENCES}
+    sites = {row.worker: row for row in status.workers if row.role == "worker"}
+    absent = {row.name for worker, row in sites.items() if worker in troubled}
+    hidden = {row.worker for row in status.workers if row.role == "syncer" and row.name in absent}
+    if status.owners:  # other syncers take over from an absent one
+        hidden |= {peer for peer in troubled if peer is not None and peer not in sites}
+    is_training = any(row.phase == "running" for row in sites.values())
+
+    def worded(trouble: Trouble) -> Trouble:
+        if trouble.kind != "lost" or trouble.worker not in sites or not is_training:
+            return trouble
+        # This stays true while the launcher starts that site again.
+        return trouble.model_copy(update={"text": f"training without worker {trouble.worker}"})
+
+    return [worded(trouble) for trouble in status.troubles if trouble.worker not in hidden]
 
 
 class ProgressLines:

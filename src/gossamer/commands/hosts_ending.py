@@ -6,11 +6,11 @@ from contextlib import ExitStack, closing, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
 
-from gossamer.commands.ending import note_results, note_verdict
+from gossamer.commands.ending import note_results
 from gossamer.commands.options import print_json
-from gossamer.errors import ConfigError, GossamerError, RunFailed
+from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.launch.site_file import STORE_FILE
-from gossamer.launch.ssh import fencing, results, startup, tunnels
+from gossamer.launch.ssh import console, fencing, results, startup, tunnels
 from gossamer.launch.ssh.access import answering_hosts
 from gossamer.launch.ssh.host import holdings, processes
 from gossamer.launch.ssh.host.folders import LOG
@@ -67,6 +67,8 @@ def follow(
             _wind_up(folder, _reached(monitor), was_stopped=True)
             if nodes[0] in _reached(monitor):
                 _report_unfinished(folder, _reached(monitor))
+            if isinstance(error, Interrupted):
+                _note_saved_round(_reached(monitor))
         error.add_note(_how_to_continue(folder))
         raise
     if change is None:
@@ -202,13 +204,33 @@ def _report_unfinished(folder: Path, nodes: list[Node]) -> None:
     if status is None:
         return
     if status.phase != "ended" or not status.failure:
-        note_verdict(status)
+        _note_verdict(folder, status)
         return
     try:
         if _fetch_model(folder, nodes):
             _write_results(folder, is_finished=False, has_files=False)
     except (GossamerError, OSError) as error:  # which must not hide the run's own failure
         notify("download_failed", f"the results are missing in {folder}: {error}")
+
+
+def _note_saved_round(nodes: list[Node]) -> None:
+    from gossamer.launch.ssh.models import newest_round  # only now, as it imports PyTorch
+
+    try:
+        newest = newest_round(nodes)
+    except RunFailed as error:
+        notify("host_unreachable", f"cannot tell which round is saved: {error}")
+        return
+    if newest is None:
+        print_note("no host that answers has saved a round")
+    else:
+        print_note(f"the run is saved on its hosts, up to round {newest}")
+
+
+def _note_verdict(folder: Path, status: Status) -> None:
+    if status.verdict is not None:
+        hosts = console.hosts_of(HostsRecord.read(folder))
+        print_note(console.with_host_names("\n".join(status.verdict.lines()), hosts))
 
 
 def _write_results(folder: Path, *, is_finished: bool, has_files: bool) -> None:
@@ -226,7 +248,7 @@ def _write_results(folder: Path, *, is_finished: bool, has_files: bool) -> None:
     written = write_results(folder, summary, export, needs_model=True)
     HostsRecord.update(folder, {"is_fetched": is_finished, "has_model_here": True})
     if status is not None:
-        note_verdict(status)
+        _note_verdict(folder, status)
     what = "the trained model" if is_finished else "the model so far"
     note_results(written, what, folder / results.FILES if has_files else None)
     purpose = "to free the hosts' disks"

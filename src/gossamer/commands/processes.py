@@ -305,7 +305,9 @@ def _serving(
     credentials = credentials_of(certs or recipe.cluster.certificates, "coordinator")
     name = partial(describe_peer, num_workers=settings.workers, num_syncers=settings.syncers)
     syncers = range(settings.workers, settings.workers + settings.syncers)
-    listener, models = partial(_print_coordinator_event, name, syncers), None
+    moves_fragments = recipe.method.moves_fragments
+    listener = partial(_print_coordinator_event, name, syncers, moves_fragments=moves_fragments)
+    models = None
     if credentials is not None and is_supervised():
         run, tables = settings.store.parent, recipe_tables(recipe) if has_task else None
         models = ModelCollector(run, tables, collects=recipe.cluster.deliver_model)
@@ -399,11 +401,19 @@ def _coordinated(
 
 
 def _print_coordinator_event(
-    name: Callable[[int], str], syncers: range, kind: str, fields: dict[str, Any]
+    name: Callable[[int], str],
+    syncers: range,
+    kind: str,
+    fields: dict[str, Any],
+    *,
+    moves_fragments: bool,
 ) -> None:
     """Print an event of a coordinator."""
     if fields.get("start") != "wait":  # which says only that nothing is decided yet
-        news = job_line(kind, fields, name, is_of_syncer=fields.get("worker") in syncers)
+        is_of_syncer = fields.get("worker") in syncers
+        news = job_line(kind, fields, name, is_of_syncer=is_of_syncer)
+        if is_of_syncer and moves_fragments and kind in ("lost", "retired"):
+            news = None  # its site has a line, and a notice says who takes over
         print_event(kind, fields, name=name, news=news)
 
 

@@ -13,7 +13,7 @@ from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.outcome import OUTCOME_VARIABLE
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE, of_command
 from gossamer.launch.rank_launchers import with_free_port
-from gossamer.notices import DETAILS_VARIABLE, hides_details
+from gossamer.notices import DETAIL_CODES_VARIABLE, DETAILS_VARIABLE, hides_details
 from gossamer.utils.signals import GRACE_VARIABLE, UNLIMITED
 
 if TYPE_CHECKING:
@@ -73,6 +73,7 @@ class SiteProgram:
         is_awaited: see `RecipeProgram`.
         attaches: its Hugging Face Trainer joins without an edit.
         is_quiet: its routine notices go only to `log`; by default as in the launching process.
+        routine_codes: further notices that then count as routine.
     """
 
     is_own: ClassVar[bool] = True  # the user's program: its output is text, not events
@@ -86,6 +87,7 @@ class SiteProgram:
     is_awaited: bool = False
     attaches: bool = False
     is_quiet: bool = field(default_factory=hides_details)
+    routine_codes: tuple[str, ...] = ()
 
     def command(self, host: str | None) -> list[str]:
         words = with_free_port(self.words, is_one_node=self.outcome is None)  # as under `launch`
@@ -98,6 +100,9 @@ class SiteProgram:
         settings = placed.variables() | _visible(self.devices) | _grace(self) | {SITE_MARK: "1"}
         settings |= {} if self.outcome is None else {OUTCOME_VARIABLE: str(self.outcome)}
         settings[DETAILS_VARIABLE] = str(self.log) if self.is_quiet else ""
+        if self.is_quiet and self.routine_codes:
+            inherited = os.environ.get(DETAIL_CODES_VARIABLE, "").split()
+            settings[DETAIL_CODES_VARIABLE] = " ".join([*inherited, *self.routine_codes])
         if self.environment.worker is not None:
             settings[PROGRAM_VARIABLE] = of_command(self.words, self.directory).model_dump_json()
         if self.attaches:

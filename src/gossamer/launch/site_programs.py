@@ -37,6 +37,8 @@ _FROM_COORDINATOR = (
     "cluster.checkpoint_every",
     "cluster.restarts",
 )
+# The notices that a syncer would only repeat after the worker beside it.
+_TOLD_BY_WORKER = ("coordinator_away", "coordinator_connected", "no_relay", "auto_outer")
 
 
 @released_order(
@@ -169,7 +171,9 @@ class SitePrograms:
             "advertise": self._public_host and join_address(self._public_host, port),
             "data-port": port + 1 if port else None,
         }
-        return self._command(f"syncer {index}", {**own, **self._joining()})
+        program = self._command(f"syncer {index}", {**own, **self._joining()})
+        has_worker = self.file.worker is not None and not self.options.only_syncer
+        return replace(program, routine_codes=_TOLD_BY_WORKER) if has_worker else program
 
     def _joining(self) -> dict[str, object]:
         given = self.options

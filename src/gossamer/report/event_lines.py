@@ -42,7 +42,9 @@ def job_line(
             return f"{name(worker)} has the run's weights, and trains from round {index + 1} on"
         case "lost", {"worker": worker, "cause": "drained"} if not is_of_syncer:
             return f"{name(worker)} has stopped training, as requested"
-        case "lost", {"cause": cause} if cause in IN_ORDER:
+        case "lost", {"worker": worker, "cause": "replaced"}:
+            return f"{name(worker)} has started again"
+        case "lost", {"cause": cause} if cause in (*IN_ORDER, "reopening"):
             return None
         case ("restored", _) | ("retired", {"is_drained": True}):
             return None  # steps of a move, which the launcher explains

@@ -77,7 +77,12 @@ from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.keepalive import Keepalive
 from gossamer.cluster.net.revocations import REVOKED, newer_editions
 from gossamer.cluster.outcome import RESTARTS, is_launched
-from gossamer.cluster.progress_lines import TROUBLES_SHOWN, position_of, showing_progress
+from gossamer.cluster.progress_lines import (
+    TROUBLES_SHOWN,
+    position_of,
+    showing_progress,
+    troubles_to_show,
+)
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
@@ -518,6 +523,11 @@ class Coordinator:
         now = self._clock.now()
         self._troubles.look(self.membership, self._note_with_expiry(), now)
         return self._troubles.troubles(now)
+
+    def shown_troubles(self) -> list[Trouble]:
+        """Return the troubles as the console shows them."""
+        troubles = list(self.troubles())
+        return troubles_to_show(self.status()) if troubles and is_launched() else troubles
 
     def _note_with_expiry(self) -> str:
         """Return the status's note; a warning of expiry soon leaves the newest events."""
@@ -1406,7 +1416,9 @@ async def serve(
         try:
             async with serving_metrics(coordinator, metrics, stop):
                 with showing_progress(
-                    lambda: position_of(coordinator.status()), show_progress, coordinator.troubles
+                    lambda: position_of(coordinator.status()),
+                    show_progress,
+                    coordinator.shown_troubles,
                 ):
                     await asyncio.wait([*waits, coordinator.failed], return_when="FIRST_COMPLETED")
                 if coordinator.failed.done():

@@ -262,7 +262,7 @@ class Monitor:
         if is_stranded and self.states[self._first] != "running":
             return "killed"  # it is started when its coordinator is back
         cause = "had lost its coordinator" if is_stranded else "was killed or has rebooted"
-        then = "starting again. It counts as lost until it has loaded"
+        then = "starting again. It takes part once it has loaded"
         notify("host_back", f"{node.label}: {cause}; {then}")
         node.start()
         self.states[node] = "running"
@@ -279,7 +279,7 @@ class Monitor:
         for line in lines:
             for shown in self._filters[node].lines_for(line):
                 self._errors[node] = f"{node.label}: {shown.removeprefix('error: ')}"
-                console.show(node, shown, self._sites)
+                console.show(node, shown)
 
 
 def _warn_unreachable(error: RunFailed) -> None:
