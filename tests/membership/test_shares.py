@@ -142,6 +142,13 @@ def test_closed_sites_leave_all_to_the_coordinators_syncer_even_while_it_restart
     assert Run().begin(first_syncers_machine=9).train(30) == {3: 2, 4: 2, 5: 2}
 
 
+def test_the_first_of_closed_syncers_merges_all_until_the_paths_improve() -> None:
+    run = Run().begin()
+    for path, shares in ("relayed", {3: 6}), ("tunnel", {3: 2, 4: 2, 5: 2}):
+        run.pairs = [PairRate(source=s, destination=1, bytes_per_s=1, path=path) for s in (3, 4, 5)]
+        assert run.train(30) == shares
+
+
 def test_a_slow_link_loses_its_share_if_that_lasts_and_gets_it_back() -> None:
     def pairs(rate: float) -> list[PairRate]:
         rates = {(a, b): rate if 2 in (a, b) else 1.0 for a in range(3) for b in range(3)}

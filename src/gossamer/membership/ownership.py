@@ -25,7 +25,10 @@ def watch_links(records: Sequence[MemberRecord], now_s: float) -> None:
     for destination in running.values():
         for pair in (pair for pair in destination.pairs if pair.source in running):
             source = running[pair.source]
-            source.is_closed |= pair.path == "relayed"
+            if source.role == "syncer" and pair.path == "relayed":
+                source.relayed_for |= {destination.worker}
+            elif destination.worker in source.relayed_for:  # as when an SSH tunnel is back
+                source.relayed_for -= {destination.worker}
             if pair.bytes_per_s and source.network != destination.network:
                 ends = source.network, destination.network
                 rates[ends] = max(pair.bytes_per_s, rates.get(ends, 0))
@@ -95,7 +98,7 @@ def revised_owners(
             syncer.worker,
             has_worker=bool(workers),
             takes_more=is_proven and syncer.saving.room is not None and not is_ending,
-            is_closed=syncer.is_closed,
+            is_closed=bool(syncer.relayed_for),
             is_slow=now_s >= syncer.slow_from_s,
             room=math.inf if syncer.saving.room is None else syncer.saving.room,
         )
@@ -105,6 +108,8 @@ def revised_owners(
     awaited = []
     if all(syncer.is_closed for syncer in candidates):  # they could never hand the fragments back
         awaited = [owner for owner in set(owners) if not _workers_beside(records, records[owner])]
+        if syncers and syncers[0].worker == plan.num_workers:  # it runs beside the relay
+            candidates[0] = candidates[0]._replace(is_closed=False)
     table = repeated(owners, _num_fragments(syncers) or len(owners))
     return reassigned(table, candidates, awaited)
 

@@ -109,7 +109,7 @@ class MemberRecord:
     steps_seen: tuple[tuple[int, float], ...] = ()  # the newest counts, each with its time
     has_stepped: bool = False  # any process of this peer id, since the coordinator started
     first_step_s: float = math.inf  # when this process first reported a step
-    is_closed: bool = False  # this and the next: see `ownership.watch_links`
+    relayed_for: frozenset[int] = frozenset()  # this and the next: see `ownership.watch_links`
     slow_from_s: float = math.inf
     saving: Saving = field(default_factory=Saving)
 
