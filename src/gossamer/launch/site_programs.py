@@ -38,7 +38,13 @@ _FROM_COORDINATOR = (
     "cluster.restarts",
 )
 # The notices that a syncer would only repeat after the worker beside it.
-_TOLD_BY_WORKER = ("coordinator_away", "coordinator_connected", "no_relay", "auto_outer")
+_TOLD_BY_WORKER = (
+    "coordinator_away",
+    "coordinator_connected",
+    "no_relay",
+    "slower_path",
+    "auto_outer",
+)
 
 
 @released_order(
