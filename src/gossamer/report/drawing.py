@@ -6,26 +6,26 @@ over twenty. The names of glyphs, models and their properties are Bokeh's.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 Model = dict[str, Any]
 
 
-def model(name: str, /, **properties: Any) -> Model:
+def model(name: str, properties: Mapping[str, Any]) -> Model:
     """Return a Bokeh model, such as a range or a label."""
     return {"model": name, **properties}
 
 
-def columns_as(**columns: str) -> dict[str, Any]:
+def columns_as(columns: Mapping[str, str]) -> dict[str, Any]:
     """Return properties whose values are in the named columns of a source."""
     return {name: {"field": column} for name, column in columns.items()}
 
 
 def between(start: float, end: float) -> Model:
     """Return an axis's fixed range."""
-    return model("Range1d", start=start, end=end)
+    return model("Range1d", {"start": start, "end": end})
 
 
 @dataclass
@@ -38,7 +38,7 @@ class DrawnAxis:
     """
 
     label: str = ""
-    range: Model = field(default_factory=lambda: model("DataRange1d"))
+    range: Model = field(default_factory=lambda: model("DataRange1d", {}))
     ticks: Sequence[int] | None = None
     tick_names: Sequence[str] = ()
     is_logarithmic: bool = False
@@ -56,7 +56,7 @@ class Drawing:
     hovers: list[dict[str, Any]] = field(default_factory=list)
     annotations: list[Model] = field(default_factory=list)
 
-    def add(self, glyph: str, source: str, **properties: Any) -> int:
+    def add(self, glyph: str, source: str, properties: Mapping[str, Any]) -> int:
         """Add a glyph, such as "line", and return its index."""
         self.glyphs.append({"glyph": glyph, "source": source, **properties})
         return len(self.glyphs) - 1

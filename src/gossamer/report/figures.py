@@ -194,27 +194,33 @@ def _draw_losses(plot: Drawing, curves: Mapping[str, Curve], sources: Container[
         trained = f"{_TRAINED} {name}"
         evaluated = f"{_EVALUATED} {name}"
         own = {"color": curve.look.colour, "name": name}
-        band = columns_as(x="x", y1="low", y2="high") | own
-        points = columns_as(x="x", y="loss") | own
+        band = columns_as({"x": "x", "y1": "low", "y2": "high"}) | own
+        points = columns_as({"x": "x", "y": "loss"}) | own
         dashes = [2 * length for length in curve.look.dashes]
         is_curve = len(curve) > 2
-        plot.add("varea", evaluated if is_curve else trained, alpha=0.15, **band)
+        plot.add("varea", evaluated if is_curve else trained, band | {"alpha": 0.15})
         alpha = 0.3 if is_curve else 0.8  # faint only next to the evaluations
-        plot.add("line", trained, line_alpha=alpha, line_dash=dashes, **points)
-        plot.add("line", evaluated, line_width=2, line_dash=dashes, **points)
+        plot.add("line", trained, points | {"line_alpha": alpha, "line_dash": dashes})
+        plot.add("line", evaluated, points | {"line_width": 2, "line_dash": dashes})
         size = 6 if len(curve) <= 30 else 3
-        measured.append(plot.add("scatter", evaluated, size=size, **points))
+        measured.append(plot.add("scatter", evaluated, points | {"size": size}))
         if f"arrival {name}" in sources:
-            plot.add("scatter", f"arrival {name}", size=13, fill_alpha=0, line_width=2, **points)
+            plot.add(
+                "scatter",
+                f"arrival {name}",
+                points | {"size": 13, "fill_alpha": 0, "line_width": 2},
+            )
     plot.hover(measured, [("", "$name"), ("round", "@round"), ("evaluation loss", "@loss{0.0000}")])
 
 
 def _draw_targets(plot: Drawing, targets: Sequence[float], side: Literal["left", "right"]) -> None:
     """Draw the final loss of one worker alone as a line with its name."""
     for target in targets:
-        line = model("Span", location=target, line_color=INK, line_dash=[2, 4], line_width=2)
-        label = model("Label", y=target, y_offset=-8, text=f"{TARGET}: {target:.3g}")
-        label.update(x=model("Node", target="frame", symbol=side), text_align=side)
+        line = model(
+            "Span", {"location": target, "line_color": INK, "line_dash": [2, 4], "line_width": 2}
+        )
+        label = model("Label", {"y": target, "y_offset": -8, "text": f"{TARGET}: {target:.3g}"})
+        label.update(x=model("Node", {"target": "frame", "symbol": side}), text_align=side)
         label.update(x_offset=6 if side == "left" else -6)
         label.update(text_baseline="top", text_color=INK, text_font_size="13px")
         plot.annotations += [line, label]
@@ -259,17 +265,23 @@ def _sweep_plot(
         plot = Drawing(x, DrawnAxis(label))
         if key == "time_s":  # or a thousandth of a difference would fill the plot
             plot.y.range.update(start=0, range_padding=0.1)
-        points = columns_as(x="place", y="value")
-        bars = columns_as(x0="place", y0="low", x1="place", y1="high", color="colour")
-        coloured = points | columns_as(color="colour")
+        points = columns_as({"x": "place", "y": "value"})
+        bars = columns_as(
+            {"x0": "place", "y0": "low", "x1": "place", "y1": "high", "color": "colour"}
+        )
+        coloured = points | columns_as({"color": "colour"})
         dots = []
         for title, marker in zip(columns, itertools.cycle(_MARKERS)):
             dashes = [2 * length for length in legend[title].dashes]
             plot.add(
-                "line", title, name=title, color=INK, line_width=1.5, line_dash=dashes, **points
+                "line",
+                title,
+                points | {"name": title, "color": INK, "line_width": 1.5, "line_dash": dashes},
             )
-            plot.add("segment", title, name=title, line_width=2, **bars)
-            dots.append(plot.add("scatter", title, name=title, marker=marker, size=11, **coloured))
+            plot.add("segment", title, bars | {"name": title, "line_width": 2})
+            dots.append(
+                plot.add("scatter", title, coloured | {"name": title, "marker": marker, "size": 11})
+            )
         plot.hover(dots, [("", "@run"), (label, "@value")])
         return plot
 
@@ -312,9 +324,12 @@ def timeline_plot(record: Record, name: str) -> Plot:
         if is_cut:
             plot.x.range = between(0, ends[_ROUNDS_SHOWN - 1])
             plot.x.range.update(reset_start=0, reset_end=end_s / unit.size)
-        shape = columns_as(y="worker", left="start", right="end") | {"height": 0.8, "line_width": 0}
+        shape = columns_as({"y": "worker", "left": "start", "right": "end"})
+        shape.update(height=0.8, line_width=0)
         bars = [
-            plot.add("hbar", activity, name=activity, color=_ACTIVITY_COLOURS[activity], **shape)
+            plot.add(
+                "hbar", activity, shape | {"name": activity, "color": _ACTIVITY_COLOURS[activity]}
+            )
             for activity in columns
         ]
         plot.hover(bars, [("worker", "@worker"), ("is", "$name"), ("for", "@seconds{0.00} s")])
@@ -344,9 +359,9 @@ def exchange_plot(record: Record, name: str, look: Look) -> Plot:
     def draw() -> Drawing:
         x = DrawnAxis("to worker", ticks=ticks)
         plot = Drawing(x, _workers_downwards("from worker", ticks), max_width=460)
-        cell = columns_as(x="receiver", y="sender", fill_alpha="share")
+        cell = columns_as({"x": "receiver", "y": "sender", "fill_alpha": "share"})
         cell.update(width=0.92, height=0.92, color=look.colour, line_alpha=0.4)
-        cells = plot.add("rect", "exchanges", **cell)
+        cells = plot.add("rect", "exchanges", cell)
         plot.hover([cells], [("", "@sender to @receiver in @rounds rounds")])
         return plot
 
@@ -390,13 +405,16 @@ def _disagreement_plot(records: Sequence[Record], key: str, label: str) -> Plot:
         plot = Drawing(DrawnAxis("round"), DrawnAxis(label))
         dots = []
         for run, name in names.items():
-            own = columns_as(x="round", y="value") | {"color": looks[name].colour, "name": name}
+            own = columns_as({"x": "round", "y": "value"})
+            own.update(color=looks[name].colour, name=name)
             dashes = [2 * length for length in looks[name].dashes]
             if run in columns:
-                plot.add("line", run, line_width=1.5, line_dash=dashes, **own)
-                dots.append(plot.add("scatter", run, size=4, **own))
+                plot.add("line", run, own | {"line_width": 1.5, "line_dash": dashes})
+                dots.append(plot.add("scatter", run, own | {"size": 4}))
             if _SPIKES + run in columns:
-                plot.add("scatter", _SPIKES + run, marker="x", size=14, line_width=3, **own)
+                plot.add(
+                    "scatter", _SPIKES + run, own | {"marker": "x", "size": 14, "line_width": 3}
+                )
         plot.hover(dots, [("", "$name"), ("round", "@round"), ("", "@value{0.0000}")])
         return plot
 
@@ -420,15 +438,15 @@ def bytes_plot(records: Sequence[Record]) -> Plot | None:
     legend = dict(zip(kinds, map(Look, itertools.cycle(_KIND_COLOURS)), strict=False))
 
     def draw() -> Drawing:
-        runs = DrawnAxis(range=model("FactorRange", factors=list(sent)[::-1]))
+        runs = DrawnAxis(range=model("FactorRange", {"factors": list(sent)[::-1]}))
         plot = Drawing(DrawnAxis(f"sent by all workers ({unit.name})"), runs)
         bars = []
         for index, kind in enumerate(kinds):
-            bar = columns_as(y="run")
-            bar["left"] = {"expr": model("Stack", fields=kinds[:index])}
-            bar["right"] = {"expr": model("Stack", fields=kinds[: index + 1])}
+            bar = columns_as({"y": "run"})
+            bar["left"] = {"expr": model("Stack", {"fields": kinds[:index]})}
+            bar["right"] = {"expr": model("Stack", {"fields": kinds[: index + 1]})}
             bar.update(name=kind, color=legend[kind].colour, height=0.7)
-            bars.append(plot.add("hbar", "bytes", **bar))
+            bars.append(plot.add("hbar", "bytes", bar))
         plot.hover(bars, [("", "@run"), ("kind", "$name"), (unit.name, "@$name{0,0.000}")])
         return plot
 

@@ -146,21 +146,23 @@ def _plot(
         plot = Drawing(rounds, DrawnAxis(is_logarithmic=is_logarithmic))
         if from_zero:
             plot.y.range.update(start=0)
-        points = columns_as(x="round", y="value")
-        steps = columns_as(x0="x", y0="y", x1="round", y1="value")
+        points = columns_as({"x": "round", "y": "value"})
+        steps = columns_as({"x0": "x", "y0": "y", "x1": "round", "y1": "value"})
         lines = []
         spans = []
         for label, look in legend.items():
             own = {"line_color": look.colour, "name": label, "line_width": 1.5}
             if label in marks:
                 dashes = {"value": look.dashes}  # a plain list would have one value for each mark
-                spans.append(plot.add("vspan", label, x=points["x"], line_dash=dashes, **own))
+                spans.append(
+                    plot.add("vspan", label, own | {"x": points["x"], "line_dash": dashes})
+                )
                 continue
-            lines.append(plot.add("line", label, line_dash=look.dashes, **points, **own))
+            lines.append(plot.add("line", label, points | own | {"line_dash": look.dashes}))
             if has_dots:
-                plot.add("scatter", label, size=3, fill_color=look.colour, **points, **own)
+                plot.add("scatter", label, points | own | {"size": 3, "fill_color": look.colour})
             if _ABANDONED + label in columns:
-                plot.add("segment", _ABANDONED + label, line_alpha=0.3, **steps, **own)
+                plot.add("segment", _ABANDONED + label, steps | own | {"line_alpha": 0.3})
         plot.hover(lines, [("", "$name"), ("round", "@round{0}"), ("", "@value")], has_button=False)
         plot.hover(spans, [("", "@text")], has_button=False)
         return plot

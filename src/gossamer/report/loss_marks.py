@@ -47,11 +47,14 @@ def mark_columns(marks: list[Mark], curve: Columns, *, is_labelled: bool) -> Col
 
 def draw_marks(plot: Drawing, source: str, name: str, colour: str) -> None:
     """Draw the marks of the run with this name."""
-    at = columns_as(x="x")
-    lines = plot.add("vspan", source, line_color=colour, line_dash={"value": [6]}, name=name, **at)
+    at = columns_as({"x": "x"})
+    lines = plot.add(
+        "vspan", source, at | {"line_color": colour, "line_dash": {"value": [6]}, "name": name}
+    )
     plot.hover([lines], [("", "$name: @text")], has_button=False)
     labels = model(
-        "LabelSet", source=source, y=6, y_units="screen", **at, **columns_as(text="label")
+        "LabelSet",
+        at | columns_as({"text": "label"}) | {"source": source, "y": 6, "y_units": "screen"},
     )
     labels.update(angle=np.pi / 2, x_offset=-2, text_color=colour, text_font_size="13px")
     plot.annotations.append(labels)
