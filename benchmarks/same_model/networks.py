@@ -126,6 +126,30 @@ class Transformer(nn.Module):
         return self.head(self.layers(self.tokens(tokens) + self.positions.weight))
 
 
+class TiedConvolution(nn.Module):
+    """A language model of one causal convolution, whose embedding is also its head."""
+
+    def __init__(self, vocabulary: int, width: int) -> None:
+        super().__init__()
+        self.tokens = nn.Embedding(vocabulary, width)
+        nn.init.normal_(self.tokens.weight, std=0.02)
+        self.mix = nn.Sequential(nn.ZeroPad1d((2, 0)), nn.Conv1d(width, width, 3), nn.GELU())
+        self.after = nn.Sequential(nn.Linear(width, width), nn.LayerNorm(width))
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        mixed = self.mix(self.tokens(tokens).mT).mT
+        return functional.linear(self.after(mixed), self.tokens.weight)
+
+
+def with_trained_vocabulary(neox: Any, tokens: Tensor, length: int) -> nn.Module:
+    """Return a GPT-NeoX for these tokens that trains adapters, its embedding and its head."""
+    decoder = Decoder(neox, neox.config.num_hidden_layers, tokens, length)
+    add_adapters(decoder, "query_key_value")
+    decoder.head.requires_grad_(True)
+    rows = neox.get_input_embeddings().weight.detach()[tokens]
+    return nn.Sequential(nn.Embedding.from_pretrained(rows, freeze=False), decoder)
+
+
 def cnn() -> nn.Module:
     """Return a convolution and two dense layers, for 14 x 14 grey pixels in ten classes."""
     return nn.Sequential(

@@ -28,6 +28,7 @@ PYTHIA = "EleutherAI/pythia-14m"
 LENGTH = 16  # tokens of an example
 INTENTS = 77
 CHARACTERS = 96
+WORDS = 4096
 IGNORED = -100  # a target that the loss leaves out
 _OTHER_PIECES = 300
 
@@ -151,6 +152,19 @@ def next_tokens(source: str, layers: int, count: int) -> tuple[Data, Tensor]:
     data = _split(_activations(PYTHIA, layers, rows[:, :-1]), index[rows[:, 1:]], count)
     pairs = TensorDataset(_activations(PYTHIA, layers, other[:, :-1]), index[other[:, 1:]])
     return data._replace(other=pairs), common
+
+
+@cache
+def words(count: int) -> tuple[Data, Tensor]:
+    """Return pieces of the queries with their next tokens, and the tokens of Pythia that they index.
+
+    As in a real vocabulary, most of these `WORDS` tokens are rare, and many never occur.
+    """
+    rows = _token_pieces(PYTHIA, "queries", count + 500)
+    by_frequency = rows.flatten().bincount().argsort(descending=True, stable=True)
+    tokens = by_frequency[:WORDS].sort().values
+    rows = torch.searchsorted(tokens, rows)
+    return _split(rows[:, :-1], rows[:, 1:], count), tokens
 
 
 @cache

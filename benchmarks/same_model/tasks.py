@@ -155,6 +155,17 @@ def _language(source: str, layers: int, count: int, *, lora: bool = False) -> pa
     return partial(Task, network=network, data=lambda: load()[0], is_fine_tuning=True)
 
 
+def _words(count: int, *, is_fine_tuning: bool) -> partial[Task]:
+    load = partial(task_data.words, count)
+
+    def network() -> nn.Module:
+        if is_fine_tuning:
+            return networks.with_trained_vocabulary(pretrained(PYTHIA), load()[1], LENGTH)
+        return networks.TiedConvolution(task_data.WORDS, 128)
+
+    return partial(Task, network=network, data=lambda: load()[0], is_fine_tuning=is_fine_tuning)
+
+
 def _characters(source: str, width: int, layers: int, count: int) -> partial[Task]:
     network = partial(networks.Transformer, CHARACTERS, width, layers, LENGTH)
     return partial(Task, network=network, data=partial(task_data.characters, source, count))
@@ -211,6 +222,11 @@ WIDE = {
     "scratch_w256": _characters("plays", 256, 2, 19_200)(learning_rate=1e-3, **_LIKE_REAL_JOBS),
     "long_w128": _characters("plays", 128, 2, 76_800)(learning_rate=2e-3, **_LIKE_REAL_JOBS),
 }
+_SMALLER_BATCH = _LIKE_REAL_JOBS | {"batch_size": 16}
+VOCABULARY = {
+    "tied_w128": _words(4800, is_fine_tuning=False)(learning_rate=4e-3, **_SMALLER_BATCH),
+    "lora_head_w128": _words(2400, is_fine_tuning=True)(learning_rate=1e-3, **_SMALLER_BATCH),
+}
 GANS = GanTask(
     network=partial(networks.Gans, count=24, noise=4, width=32),
     data=partial(task_data.points, 4, 3200),
@@ -220,5 +236,5 @@ GANS = GanTask(
     optimizer_type=partial(ADAMW, betas=(0.5, 0.999), weight_decay=0.0),
     job="C",
 )
-TASKS = SMALL | USUAL | WIDE | {"gans": GANS}
+TASKS = SMALL | USUAL | WIDE | VOCABULARY | {"gans": GANS}
 TWO_MACHINES = _language("queries", 2, 1920)(batch_size=8, learning_rate=5e-5, job="A")
