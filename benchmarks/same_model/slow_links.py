@@ -14,7 +14,7 @@ from dataclasses import replace
 from runs import DEFAULT, FORMER, Run
 from table import OUTCOME, Cells, outcome, parse_options, print_head, print_row
 
-from tasks import WIDE
+from tasks import VOCABULARY, WIDE
 
 LINKS = {"C": "1 Gbit/s", "F": "200 Mbit/s"}
 _HARD_TASK = Run("bert_w128", 4, DEFAULT, rate=1.0)
@@ -30,7 +30,7 @@ GANS = replace(_HARD_TASK, task="gans", case="constant on F")
 
 
 def _runs(cells: Cells, names: Sequence[str]) -> Iterator[tuple[str, Run]]:
-    for name in (name for name in names if name in WIDE):
+    for name in (name for name in names if name in WIDE | VOCABULARY):
         rate = cells.results.best_rate(name, cells.seeds[:1])
         for link, label in LINKS.items():
             yield label, Run(name, 4, DEFAULT, rate=rate, case=link)

@@ -156,7 +156,7 @@ def next_tokens(source: str, layers: int, count: int) -> tuple[Data, Tensor]:
 
 @cache
 def words(count: int) -> tuple[Data, Tensor]:
-    """Return pieces of the queries with their next tokens, and the tokens of Pythia that they index.
+    """Return pieces of the queries with their next tokens, and Pythia's tokens that they index.
 
     As in a real vocabulary, most of these `WORDS` tokens are rare, and many never occur.
     """

@@ -2,7 +2,8 @@
 
 `USUAL` has usual batches, which are accumulated in eight parts, and `SMALL` small ones. `WIDE`
 is for slow links: it has usual batches, clipped gradients, and the width in each name.
-Fine-tuning trains all transformer layers, or adapters in all of them; embeddings are frozen.
+Fine-tuning trains all transformer layers, or adapters in all of them. Its embeddings are frozen,
+except in `VOCABULARY`, whose tasks train an embedding and a head.
 """
 
 from __future__ import annotations

@@ -7,9 +7,11 @@ import torch
 from torch import Tensor
 
 from gossamer.codec import decoded, encoded
+from gossamer.codec.factor_fit import refined_terms
 from gossamer.codec.factors import decode_factors, encode_factors, factor_bytes
 from gossamer.codec.partial import DENSE, PartialCodec, PartialFormat, TileCodec, format_for
 from gossamer.codec.registry import unshortened
+from gossamer.codec.tile_values import TilePayload
 from gossamer.codec.tiles import Tile, TileKind, tiles_of
 from gossamer.errors import EncodingError
 
@@ -22,7 +24,7 @@ def normal(*shape: int, seed: int = 0) -> Tensor:
 
 def product(matrix: Tensor, rank: int) -> Tensor:
     payload = torch.empty(factor_bytes(*matrix.shape, rank), dtype=torch.uint8)
-    sent = encode_factors(matrix, rank, payload)
+    sent = encode_factors(refined_terms(matrix, rank), payload)
     left, right = decode_factors(payload, *matrix.shape, rank)
     assert torch.equal(left, sent.left) and torch.equal(right, sent.right)
     return left.T @ right
@@ -34,8 +36,15 @@ def test_factors_find_a_few_directions_below_noise(scale: float) -> None:
     signals = normal(20, 200, 3) @ normal(20, 3, 301, seed=1)
     noisy = scale * (signals + 3 * normal(20, 200, 301, seed=2))
     found = torch.stack([product(matrix, 3) for matrix in noisy]) / scale
-    # Three levels keep 81 % of each factor's squared length.
-    assert (found - signals).square().sum() < 0.5 * signals.square().sum()
+    # Three levels keep 81 % of each factor's squared length, and some noise is fitted too.
+    assert (found - signals).square().sum() < 0.55 * signals.square().sum()
+
+
+def test_rare_tokens_get_their_step_beside_frequent_ones() -> None:
+    by_token = torch.tensor([100.0] * 3 + [10.0] * 30 + [1.0] * 300) * normal(333).sign()
+    change = by_token.outer(normal(80, seed=1).sign())
+    errors = (product(change, 4) - change).norm(dim=1) / change.norm(dim=1)
+    assert errors.max() < 0.1  # one term would leave out all but the three frequent tokens
 
 
 def test_rows_that_have_not_changed_stay_zero() -> None:
@@ -66,9 +75,9 @@ def test_a_sweep_sends_most_of_each_slice() -> None:
     rest = normal(99 * 101)
     for index in range(7):
         codec = TileCodec.of(Tile(MATRIX, 99, 101), PartialFormat(32, 7, index))
-        payload = torch.empty(codec.num_bytes, dtype=torch.uint8)
-        codec.encode(rest, payload)
-        rest -= codec.decode(payload, torch.empty_like(rest))
+        payload = TilePayload(codec, torch.empty(codec.num_bytes, dtype=torch.uint8))
+        payload.encode(rest)
+        rest -= payload.decode(slice(0, len(rest)), None, torch.empty_like(rest))
     assert all(part.square().mean() < 0.3 for part in rest.chunk(7))
 
 

@@ -35,7 +35,7 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.transport.copier import Copier, Copy
-from gossamer.codec.factors import encode_factors, factor_bytes
+from gossamer.codec.factor_fit import refined_terms
 from gossamer.codec.partial import PartialFormat
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
@@ -1001,8 +1001,4 @@ def test_a_learner_computes_factors_on_its_device() -> None:
     vectors[:, ::3] = 0  # for a mask
     assert torch.equal(merge(*vectors.to("toy")), merge(*vectors))
     with WithoutSolver():
-        encode_factors(
-            torch.randn(70, 90).to("toy"),
-            2,
-            torch.empty(factor_bytes(70, 90, 2), dtype=torch.uint8, device="toy"),
-        )
+        refined_terms(torch.randn(70, 90).to("toy"), 2)

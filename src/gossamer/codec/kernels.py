@@ -211,6 +211,13 @@ class Kernels:
         given = numel, _DISTANCE_BLOCK, _table(one, numel), _table(other, numel)
         return float(sum(self._run("squared_distance", numel, _DISTANCE_BLOCK, given)))
 
+    def run_pass(self, name: str, *vectors: Tensor) -> None:
+        """Run a loop of `gossamer.codec.tile_passes`, on vectors of the types that it takes."""
+        numel = vectors[0].numel()
+        for vector in vectors:
+            _check_bytes(vector, numel * vector.element_size())
+        self._loops[name](numel, *(vector.data_ptr() for vector in vectors))
+
     def _payload(self, sections: Sections) -> Any:
         scales, codes, numel, block, values_per_byte, is_unshortened = sections
         _check_bytes(scales, -(-numel // block) * torch.bfloat16.itemsize)

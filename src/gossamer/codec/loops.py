@@ -524,6 +524,40 @@ def squared_distance(first, last, rooms, numel, block, one, other):
     return total
 
 
+# -------------------------------------------------------------------- `gossamer.codec.tile_passes`
+
+
+def short_difference(count, base, weights, out):
+    """Write `base - weights` to `out`, cut to the digits of bf16."""
+    old = _pointer(base, float32)
+    new = _pointer(weights, float32)
+    bits = _pointer(out, int32)
+    for i in range(count):
+        bits[i] = _bits_of(old[i] - new[i]) & (-1 << 16)
+
+
+def advance_by(count, base, merged, sent):
+    """Move `merged` into `base`, and leave its difference to the old `base`, plus `sent`."""
+    old = _pointer(base, float32)
+    new = _pointer(merged, float32)
+    product = _pointer(sent, float32)
+    for i in range(count):
+        value = new[i]
+        new[i] = (value - old[i]) + product[i]
+        old[i] = value
+
+
+def take_sent(count, weights, error, step, sent):
+    """Subtract `sent` from `weights`, and write the rest of `step` to the bf16 `error`."""
+    values = _pointer(weights, float32)
+    kept = _pointer(error, uint16)
+    wanted = _pointer(step, float32)
+    taken = _pointer(sent, float32)
+    for i in range(count):
+        values[i] -= taken[i]
+        kept[i] = _to_bf16(wanted[i] - taken[i])
+
+
 # ---------------------------------------------------------------------------------------- compiling
 
 NUM_ROOMS = 5
@@ -534,12 +568,15 @@ _COEFFICIENTS = types.NamedUniTuple(types.float32, len(Coefficients._fields), Co
 _RUNS = types.int64[:, ::1]
 _MEAN = types.int64[:, ::1], types.float32[::1], _RUNS
 _ARGUMENTS = {
-    encode: (_PAYLOAD, _RUNS, _RUNS),
-    decode: (_PAYLOAD, types.float32, types.int64),
-    subtract_decoded: (_PAYLOAD, _RUNS, _RUNS),
-    advance: (_PAYLOAD, _RUNS, _RUNS),
-    merge: (_PAYLOAD, *_MEAN, _COEFFICIENTS, _RUNS, _RUNS, types.int64),
-    squared_distance: (types.int64, types.int64, _RUNS, _RUNS),
+    encode: (*_RANGE, _PAYLOAD, _RUNS, _RUNS),
+    decode: (*_RANGE, _PAYLOAD, types.float32, types.int64),
+    subtract_decoded: (*_RANGE, _PAYLOAD, _RUNS, _RUNS),
+    advance: (*_RANGE, _PAYLOAD, _RUNS, _RUNS),
+    merge: (*_RANGE, _PAYLOAD, *_MEAN, _COEFFICIENTS, _RUNS, _RUNS, types.int64),
+    squared_distance: (*_RANGE, types.int64, types.int64, _RUNS, _RUNS),
+    short_difference: (types.int64,) * 4,
+    advance_by: (types.int64,) * 4,
+    take_sent: (types.int64,) * 5,
 }
 
 
@@ -547,6 +584,5 @@ def compiled(*, is_cached: bool) -> dict[str, Any]:
     """Return the compiled loops by name. They release the interpreter's lock."""
     options = {"nogil": True, "cache": is_cached, "no_cfunc_wrapper": True, "error_model": "numpy"}
     return {
-        loop.__name__: njit((*_RANGE, *arguments), **options)(loop)
-        for loop, arguments in _ARGUMENTS.items()
+        loop.__name__: njit(arguments, **options)(loop) for loop, arguments in _ARGUMENTS.items()
     }

@@ -23,11 +23,13 @@ import struct
 import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import accumulate, pairwise
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossamer.codec.tiles import rows_around
 from gossamer.errors import EncodingError
 
 Flags = NDArray[np.bool_]
@@ -44,7 +46,9 @@ EVERYTHING = _HEADER.pack(False, 0.0)
 
 
 @dataclass(frozen=True)
-class _Mask:
+class Mask:
+    """A decoded mask."""
+
     rows: Flags
     columns: Flags
     singles: Flags
@@ -52,7 +56,8 @@ class _Mask:
     magnitude: float = math.inf
 
     @classmethod
-    def read(cls, mask: bytes, rows: int, columns: int) -> _Mask:
+    def read(cls, mask: bytes, rows: int, columns: int) -> Mask:
+        """Decode the mask of a matrix of this shape. Raises `EncodingError`."""
         num_bits = rows + columns + rows * columns
         num_bytes = math.ceil(num_bits / 8)
         try:
@@ -71,19 +76,22 @@ class _Mask:
         header = _HEADER.pack(self.has_zeros, self.magnitude)
         return header + zlib.compress(packed, _FAST_LEVEL, _RAW_DEFLATE)
 
-    def covered(self, weights: Matrix) -> Flags:
-        flags = self.singles | self.columns
-        flags[self.rows] = True
+    @cached_property
+    def has_only_lines(self) -> bool:
+        """Whether it covers only whole rows and columns, which the factors alone can leave out."""
+        return not (self.has_zeros or self.magnitude < math.inf or self.singles.any())
+
+    def covered(self, weights: Matrix, start: int = 0) -> Flags:
+        """Return which of these global weights it covers; they are the matrix's from `start` on."""
+        rows, within = rows_around(slice(start, start + weights.size), len(self.columns))
+        in_rows = self.singles[rows] | self.columns
+        in_rows[self.rows[rows]] = True
+        flags = in_rows.ravel()[within].reshape(weights.shape)
         if self.has_zeros:
             flags |= _is_below(weights, _SMALLEST)
         if self.magnitude < math.inf:
             flags |= ~_is_below(weights, self.magnitude)
         return flags
-
-
-def covered_by(mask: bytes, weights: Matrix) -> Flags:
-    """Return the values that a mask covers, at these global weights. Raises `EncodingError`."""
-    return _Mask.read(mask, *weights.shape).covered(weights)
 
 
 def needs_weights(mask: bytes) -> bool:
@@ -94,11 +102,6 @@ def needs_weights(mask: bytes) -> bool:
     return bool(has_zeros or 0 < magnitude < math.inf)
 
 
-def check_mask(mask: bytes, rows: int, columns: int) -> None:
-    """Raise `EncodingError` if a mask cannot be read."""
-    _Mask.read(mask, rows, columns)
-
-
 def narrowed(
     masks: Sequence[bytes], weights: Matrix, bytes_max: int, unchanged: Flags | None = None
 ) -> bytes:
@@ -106,10 +109,12 @@ def narrowed(
 
     It has at most `bytes_max` bytes, unless it is `EVERYTHING`.
     """
+    if unchanged is None and len(set(masks)) == 1 and len(masks[0]) <= bytes_max:
+        return masks[0]
     wanted = np.ones(weights.shape, np.bool_) if unchanged is None else unchanged.copy()
     counts = {EVERYTHING: wanted.size}  # of the values that each usable mask covers
     for mask in dict.fromkeys(masks):
-        flags = covered_by(mask, weights)
+        flags = Mask.read(mask, *weights.shape).covered(weights)
         wanted &= flags
         if len(mask) <= bytes_max:
             counts[mask] = _count(flags)
@@ -126,7 +131,7 @@ def narrowed(
     return min(counts, key=counts.__getitem__)
 
 
-def _candidates(wanted: Flags, weights: Matrix, bytes_max: int) -> Iterator[_Mask]:
+def _candidates(wanted: Flags, weights: Matrix, bytes_max: int) -> Iterator[Mask]:
     """Yield masks that cover the `wanted` values: the closest, then some with few singles."""
     closest = _closest(wanted, weights)
     yield closest
@@ -136,25 +141,28 @@ def _candidates(wanted: Flags, weights: Matrix, bytes_max: int) -> Iterator[_Mas
         yield _with_more_lines(closest, singles_max)
 
 
-def _closest(wanted: Flags, weights: Matrix) -> _Mask:
+def _closest(wanted: Flags, weights: Matrix) -> Mask:
     rows = np.asarray(wanted.all(1))
     columns = np.asarray(wanted.all(0))
     elsewhere = _outside(rows, columns)
+    singles = wanted & elsewhere
+    if not singles.any():
+        return Mask(rows, columns, singles)
     zeros = _is_below(weights, _SMALLEST) & elsewhere
     has_zeros = 2 * _count(zeros & wanted) > _count(zeros)
     if has_zeros:
-        elsewhere &= ~zeros
-    return _Mask(rows, columns, wanted & elsewhere, has_zeros)
+        singles &= ~zeros
+    return Mask(rows, columns, singles, has_zeros)
 
 
-def _with_magnitude(mask: _Mask, weights: Matrix, singles_max: int) -> _Mask:
+def _with_magnitude(mask: Mask, weights: Matrix, singles_max: int) -> Mask:
     """Return the mask with a magnitude that covers all but the smallest singles."""
     magnitudes = np.abs(weights.take(np.flatnonzero(mask.singles)))
     magnitude = float(max(np.partition(magnitudes, singles_max)[singles_max], _SMALLEST))
     return replace(mask, magnitude=magnitude, singles=mask.singles & _is_below(weights, magnitude))
 
 
-def _with_more_lines(mask: _Mask, singles_max: int) -> _Mask:
+def _with_more_lines(mask: Mask, singles_max: int) -> Mask:
     """Return the mask with those rows and columns in which singles are the most frequent."""
     row_shares = mask.singles.mean(1, dtype=np.float32)
     column_shares = mask.singles.mean(0, dtype=np.float32)

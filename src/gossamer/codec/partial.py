@@ -13,25 +13,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
-from gossamer.codec.factors import Factors, decode_factors, encode_factors, factor_bytes
-from gossamer.codec.masks import (
-    NOTHING,
-    Matrix,
-    check_mask,
-    covered_by,
-    joined_masks,
-    narrowed,
-    split_masks,
-)
+from gossamer.codec.factors import factor_bytes
+from gossamer.codec.masks import NOTHING, Mask, Matrix, joined_masks, narrowed, split_masks
 from gossamer.codec.registry import codec_of
 from gossamer.codec.tiles import Tile, TileKind
 from gossamer.errors import EncodingError
@@ -68,16 +59,11 @@ _HEADER_BYTES = len(PartialFormat._fields)
 
 @dataclass(frozen=True)
 class TileCodec:
-    """The encoding of one tile: factors of this `rank`, if any, and the values in `dense`.
-
-    Args:
-        free: 1 for the values to which the factors apply, and 0 for the others; None for all.
-    """
+    """The content of a tile's bytes: factors of this `rank`, if any, and the values in `dense`."""
 
     tile: Tile
     rank: int
     dense: slice
-    free: Tensor | None = None
 
     @classmethod
     def of(cls, tile: Tile, form: PartialFormat) -> TileCodec:
@@ -114,61 +100,8 @@ class TileCodec:
         unchanged = None if change is None else self._on_host(change) == 0
         return narrowed(masks, self._on_host(base), bytes_max, unchanged)
 
-    def masked(self, mask: bytes, base: Tensor) -> TileCodec:
-        """Return the codec whose factors leave out a mask's values, at these global weights."""
-        if mask == NOTHING:
-            return self
-        is_free = ~covered_by(mask, self._on_host(base))
-        return replace(self, free=torch.from_numpy(is_free.view(np.uint8)).to(base.device).float())
-
     def _on_host(self, values: Tensor) -> Matrix:
         return values.view(self.tile.rows, -1).float().cpu().numpy()
-
-    def encode(self, values: Tensor, payload: Tensor) -> None:
-        """Write the encoding of a tile's flat fp32 values to `payload`. Raises `EncodingError`."""
-        rest = values[self.dense]
-        if self.rank:
-            matrix = values.view(self.tile.rows, -1)
-            factors = encode_factors(matrix, self.rank, payload[: self.factor_bytes], self.free)
-            rest = rest - self._product_in_slice(factors)
-        payload[self.factor_bytes :] = DENSE.encode(rest)
-
-    def _product_in_slice(self, factors: Factors) -> Tensor:
-        first_row, skipped = divmod(self.dense.start, self.tile.columns)
-        end_row = math.ceil(self.dense.stop / self.tile.columns)
-        rows = factors.left[:, first_row:end_row].T @ factors.right
-        if self.free is not None:
-            rows *= self.free[first_row:end_row]
-        return rows.view(-1)[skipped : skipped + self.num_dense]
-
-    def decode(self, payload: Tensor, out: Tensor) -> Tensor:
-        """Write a payload's values to `out`, with the same bits on all machines, and return it."""
-        if self.rank:
-            # Libraries differ in the signs of zeros, but no sum with a term of +0 is -0.
-            left, right = (pad(factor, (0, 0, 0, 1)) for factor in self._factors(payload))
-            product = torch.mm(left.T, right, out=out.view(self.tile.rows, -1))
-            if self.free is not None:
-                product *= self.free
-        else:
-            out.zero_()
-        out[self.dense].add_(self.dense_values(payload))
-        return out
-
-    def add_products(
-        self, payloads: Sequence[Tensor], shares: Sequence[float], out: Tensor
-    ) -> None:
-        """Add each payload's product of factors, times its share, in one pass."""
-        if not self.rank:
-            return
-        lefts, rights = zip(*map(self._factors, payloads), strict=True)
-        scaled = [left * share for left, share in zip(lefts, shares, strict=True)]
-        left = torch.cat(scaled).T.to(out)
-        right = torch.cat(rights).to(out)
-        matrix = out.view(self.tile.rows, -1)
-        if self.free is None:
-            matrix.addmm_(left, right)
-        else:
-            matrix.addcmul_(left @ right, self.free)
 
     def dense_values(self, payload: Tensor) -> Tensor:
         """Return the values that a payload adds to its factors' product, in `dense`."""
@@ -179,10 +112,6 @@ class TileCodec:
     def is_finite(self, payload: Tensor) -> bool:
         """Return whether a payload decodes to finite values."""
         return math.isfinite(DENSE.largest_decoded(payload[self.factor_bytes :], self.num_dense))
-
-    def _factors(self, payload: Tensor) -> Factors:
-        shape = self.tile.rows, self.tile.columns
-        return decode_factors(payload[: self.factor_bytes], *shape, self.rank)
 
 
 @dataclass(frozen=True)
@@ -208,11 +137,12 @@ class PartialCodec:
             raise EncodingError("factors: a value is not finite")
         for tile, mask in zip(self.tiles, self.masks(payload), strict=True):
             if mask != NOTHING:
-                check_mask(mask, tile.rows, tile.columns)
+                Mask.read(mask, tile.rows, tile.columns)
 
     @cached_property
     def of_tiles(self) -> list[TileCodec]:
-        return [TileCodec.of(tile, self.form) for tile in self.tiles]
+        by_shape = {tile: TileCodec.of(tile, self.form) for tile in dict.fromkeys(self.tiles)}
+        return [by_shape[tile] for tile in self.tiles]
 
     @cached_property
     def num_bytes(self) -> int:

@@ -1,7 +1,7 @@
 """The tiles of a flat vector: its matrices and the values between them, each encoded on its own.
 
 A large matrix is halved by rows. That bounds the memory of a tile's arithmetic, and gives more bits
-for the same CPU time. A site's ranks hold such halves, so they rarely have to borrow values.
+for the same CPU time.
 """
 
 from __future__ import annotations
@@ -51,6 +51,13 @@ def tiles_of(sections: tuple[tuple[int, int, int, int], ...]) -> tuple[Tile, ...
         else:
             joined.append(tile)
     return tuple(part for tile in joined for part in _halved(tile))
+
+
+def rows_around(span: slice, columns: int) -> tuple[slice, slice]:
+    """Return the rows that hold a range of a matrix's values, and that range within those rows."""
+    first_row, skipped = divmod(span.start, columns)
+    end_row = -(-span.stop // columns)
+    return slice(first_row, end_row), slice(skipped, skipped + span.stop - span.start)
 
 
 def _by_kind(rows: int, columns: int, start: int, stop: int) -> list[Tile]:

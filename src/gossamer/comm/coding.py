@@ -117,6 +117,7 @@ class Encoding:
         keeps_error: a learner leaves the rounding error of an answer in its weights.
         keeps_error_down: a syncer adds the rounding error of an update to its next outer step.
         has_partial_merges: slow links get the payloads of `gossamer.codec.partial`.
+        refines_factors: those have masks, and several terms for a direction, as from 0.10.0 on.
     """
 
     codec: str = PLAIN
@@ -130,6 +131,7 @@ class Encoding:
     keeps_error: bool = False
     keeps_error_down: bool = False
     has_partial_merges: bool = False
+    refines_factors: bool = True
 
     @property
     def is_exact(self) -> bool:

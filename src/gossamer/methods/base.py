@@ -255,6 +255,7 @@ class Method(Settings):
             keeps_error=sends.keeps_error,
             keeps_error_down=sends.keeps_error_down,
             has_partial_merges=self.has_partial_merges,
+            refines_factors=not self.began_before("0.10.0"),
         )
 
     @property

@@ -81,19 +81,28 @@ _PRODUCTS_AND_PASSES = {
     MergeWork.REPLAY: (1, 3),
 }
 _PASS_RANK = 16
+# A site's ranks send a tile's change to its owner, and each decodes the factors for its own rows.
+_PASSES_OF_RANKS = {MergeWork.ENCODE: 1, MergeWork.APPLY: 1}
+
+MASK_PRODUCTS = 14 * _PASS_RANK
+"""The further cost of a value whose matrix has a mask, other than of whole rows and columns."""
 
 
-def factor_products(work: MergeWork, rank: int) -> int:
+def factor_products(work: MergeWork, rank: int, *, is_sharded: bool = False) -> int:
     """Return the cost of this work with factors, in `PRODUCT_S` for each value."""
     products, passes = _PRODUCTS_AND_PASSES[work]
+    if is_sharded:
+        passes += _PASSES_OF_RANKS.get(work, 0)
     return products * rank + passes * _PASS_RANK
 
 
-def partial_costs(dense: MergeCosts, rank: int, num_slices: int) -> MergeCosts:
+def partial_costs(
+    dense: MergeCosts, rank: int, num_slices: int, *, is_sharded: bool = False
+) -> MergeCosts:
     """Return the costs of a partial merge, whose slice has those of a `dense` one."""
 
     def cost(work: MergeWork, dense_s: float) -> float:
-        return PRODUCT_S * factor_products(work, rank) + dense_s / num_slices
+        return PRODUCT_S * factor_products(work, rank, is_sharded=is_sharded) + dense_s / num_slices
 
     return MergeCosts(
         encode_s=cost(MergeWork.ENCODE, dense.encode_s),

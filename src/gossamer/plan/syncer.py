@@ -164,7 +164,8 @@ def _partial_size(question: Question, method: Method, transfer_s: float, step_s:
     """Return a merge's size as a share of a dense one, as `gossamer.comm.syncers.message_size`."""
     if question.is_partly_frozen:  # adapters stay dense
         return 1.0
-    costs = partial_costs(question.merge_costs(), RANK_MAX, SLICES_MAX)
+    is_sharded = all(site.num_gpus > 1 for site in question.sites)
+    costs = partial_costs(question.merge_costs(), RANK_MAX, SLICES_MAX, is_sharded=is_sharded)
     size, _ = budget_for(
         wanted_steps=wanted_interval(question, method, step_s),
         step_s=step_s,

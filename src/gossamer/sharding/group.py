@@ -198,6 +198,16 @@ class ShardGroup:
         with self._ranks_alive():
             move_values(self._backend, _VALUES, source, target)
 
+    def broadcast(self, source: LocalShard) -> Tensor:
+        """Return the values of an `OnFirstRank` on each rank's host; it is called as `move` is."""
+        if self.rank:
+            values = torch.empty(source.placement.numel, dtype=source.local.dtype, device="cpu")
+        else:
+            values = source.local.cpu()
+        with self._ranks_alive():
+            self._backend.broadcast([values]).wait()
+        return values
+
     def close(self) -> None:
         """Leave the group, and drop all values; later calls raise `RunFailed`."""
         self._closing.set()

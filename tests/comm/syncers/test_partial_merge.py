@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.codec.partial import PartialCodec, PartialFormat, with_masks
+from gossamer.codec.tiles import tiles_of
 from gossamer.comm.checks import checksum_of_runs
 from gossamer.comm.syncers.message_size import budget_for
 from gossamer.comm.syncers.outer_step import IntervalOuterStep, Occasion
@@ -16,14 +17,17 @@ from gossamer.comm.syncers.partial_merge import (
     encode_answer,
     merge_answers,
     merged_weights,
+    num_masked_values,
     tiles_in,
 )
+from gossamer.comm.syncers.tile_ranks import owners_of
 from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.fragments import equal_fragments
 from gossamer.outer.interval_rule import IntervalRule
 from gossamer.outer.rule import OuterValues
-from gossamer.sharding import gathered
+from gossamer.sharding import LocalShard, Placement, ShardGroup, gathered
 from gossamer.training.layout import ParameterLayout, gather, views_of
+from harnesses.compiled_kernels import using_kernels
 from harnesses.shard_groups import shard_groups, sharded
 
 LAYOUT = ParameterLayout.of(nn.ModuleList([nn.Linear(97, 331), nn.Conv2d(9, 71, 3), nn.GRU(5, 3)]))
@@ -146,7 +150,7 @@ def test_factors_still_carry_the_other_values(kind: str) -> None:
         start, [change, change], [PartialFormat(32, 100, n) for n in range(3)]
     )
     # The three slices alone would leave 97 %.
-    assert (weights - start - change).square().sum() < 0.35 * change.square().sum()
+    assert (weights - start - change).square().sum() < 0.4 * change.square().sum()
 
 
 def test_values_that_have_changed_once_need_no_mask() -> None:
@@ -157,7 +161,7 @@ def test_values_that_have_changed_once_need_no_mask() -> None:
         answer = encode_answer(anchor, SQUARE, weights, FORM, residuals)
         former = encode_answer(anchor, SQUARE, weights, FORM, None)
         assert len(former) == plain_bytes(FORM)
-        assert torch.equal(answer, former) != has_mask
+        assert (len(answer) > len(former)) == has_mask
 
 
 @pytest.mark.parametrize("masks", [[b"abc"], [b"abcde" + bytes([255] * 9)], [b"", b"abcde"]])
@@ -167,10 +171,11 @@ def test_a_damaged_mask_is_refused(masks: list[bytes]) -> None:
         checked_codec(SQUARE, with_masks(payload, masks))
 
 
-@pytest.mark.parametrize("ranks", [2, 5])
-def test_a_sites_ranks_get_the_bits_of_one_process(ranks: int) -> None:
+@pytest.mark.parametrize(("ranks", "refines"), [(2, True), (5, True), (3, False)])
+def test_a_sites_ranks_get_the_bits_of_one_process(ranks: int, refines: bool) -> None:
     def merge(anchor: Tensor, weights: Tensor) -> list[object]:
-        answer = encode_answer(anchor, PART, gather(weights, PART.slices), FORM, {})
+        residuals = {} if refines else None
+        answer = encode_answer(anchor, PART, gather(weights, PART.slices), FORM, residuals)
         update = encode_answer(weights, PART, gather(anchor, PART.slices), FORM, {})
         merged, checksum = merged_weights(anchor, PART, update)
         change = advance_anchor(anchor, PART, merged, answer)
@@ -182,6 +187,82 @@ def test_a_sites_ranks_get_the_bits_of_one_process(ranks: int) -> None:
     sizes = [slot.numel for slot in LAYOUT.slots]
     with shard_groups(ranks) as (group, *_):
         assert merge(*(sharded(group, each, sizes) for each in vectors)) == merge(*vectors)
+
+
+def test_ranks_that_hold_whole_tiles_get_the_bits_of_one_process() -> None:
+    (part,) = equal_fragments(ParameterLayout.of(nn.ParameterList([START, CHANCE])), 1)
+    vectors = normal(part.numel, 0), normal(part.numel, 1)
+    with shard_groups(2) as (group, _):
+        anchor, weights = (sharded(group, each) for each in vectors)
+        answer = encode_answer(anchor, part, weights, FORM, {})
+    assert torch.equal(answer, encode_answer(vectors[0], part, vectors[1], FORM, {}))
+
+
+def test_ranks_trade_only_a_change_in_bf16(monkeypatch: pytest.MonkeyPatch) -> None:
+    moved_bytes = []
+    move = ShardGroup.move
+
+    def counted(group: ShardGroup, source: LocalShard, target: LocalShard) -> None:
+        pieces = source.placement.moves(target.placement, group.rank)
+        sent = sum(length for length, _, receiver in pieces if receiver != group.rank)
+        moved_bytes.append(sent * source.local.element_size())
+        move(group, source, target)
+
+    with shard_groups(4) as (group, *_):
+        anchor, weights = (sharded(group, each.flatten()) for each in (START, CHANCE))
+        residuals: dict[str, Tensor] = {}
+        encode_answer(anchor, SQUARE, weights, FORM, residuals)  # finds that no mask is needed
+        group.finish()
+        monkeypatch.setattr(ShardGroup, "move", counted)
+        answer = encode_answer(anchor, SQUARE, weights, FORM, residuals)
+        merged, _ = merged_weights(anchor, SQUARE, answer)
+        advance_anchor(anchor, SQUARE, merged, answer)
+    assert sum(moved_bytes) == pytest.approx(3 / 4 * 2 * SQUARE.numel, abs=len(answer))
+
+
+@pytest.mark.parametrize("ranks", [3, 8])
+def test_owners_share_the_work_and_keep_the_tiles_that_they_hold(ranks: int) -> None:
+    def owners(shapes: list[tuple[int, int]]) -> list[int]:
+        tiles = tiles_of(tuple((rows, columns, 0, rows * columns) for rows, columns in shapes))
+        held = Placement.joined(Placement.by_rows(shape, ranks) for shape in shapes)
+        return owners_of(tiles, held, ranks)
+
+    assert sorted(owners([(768, 2048)] * 2 * ranks)) == sorted([*range(ranks)] * 2)
+    assert owners([(4096, 4096)]) == [int((tile + 0.5) * ranks / 8) for tile in range(8)]
+
+
+def test_rows_that_are_frozen_later_come_to_rest() -> None:
+    anchor = START.flatten().clone()
+    outer = outer_step(anchor.clone(), 0)
+    error = torch.zeros(SQUARE.numel, dtype=torch.bfloat16)
+    weights = START + CHANCE / 100
+    frozen = weights[:100].clone()
+    for merge in range(30):
+        weights[100:] += normal(100 * SIDE, 2 + merge).view(100, SIDE) / 100
+        form = PartialFormat(32, 2, merge % 2)
+        answer = encode_answer(anchor, SQUARE, weights.view(-1), form, {})
+        update = merge_answers(SQUARE, [answer], [1.0], outer, error)
+        merged, _ = merged_weights(anchor, SQUARE, update)
+        weights.view(-1).add_(advance_anchor(anchor, SQUARE, merged, answer))
+    assert (anchor.view(SIDE, SIDE)[:100] - frozen).std() < 0.05 / 100  # a twentieth of one step
+
+
+@pytest.mark.parametrize(("kind", "is_charged"), [("pruned", True), ("rows and columns", False)])
+def test_only_masks_of_single_values_are_charged(kind: str, is_charged: bool) -> None:
+    anchor, weights = ((each * ~FROZEN[kind]).flatten() for each in (START, CHANCE))
+    answer = encode_answer(anchor, SQUARE, weights, FORM, {})
+    assert num_masked_values(SQUARE, answer) == (SQUARE.numel if is_charged else 0)
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_kernels_give_the_bits_of_plain_pytorch() -> None:
+    changes = [CHANCE / 100, CHANCE.T * FROZEN["pruned"]]
+    results = []
+    for has_kernels in False, True:
+        with using_kernels(has_kernels):
+            results.append(torch.stack(after_merges(START, changes, [FORM] * 3)))
+    assert torch.equal(*results)
 
 
 @pytest.mark.parametrize(

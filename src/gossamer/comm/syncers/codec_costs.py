@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+from torch import Tensor
+
 from gossamer.codec import PLAIN
 from gossamer.codec.kernels import LARGE_VALUES
 from gossamer.codec.partial import PartialFormat
 from gossamer.codec.payloads import has_kernels
 from gossamer.comm.syncers.letters import LetterContext
+from gossamer.comm.syncers.partial_merge import num_masked_values
 from gossamer.mixing.costs import (
     COMPILED,
+    MASK_PRODUCTS,
     NOT_COMPILED,
     UNCOMPRESSED,
     MergeCosts,
     MergeWork,
     factor_products,
 )
+from gossamer.mixing.fragments import Fragment
 
 
 def costs_with(codec: str, num_values: float) -> MergeCosts:
@@ -25,11 +30,29 @@ def costs_with(codec: str, num_values: float) -> MergeCosts:
     return COMPILED if is_compiled else NOT_COMPILED
 
 
+def whole_merge_s(ctx: LetterContext, encode_s: float, form: PartialFormat) -> float:
+    """Return a learner's time for a partial answer and its update, from that for the answer."""
+    if not ctx.encoding.refines_factors:  # the estimate before 0.10.0
+        return 2 * encode_s
+    encoding = factor_products(MergeWork.ENCODE, form.rank)
+    applying = factor_products(MergeWork.APPLY, form.rank)
+    return encode_s * (1 + applying / encoding)
+
+
 async def spend_on(
     ctx: LetterContext, work: MergeWork, num_values: int, form: PartialFormat | None
 ) -> None:
     """Let the simulated time of some work pass, on a payload of this format or a dense one."""
     if form is not None:
-        await ctx.spend(MergeWork.FACTORS, num_values * factor_products(work, form.rank))
+        # A simulation that began before 0.10.0 resumes with the times that it had.
+        is_sharded = ctx.rules.ranks > 1 and ctx.encoding.refines_factors
+        products = factor_products(work, form.rank, is_sharded=is_sharded)
+        await ctx.spend(MergeWork.FACTORS, num_values * products)
         num_values //= form.num_slices
     await ctx.spend(work, num_values)
+
+
+async def spend_on_masks(ctx: LetterContext, part: Fragment, answer: Tensor) -> None:
+    """Let the simulated time pass that a partial answer's masks add to a process's merge."""
+    if num_values := num_masked_values(part, answer):
+        await ctx.spend(MergeWork.FACTORS, num_values * MASK_PRODUCTS)

@@ -34,7 +34,7 @@ from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers import partial_merge
 from gossamer.comm.syncers.answers import AnswerDraft, advance_anchor
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
-from gossamer.comm.syncers.codec_costs import costs_with, spend_on
+from gossamer.comm.syncers.codec_costs import costs_with, spend_on, spend_on_masks, whole_merge_s
 from gossamer.comm.syncers.downlink import UPDATES, sends_steps
 from gossamer.comm.syncers.fragment_record import (
     FragmentRecord,
@@ -614,7 +614,7 @@ class DefaultLearner(Learner):
         began_s = self.ctx.stopwatch_s() if form else 0.0
         await spend_on(self.ctx, MergeWork.ENCODE, part.numel, form)
         if form is not None:
-            residuals = None if is_before(self.rule.release, "0.10.0") else self.state.residuals
+            residuals = self.state.residuals if self.ctx.encoding.refines_factors else None
             given = draft.anchor, part, draft.weights, form, residuals
             payload = await self.ctx.compute(partial_merge.encode_answer, *given)
             sent = payload
@@ -626,6 +626,8 @@ class DefaultLearner(Learner):
             payload = await self._payload_of(part, sent)
         if self._may_be_partial:
             self._tell_capacity(answer.pull, began_s)
+        if form is not None:
+            await spend_on_masks(self.ctx, part, payload)
         self._send_answer(answer.pull.sender, answer.message, payload)
         if answer.message.version >= answer.pull.version:  # an older version is never merged
             self.state.residuals[f"{SENT}{record.index}"] = sent
@@ -640,7 +642,7 @@ class DefaultLearner(Learner):
         ctx = self.ctx
         rank_s = 0.0
         if pull.form is not None:
-            merge_s = 2 * (ctx.stopwatch_s() - began_s)  # the update takes about as long again
+            merge_s = whole_merge_s(ctx, ctx.stopwatch_s() - began_s, pull.form)
             share = self.fragments[pull.part].numel / self.state.anchor.numel()
             rank_s = time_of_a_rank(merge_s / share, pull.form.rank)
         rate = ctx.link_rate(pull.sender)

@@ -187,6 +187,7 @@ class UpdateSender:
                 error,
                 has_weights=has_weights,
                 relearning=self.relearning,
+                refines=self._ctx.encoding.refines_factors,
             )
             result = checksum_of_runs(views_of(state.point, part.slices))
         self._keep_step(part, base, payload, result % CHECKSUMS)

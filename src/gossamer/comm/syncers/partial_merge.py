@@ -1,8 +1,9 @@
 """The arithmetic of a merge with partial payloads (`gossamer.codec.partial`), tile by tile.
 
 A learner's three passes are those of `gossamer.comm.syncers.answers`. They need memory for one
-tile, and the syncer's pass for two on each thread. In a site each tile is the work of one rank, so
-payloads do not depend on the number of ranks.
+tile, and the syncer's pass for two on each thread. In a site no weights change their rank, but for
+a mask's sake; only an answer's change does (`tile_ranks`). That has the digits of bf16 in any
+process, so payloads do not depend on the number of ranks.
 
 A value that no site has changed does not change. An answer's masks cover the values that are
 unchanged now, and that the learner's previous answer has covered. An update's masks cover those
@@ -13,11 +14,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
-from itertools import compress
-from typing import Any, NamedTuple
+from dataclasses import replace
+from itertools import compress, repeat
+from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -26,16 +26,25 @@ from gossamer.codec.masks import EVERYTHING, NOTHING, needs_weights
 from gossamer.codec.partial import (
     PartialCodec,
     PartialFormat,
-    TileCodec,
     masks_in,
     tensor_of_masks,
     with_masks,
 )
+from gossamer.codec.tile_passes import advance_by, short_difference, take_sent
+from gossamer.codec.tile_values import TilePayload, add_products
 from gossamer.codec.tiles import Tile, TileKind, tiles_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.syncers.answers import memory_for_update, placement_of
 from gossamer.comm.syncers.outer_step import Coefficients, OuterStep
 from gossamer.comm.syncers.relearning import Relearning
+from gossamer.comm.syncers.tile_ranks import (
+    held_sizes,
+    held_spans,
+    moved_to_owners,
+    owners_of,
+    placements_by_tile,
+    travelling_sizes,
+)
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.mixing.fragments import Fragment
 from gossamer.sharding import (
@@ -46,16 +55,18 @@ from gossamer.sharding import (
     borrowed,
     gathered,
     moves_values,
+    new_sharded,
     on_ranks,
     placed,
+    posted,
 )
 from gossamer.sharding.borrowing import split_runs
-from gossamer.training.layout import blocks_of, in_one_piece, new_like, views_of
+from gossamer.sharding.group import OnFirstRank
+from gossamer.training.layout import in_one_piece, new_like, views_of
 from gossamer.utils.cores import on_threads, thread_shares
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
 
-_GOLDEN_RATIO = 0.618
 _MASKS = "masks."  # in `residuals`: those of a fragment's last partial answer
 
 
@@ -74,6 +85,14 @@ def checked_codec(part: Fragment, payload: Tensor) -> PartialCodec:
     return codec
 
 
+def num_masked_values(part: Fragment, payload: Tensor) -> int:
+    """Return the values of those tiles of a checked payload whose masks take further passes."""
+    if payload.is_meta:
+        return 0
+    tiles = _by_tile(PartialCodec.of_payload(tiles_in(part), payload), payload)
+    return sum(each.codec.tile.numel for each in tiles if each.masks_values)
+
+
 # ---------------------------------------------------------------------------------------- a learner
 
 
@@ -89,7 +108,7 @@ def encode_answer(
 
     Args:
         residuals: the learner's, which keep the masks for the next answer. None for a run that
-            began before 0.10.0, and so has no masks.
+            began before 0.10.0, and so has neither masks nor refined factors.
     """
     codec = PartialCodec(tiles_in(part), form)
     payload = codec.new_payload(weights.device)
@@ -102,9 +121,9 @@ def encode_answer(
         earlier = masks_in(gathered(residuals[name]), len(codec.tiles))
     else:
         earlier = [EVERYTHING] * len(codec.tiles)
-    masks = _pass_over(
-        "encode", codec, payload, views_of(anchor, part.slices), weights, masks=earlier
-    )
+    base = views_of(anchor, part.slices)
+    encode = _encode_in_site if isinstance(weights, ShardedTensor) else _encode_here
+    masks = encode(codec, payload, base, weights, earlier, refines=residuals is not None)
     if residuals is not None:
         residuals[name] = tensor_of_masks(masks).to(payload.device)
     return with_masks(payload, masks)
@@ -118,8 +137,7 @@ def merged_weights(anchor: Tensor, part: Fragment, update: Tensor) -> tuple[Tens
     update = gathered(update)
     base = views_of(anchor, part.slices)
     merged = memory_for_update(anchor, base)
-    codec = checked_codec(part, update)
-    _pass_over("subtract", codec, update, base, merged, masks=codec.masks(update))
+    _apply("subtract", checked_codec(part, update), update, base, merged)
     return merged, checksum(merged)
 
 
@@ -131,93 +149,96 @@ def advance_anchor(anchor: Tensor, part: Fragment, merged: Tensor, answer: Tenso
     if isinstance(anchor, ShardedTensor):  # exact weights may have arrived at any rank
         merged = placed(anchor.group, merged, placement_of(base))
     codec = PartialCodec.of_payload(tiles_in(part), answer)
-    _pass_over("advance", codec, answer, base, merged, masks=codec.masks(answer))
+    _apply("advance", codec, answer, base, merged)
     return merged
 
 
-class _TilePayload(NamedTuple):
-    """A tile's part of a payload."""
-
-    codec: TileCodec
-    body: Tensor
-    mask: bytes
-
-
-def _encode(answer: _TilePayload, base: Tensor, weights: Tensor, scratch: Tensor) -> bytes:
-    change = torch.sub(base, weights, out=scratch)
-    mask = answer.codec.mask_for([answer.mask], base, change)
-    answer.codec.masked(mask, base).encode(change, answer.body)
-    return mask
+def _change(base: Tensor, weights: Tensor, out: Tensor, *, refines: bool) -> Tensor:
+    """Write `base - weights` to the fp32 `out`, and return that."""
+    if refines:
+        return short_difference(base, weights, out)
+    return torch.sub(base, weights, out=out)
 
 
-def _subtract(update: _TilePayload, base: Tensor, out: Tensor, scratch: Tensor) -> bytes:
-    codec = update.codec.masked(update.mask, base)
-    torch.sub(base, codec.decode(update.body, scratch), out=out)
-    return update.mask
-
-
-def _advance(answer: _TilePayload, base: Tensor, merged: Tensor, scratch: Tensor) -> bytes:
-    codec = answer.codec.masked(answer.mask, base)
-    for old, new in blocks_of(base, merged):
-        change = torch.sub(new, old, out=scratch[: len(new)])
-        old.copy_(new)
-        new.copy_(change)
-    codec.add_products([answer.body], [1.0], merged)
-    merged[codec.dense].add_(codec.dense_values(answer.body))
+def _encode_tile(earlier: TilePayload, base: Runs, change: Tensor, *, refines: bool) -> bytes:
+    """Encode a tile's change, and return its new mask. Only a mask needs the `base`."""
+    answer = earlier
+    free = None
+    if earlier.mask != NOTHING:
+        weights = in_one_piece(base)
+        answer = replace(earlier, mask=earlier.codec.mask_for([earlier.mask], weights, change))
+        free = answer.free_values(weights)
+    answer.encode(change, free, refines=refines)
+    beat()
     return answer.mask
 
 
-_PASSES = {"encode": _encode, "subtract": _subtract, "advance": _advance}
-
-
-def _pass_over(
-    name: str,
+def _encode_here(
     codec: PartialCodec,
     payload: Tensor,
     base: Runs,
-    values: Tensor,
+    weights: Tensor,
+    earlier: list[bytes],
     *,
-    masks: list[bytes],
+    refines: bool,
 ) -> list[bytes]:
-    """Do one of `_PASSES` on all tiles, here or on a site's ranks; return the masks used."""
-    body = codec.body(payload)
-    if not isinstance(values, ShardedTensor):
-        return _pass_here(name, codec.of_tiles, body, base, [values], masks=masks)
-    owners = _owners(codec.tiles, values.placement)
-    sizes = [each.num_bytes for each in codec.of_tiles]
-    shards = placed(values.group, body, Placement.of(sizes, owners))
-    hex_masks = [mask.hex() for mask in masks]
-    by_rank = values.group.call(
-        _pass_on_ranks, name, codec.tiles, codec.form, hex_masks, shards, base, values
-    )
-    if name == "encode":
-        body.copy_(gathered(shards))
-    return [bytes.fromhex(by_rank[rank].pop(0)) for rank in owners]
+    """Write a payload's body, and return its masks."""
+    sizes = [tile.numel for tile in codec.tiles]
+    scratch = _new_scratch(weights, sizes)
+    answers = map(TilePayload, codec.of_tiles, codec.split(payload), earlier)
+    masks = []
+    for answer, old, new in zip(
+        answers, split_runs(base, sizes), torch.split(weights, sizes), strict=True
+    ):
+        change = _change(in_one_piece(old), new, scratch[: len(new)], refines=refines)
+        masks.append(_encode_tile(answer, old, change, refines=refines))
+    return masks
 
 
-def _pass_here(
-    name: str,
-    codecs: list[TileCodec],
-    body: Tensor,
-    base: Runs,
-    values: Runs,
-    *,
-    masks: list[bytes],
-) -> list[bytes]:
-    sizes = [codec.tile.numel for codec in codecs]
-    scratch = _new_scratch(values[0], sizes)
-    on_device = body.to(scratch.device)
-    bodies = torch.split(on_device, [codec.num_bytes for codec in codecs])
-    payloads = map(_TilePayload, codecs, bodies, masks)
-    by_tile = zip(payloads, split_runs(base, sizes), split_runs(values, sizes), strict=True)
-    used = []
-    for payload, base_runs, value_runs in by_tile:
-        with _contiguous(base_runs) as tile_base, _contiguous(value_runs) as tile_values:
-            used.append(_PASSES[name](payload, tile_base, tile_values, scratch[: len(tile_base)]))
+def _subtract(update: TilePayload, span: slice, base: Tensor, out: Tensor, scratch: Tensor) -> None:
+    if out.dtype is scratch.dtype:  # one array less has to pass the cache
+        scratch = out
+    step = update.decode(span, update.free_values(base, span.start), scratch)
+    torch.sub(base, step, out=out)
+
+
+def _advance(
+    answer: TilePayload, span: slice, base: Tensor, merged: Tensor, scratch: Tensor
+) -> None:
+    product = answer.product(span, answer.free_values(base, span.start), scratch)
+    advance_by(base, merged, product)
+    answer.add_dense(span, merged)
+
+
+_PASSES = {"subtract": _subtract, "advance": _advance}
+
+
+def _apply(name: str, codec: PartialCodec, payload: Tensor, base: Runs, values: Tensor) -> None:
+    """Do one of `_PASSES` on all values, here or on a site's ranks."""
+    if isinstance(values, ShardedTensor):
+        values.group.call(_apply_on_ranks, name, codec.tiles, OnFirstRank(payload), base, values)
+        return
+    spans = [[slice(0, tile.numel)] for tile in codec.tiles]
+    _apply_here(name, _by_tile(codec, payload.to(values.device)), spans, base, values)
+
+
+def _by_tile(codec: PartialCodec, payload: Tensor) -> Iterator[TilePayload]:
+    return map(TilePayload, codec.of_tiles, codec.split(payload), codec.masks(payload))
+
+
+def _apply_here(
+    name: str, payloads: Iterator[TilePayload], spans: list[list[slice]], base: Runs, values: Tensor
+) -> None:
+    """Do a pass on vectors that consist of these spans of each tile."""
+    sizes = [span.stop - span.start for of_tile in spans for span in of_tile]
+    scratch = _new_scratch(values, sizes)
+    pieces = zip(split_runs(base, sizes), torch.split(values, sizes), strict=True)
+    for payload, of_tile in zip(payloads, spans, strict=True):
+        for span in of_tile:
+            base_runs, own = next(pieces)
+            with _contiguous(base_runs) as own_base:
+                _PASSES[name](payload, span, own_base, own, scratch[: len(own)])
         beat()
-    if name == "encode":
-        body.copy_(on_device)
-    return used
 
 
 def _new_scratch(like: Tensor, sizes: Sequence[int]) -> Tensor:
@@ -234,41 +255,112 @@ def _contiguous(runs: Runs) -> Iterator[Tensor]:
         torch._foreach_copy_(list(runs), torch.split(values, [run.numel() for run in runs]))
 
 
-@lru_cache(maxsize=1024)
-def _owners(tiles: tuple[Tile, ...], placement: Placement) -> list[int]:
-    """Return a rank for each tile: one that holds a part of it, and all equally often."""
-    sizes = np.array([tile.numel for tile in tiles])
-    within = (np.arange(len(tiles)) * _GOLDEN_RATIO + 0.5) % 1
-    samples = np.cumsum(sizes) - sizes + within * sizes
-    runs = np.searchsorted(placement.edges, samples, side="right") - 1
-    return [int(rank) for rank in placement.ranks[runs]]
+# ---------------------------------------------------------------------------------------- in a site
+
+
+def _encode_in_site(
+    codec: PartialCodec,
+    payload: Tensor,
+    base: Runs,
+    weights: Tensor,
+    earlier: list[bytes],
+    *,
+    refines: bool,
+) -> list[bytes]:
+    """Do `_encode_here`, with each tile at its owner."""
+    assert isinstance(weights, ShardedTensor)
+    group = weights.group
+    held = placement_of(base)
+    owners = owners_of(codec.tiles, held, group.size)
+    weights = placed(group, weights, held)
+    travelling = travelling_sizes(codec.tiles, held, group.size)
+    change = posted(group, _change_on_ranks, codec.tiles, base, weights, refines)
+    change = placed(group, change, Placement.of(travelling, owners))
+    sizes = [each.num_bytes for each in codec.of_tiles]
+    body = new_sharded(group, Placement.of(sizes, owners), torch.uint8)
+    hex_masks = [mask.hex() for mask in earlier]
+    by_rank = group.call(
+        _encode_on_ranks, codec.tiles, codec.form, hex_masks, body, base, weights, change, refines
+    )
+    codec.body(payload).copy_(gathered(body))
+    return [bytes.fromhex(by_rank[rank].pop(0)) for rank in owners]
+
+
+@on_ranks
+def _change_on_ranks(
+    group: ShardGroup, shapes: list[Any], base: list[LocalShard], weights: LocalShard, refines: bool
+) -> LocalShard:
+    """Return the change of the tiles that travel."""
+    tiles = tuple(map(Tile._make, shapes))
+    travelling = travelling_sizes(tiles, weights.placement, group.size)
+    placement = Placement.joined(compress(placements_by_tile(tiles, weights.placement), travelling))
+    like = weights.local[: placement.local_numel(group.rank)]
+    change = new_like(like, torch.bfloat16 if refines else torch.float32)
+    sizes = held_sizes(tiles, weights.placement, group.rank)
+    scratch = _new_scratch(change, sizes)
+    olds = compress(split_runs([shard.local for shard in base], sizes), travelling)
+    news = compress(torch.split(weights.local, sizes), travelling)
+    outs = torch.split(change, list(compress(sizes, travelling)))
+    for old, new, out in zip(olds, news, outs, strict=True):
+        if old:
+            out.copy_(_change(in_one_piece(old), new, scratch[: len(new)], refines=refines))
+        beat()
+    return LocalShard(placement, change)
 
 
 @on_ranks
 @moves_values
-def _pass_on_ranks(  # noqa: PLR0917
+def _encode_on_ranks(  # noqa: PLR0917
     group: ShardGroup,
-    name: str,
     shapes: list[Any],
     form: list[int],
     hex_masks: list[str],
     body: LocalShard,
     base: list[LocalShard],
-    values: LocalShard,
+    weights: LocalShard,
+    change: LocalShard,
+    refines: bool,
 ) -> list[str]:
-    codec = PartialCodec(tuple(map(Tile._make, shapes)), PartialFormat(*form))
-    owners = _owners(codec.tiles, values.placement)
-    target = Placement.of([tile.numel for tile in codec.tiles], owners)
-    own = [index for index, rank in enumerate(owners) if rank == group.rank]
-    codecs = [codec.of_tiles[index] for index in own]
-    masks = [bytes.fromhex(hex_masks[index]) for index in own]
-    reads = name != "subtract"
-    with (
-        borrowed(group, [base], target, writes=name == "advance") as (base_runs,),
-        borrowed(group, [[values]], target, reads=reads, writes=name != "encode") as (value_runs,),
-    ):
-        used = _pass_here(name, codecs, body.local, base_runs, value_runs, masks=masks)
-    return [mask.hex() for mask in used]
+    tiles = tuple(map(Tile._make, shapes))
+    held = weights.placement
+    owners = owners_of(tiles, held, group.size)
+    is_own = [owner == group.rank for owner in owners]
+    codecs = list(compress(PartialCodec(tiles, PartialFormat(*form)).of_tiles, is_own))
+    bodies = torch.split(body.local, [codec.num_bytes for codec in codecs])
+    answers = map(TilePayload, codecs, bodies, map(bytes.fromhex, compress(hex_masks, is_own)))
+    news = compress(torch.split(weights.local, held_sizes(tiles, held, group.rank)), is_own)
+    travelling = travelling_sizes(tiles, held, group.size)
+    arrived = torch.split(change.local, list(compress(travelling, is_own)))
+    target = moved_to_owners(tiles, held, owners, moves=list(map(bool, hex_masks)))
+    masks = []
+    with borrowed(group, [base], target) as (base_runs,):
+        olds = compress(split_runs(base_runs, held_sizes(tiles, target, group.rank)), is_own)
+        scratch = _new_scratch(weights.local, [codec.tile.numel for codec in codecs])
+        for answer, old, new, received in zip(answers, olds, news, arrived, strict=True):
+            values = scratch[: answer.codec.tile.numel]
+            if len(received):
+                values.copy_(received)
+            else:
+                _change(in_one_piece(old), new, values, refines=refines)
+            masks.append(_encode_tile(answer, old, values, refines=refines))
+    return [mask.hex() for mask in masks]
+
+
+@on_ranks
+@moves_values
+def _apply_on_ranks(  # noqa: PLR0917
+    group: ShardGroup,
+    name: str,
+    shapes: list[Any],
+    source: LocalShard,
+    base: list[LocalShard],
+    values: LocalShard,
+) -> None:
+    payload = group.broadcast(source)
+    codec = PartialCodec.of_payload(tuple(map(Tile._make, shapes)), payload)
+    payloads = _by_tile(codec, payload.to(values.local.device))
+    spans = held_spans(codec.tiles, values.placement, group.rank)
+    _apply_here(name, payloads, spans, [shard.local for shard in base], values.local)
 
 
 # ----------------------------------------------------------------------------------------- a syncer
@@ -291,6 +383,7 @@ def merge_answers(
     *,
     has_weights: bool = True,
     relearning: Relearning | None = None,
+    refines: bool = True,
 ) -> Tensor:
     """Take the outer step with the mean of answers of one format, as that format rounds the step.
 
@@ -299,6 +392,7 @@ def merge_answers(
     Args:
         error: the part of the fragment's earlier steps that no update has had; it is updated.
         has_weights: False if `outer` has only placeholders; no answer then `refers_to_weights`.
+        refines: see `Encoding.refines_factors`.
     """
     codec = PartialCodec.of_payload(tiles_in(part), answers[0])
     update = codec.new_payload(error.device)
@@ -317,14 +411,10 @@ def merge_answers(
 
     def merge_tile(index: int, base: Tensor, step: Tensor, sent: Tensor) -> None:
         tile_codec = codec.of_tiles[index]
-        given = answers_by_tile[index]
         masks = masks_by_tile[index]
-        step.copy_(errors[index])
-        for mask in dict.fromkeys(masks):  # answers with the same mask take one pass
-            alike = [own == mask for own in masks]
-            bodies = list(compress(given, alike))
-            tile_codec.masked(mask, base).add_products(bodies, list(compress(rates, alike)), step)
-        mean = _dense_mean(tile_codec, given, shares)
+        given = list(map(TilePayload, repeat(tile_codec), answers_by_tile[index], masks))
+        known = _add_answers(given, rates, base, step.copy_(errors[index]))
+        mean = _dense_mean(given, shares)
         rule = no_momentum if tile_codec.tile.kind == TileKind.THIN else with_momentum
         if relearning is not None and tile_codec.rank:
             relearning.compare(index, errors[index][tile_codec.dense], mean)
@@ -333,10 +423,11 @@ def merge_answers(
             update_masks[index] = tile_codec.mask_for(masks, base)
         else:  # any answer's mask covers the values that no site has changed
             update_masks[index] = min(masks, key=len)
-        update_codec = tile_codec.masked(update_masks[index], base)
-        update_codec.encode(step, updates[index])
-        update_codec.decode(updates[index], sent)
-        _take_sent(base, errors[index], step, sent)
+        own = TilePayload(tile_codec, updates[index], update_masks[index])
+        free = known[own.mask] if own.mask in known else own.free_values(base)
+        own.encode(step, free, refines=refines)
+        own.decode(slice(0, len(step)), free, sent)
+        take_sent(base, errors[index], step, sent)
 
     def merge_tiles(indices: slice) -> None:
         scratches = _new_scratch(error, sizes), _new_scratch(error, sizes)
@@ -350,17 +441,24 @@ def merge_answers(
     return with_masks(update, update_masks)
 
 
-def _take_sent(weights: Tensor, error: Tensor, step: Tensor, sent: Tensor) -> None:
-    """Subtract `sent` from the weights, and keep the rest of the step as the error."""
-    for values, kept, wanted, taken in blocks_of(weights, error, step, sent):
-        values.sub_(taken)
-        kept.copy_(wanted.sub_(taken))
+def _add_answers(
+    answers: Sequence[TilePayload], rates: Sequence[float], base: Tensor, step: Tensor
+) -> dict[bytes, Tensor | None]:
+    """Add the answers' products to a tile's step, and return the `free_values` used, by mask."""
+    masks = [answer.mask if answer.masks_values else NOTHING for answer in answers]
+    free = {}
+    for mask in dict.fromkeys(masks):  # answers with the same mask take one pass
+        is_alike = [own == mask for own in masks]
+        alike = list(compress(answers, is_alike))
+        free[mask] = alike[0].free_values(base)
+        add_products(alike, list(compress(rates, is_alike)), free[mask], step)
+    return free
 
 
-def _dense_mean(codec: TileCodec, answers: Sequence[Tensor], shares: Sequence[float]) -> Tensor:
-    mean = answers[0].new_zeros(codec.num_dense, dtype=torch.float32)
+def _dense_mean(answers: Sequence[TilePayload], shares: Sequence[float]) -> Tensor:
+    mean = torch.zeros_like(answers[0].dense_values)
     for answer, share in zip(answers, shares, strict=True):
-        mean.add_(codec.dense_values(answer), alpha=share)
+        mean.add_(answer.dense_values, alpha=share)
     return mean
 
 

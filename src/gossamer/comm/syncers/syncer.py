@@ -29,7 +29,7 @@ from gossamer.comm.syncers.block_merge import (
     payload_readers,
 )
 from gossamer.comm.syncers.buffer_merges import merge_buffers
-from gossamer.comm.syncers.codec_costs import spend_on
+from gossamer.comm.syncers.codec_costs import spend_on, spend_on_masks
 from gossamer.comm.syncers.downlink import FED_BACK, KEPT_ERROR, UpdateSender
 from gossamer.comm.syncers.former_merge_policy import FormerMergePolicy
 from gossamer.comm.syncers.former_outer_step import FormerOuterStep
@@ -408,6 +408,8 @@ class SyncerFragments:
         if answers:
             await spend_on(self._ctx, MergeWork.DECODE, len(answers) * numel, pulled.form)
             await spend_on(self._ctx, MergeWork.STEP, numel, pulled.form)
+            if pulled.form is not None:
+                await spend_on_masks(self._ctx, pulled.part, answers[0].payload)
 
     def _share_of(self, answers: Sequence[Answer], part: Fragment) -> float:
         """Return the weighted share of the recently active learners that take part in a merge.
