@@ -1,0 +1,109 @@
+"""A learner's arithmetic runs on `cuda` tensors, with operators that have CUDA kernels.
+
+The tensors are fake, so this needs PyTorch's CUDA build, but no driver.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._pytree import tree_leaves, tree_map
+
+from gossamer.codec.partial import PartialFormat
+from gossamer.comm.syncers import answers, partial_merge
+from gossamer.mixing.fragments import equal_fragments
+from gossamer.training.layout import ParameterLayout
+
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.skipif(not torch.backends.cuda.is_built(), reason="needs PyTorch's CUDA build"),
+    pytest.mark.skipif(torch.cuda.is_available(), reason="would leave fake tensors in caches"),
+]
+
+(PART,) = equal_fragments(ParameterLayout.of(nn.Linear(300, 270)), 1)
+
+
+def on_host(value: object) -> object:
+    if isinstance(value, FakeTensor):
+        return value.twin
+    return torch.device("cpu") if isinstance(value, torch.device) else value
+
+
+def is_cuda(value: object) -> bool:
+    return value.type == "cuda" if isinstance(value, torch.device) else type(value) is FakeTensor
+
+
+class WithValues(TorchDispatchMode):
+    """Gives each fake tensor a twin on the host, as the arithmetic reads some of its results."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.operators = set[str]()
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        kwargs = kwargs or {}
+        if operator.namespace != "aten":
+            return operator(*args, **kwargs)
+        with _disable_current_modes():
+            real = operator(*tree_map(on_host, args), **tree_map(on_host, kwargs))
+        if not any(map(is_cuda, tree_leaves((args, kwargs)))):
+            return real
+        self.operators.add(operator.name())
+        if isinstance(real, int | float):
+            return real
+        return tree_map(self._paired, operator(*args, **kwargs), real)
+
+    def _paired(self, fake: Tensor | None, real: Tensor | None) -> Tensor | None:
+        if fake is None or fake.device.type == "cpu":
+            return real
+        fake.twin = real
+        return fake
+
+
+def dense_merge(codec: str, anchor: Tensor, weights: Tensor) -> Tensor:
+    answer = answers.encode_answer(anchor, PART.slices, weights, codec)
+    merged, _ = answers.merged_weights(anchor, PART.slices, answer, codec)
+    return answers.advance_anchor(anchor, PART.slices, merged, answer, codec) + anchor
+
+
+def factor_merge(frozen: slice, anchor: Tensor, weights: Tensor) -> Tensor:
+    anchor[frozen].zero_()
+    weights[frozen].zero_()
+    answer = partial_merge.encode_answer(anchor, PART, weights, PartialFormat(32, 3), {})
+    merged, _ = partial_merge.merged_weights(anchor, PART, answer.cpu())
+    return partial_merge.advance_anchor(anchor, PART, merged, answer) + anchor
+
+
+MERGES = {
+    "ternary": partial(dense_merge, "ternary"),
+    "int4": partial(dense_merge, "int4"),
+    "int8": partial(dense_merge, "int8"),
+    "factors": partial(factor_merge, slice(0)),
+    "frozen rows": partial(factor_merge, slice(900)),
+    "pruned": partial(factor_merge, slice(None, None, 7)),
+}
+
+
+@pytest.fixture(scope="module")
+def fake_mode() -> FakeTensorMode:
+    """Return one mode for all cases, as the codecs cache constants by their device."""
+    return FakeTensorMode(allow_non_fake_inputs=True)
+
+
+@pytest.mark.parametrize("merge", MERGES.values(), ids=MERGES)
+def test_a_merge_has_cuda_kernels_and_no_solver(merge: Callable[..., Tensor], fake_mode) -> None:
+    vectors = torch.randn(2, PART.numel, generator=torch.Generator().manual_seed(0))
+    with fake_mode, WithValues() as mode:
+        result = merge(*(vector.to("cuda:0") for vector in vectors))
+    assert result.device.type == "cuda"
+    assert torch.equal(result.twin, merge(*vectors))
+    assert len(mode.operators) > 10
+    for name in mode.operators:
+        assert torch._C._dispatch_has_computed_kernel_for_dispatch_key(name, "CUDA"), name
+        assert "linalg" not in name
