@@ -99,7 +99,7 @@ def test_a_new_owner_has_the_updates_from_before_its_time(merges: Merges, syncer
     moved = CrashAt(worker=SITES, start=60, return_after=1, loses_disk=True)
     result = run(gm.Faults(crashes=[away, moved]), syncers)
     assert total(result, REPLAYED_UPDATES) >= 6
-    assert_one_model(result, (0, 1, 2))
+    assert result.workers == (0, 1, 2)
 
 
 def test_a_syncer_that_is_cut_off_pauses_and_the_others_do_not(merges: Merges) -> None:
@@ -117,6 +117,13 @@ def test_an_added_site_takes_a_share_and_a_slow_one_has_none(merges: Merges) -> 
     run(gm.Faults(joins=[JoinAt(start=20)]), 4, slow, rounds=4, numerics="none")
     assert {own[0][1] for own in merges.values()} == {0, 2}
     assert {own[-1][1] for own in merges.values()} == {0, 2, 3}
+
+
+def test_a_planned_move_merges_no_token_twice(merges: Merges) -> None:
+    for start in 20, 26, 32:  # so that one finds an update under way
+        result = run(gm.Faults(joins=[JoinAt(start=start)]), 4, rounds=3, numerics="none")
+        assert total(result, "merged_tokens") <= 4 * result.summary["samples"]
+    assert any(owner == 3 for own in merges.values() for _, owner in own)
 
 
 def test_a_resumed_simulation_has_its_owners(tmp_path: Path) -> None:

@@ -91,7 +91,8 @@ def revised_owners(
     """
 
     def candidate(syncer: MemberRecord) -> Candidate:
-        workers = _running(_workers_beside(records, syncer), "worker")
+        running = _running(_workers_beside(records, syncer), "worker")
+        workers = [worker for worker in running if worker.rounds_completed < plan.num_rounds]
         # By then the workers have found their paths to it.
         is_proven = any(now_s >= worker.first_step_s + plan.link_check_s for worker in workers)
         return Candidate(

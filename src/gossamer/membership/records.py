@@ -191,6 +191,8 @@ class MemberRecord:
         values = {name: getattr(self, name) for name in DURABLE}
         if self.retired:
             values["retired"] = True
+        if self.relayed_for:
+            values["relayed_for"] = sorted(self.relayed_for)
         if self.machine:
             values["machine"] = self.machine
         if self.network:
@@ -208,6 +210,7 @@ class MemberRecord:
             "retired": (saved["phase"], saved.get("cause")) == ("lost", "drained"),  # up to 0.4.0
             **saved,
             "checkpoint_rounds": tuple(saved["checkpoint_rounds"]),
+            "relayed_for": frozenset(saved.get("relayed_for", ())),
             "left_out": tuple(map(tuple, saved.get("left_out", ()))),
             "kept": tuple(Series.model_validate(s, strict=False) for s in saved.get("kept", ())),
             "entry": None if entry is None else Entry(**entry),

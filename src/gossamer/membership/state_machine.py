@@ -261,6 +261,7 @@ class Membership:
         fresh.address = request.address
         fresh.machine = request.machine
         fresh.network = request.network
+        fresh.relayed_for = record.relayed_for  # until the workers report better paths
         fresh.nonce = request.nonce
         fresh.saving = request.saving
         fresh.incarnation = max(record.incarnation, self.base) + 1

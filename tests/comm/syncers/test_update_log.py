@@ -44,7 +44,8 @@ class Peer:
     def __init__(self, folder: Path, first: float = 1.0) -> None:
         folder.mkdir(exist_ok=True)
         self.folder = folder
-        self.files = UpdateFiles(folder, lambda: SNAPSHOT)
+        self.is_connected = True
+        self.files = UpdateFiles(folder, lambda: SNAPSHOT, lambda: self.is_connected)
         ctx = SimpleNamespace(
             update_log=self.files.log,
             encoding=Encoding("ternary", "ternary"),
@@ -117,6 +118,13 @@ def test_other_first_weights_need_a_snapshot_unless_the_log_has_one(site, syncer
     syncer.merge(range(4))
     assert Peer(tmp_path / "new", first=2.0).fetch_from(syncer) == [SNAPSHOT]
     assert site.merge(range(2)).restarted(first=2.0).fetch_from(syncer) == [2 * UPDATE]
+
+
+def test_a_site_that_merged_on_in_a_partition_goes_back_to_where_it_began(site, syncer) -> None:
+    site.merge(range(9))
+    site.is_connected = False
+    site.merge(range(100, 108))
+    assert site.fetch_from(syncer.merge(range(12))) == [3 * UPDATE]
 
 
 def test_weights_whose_version_is_lost_are_known_by_their_checksum(site, syncer) -> None:

@@ -548,7 +548,11 @@ class Process(Participant):
             copies = UrlCopy(process_home, stem=stem, claim=Claim(self._link.credentials))
             copies.on_copied = partial(self.progress.mark, "upload")
             copies.rate = self._link.rate
-        updates = UpdateFiles(process_home.folder, lambda: self._replica.parameters.nbytes)
+        updates = UpdateFiles(
+            process_home.folder,
+            lambda: self._replica.parameters.nbytes,
+            lambda: self._client.connected,
+        )
         self._folder = ProcessFolder(home, process_home.folder, copies, updates=updates)
         return process_home.folder
 

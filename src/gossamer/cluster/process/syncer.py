@@ -22,6 +22,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -78,7 +79,7 @@ from gossamer.runtime.remainder import NewestRemainder
 from gossamer.runtime.state_transfer import digest
 from gossamer.runtime.syncer_link import serve_learners
 from gossamer.runtime.syncer_start import SyncerStart
-from gossamer.training.layout import ParameterLayout
+from gossamer.training.layout import ParameterLayout, length_of
 from gossamer.training.replica import Replica
 from gossamer.utils.cgroups import usable_cores
 from gossamer.utils.cores import granted_cores, use_share_of_cores
@@ -88,6 +89,7 @@ from gossamer.utils.signals import grace_period_s
 EVENT_EVERY_S = 1.0  # the shortest time between two events with its totals
 _NOTICE_S = 1.5  # the time for learners that got the same signal to say so, on idle links
 _POLL_S = 0.01
+_MEMORY_EVERY_S = 60.0
 _HELD = "held"  # in a checkpoint's document; see `Saving`
 
 
@@ -258,6 +260,20 @@ class SyncerProcess(Process):
         """Return `Saving.held`."""
         return state_of(SyncerState, state).held() if self.job.method.moves_fragments else ()
 
+    def _held_slices(self, state: MethodState) -> list[slice]:
+        fragments = self.job.method.lent_fragments(self._replica.layout)
+        return [piece for part in compress(fragments, self._held(state)) for piece in part.slices]
+
+    async def _watch_memory(self, state: MethodState) -> None:
+        """Keep `_room` up to date, as the worker beside this syncer takes more memory later."""
+        layout = self._replica.layout
+        while True:
+            await asyncio.sleep(_MEMORY_EVERY_S)
+            if self._room is not None and (free := free_host_bytes()) is not None:
+                free += length_of(self._held_slices(state)) * layout.dtype.itemsize
+                room = room_for_fragments(self.job.method, layout, self.job.training.workers, free)
+                self._room = max(room, min(self._room, sum(self._held(state))))
+
     def _load_remainder(self) -> None:
         """Load the saved non-weight state of a worker, and tell the coordinator its round."""
         self._checkpoints.load_remainder()
@@ -416,7 +432,14 @@ class SyncerProcess(Process):
             assert evaluator is not None
             self._model = evaluator.model
             del evaluator
-        copy_share(self._model, self._replica.layout, self._share, state_tensors(state)["point"])
+        layout = self._replica.layout
+        point = state_tensors(state)["point"]
+        if self.job.method.moves_fragments:
+            self._release_others(state)
+            for piece in self._held_slices(state):
+                copy_share(self._model, layout, SyncerShare([piece], layout.numel), point[piece])
+        else:
+            copy_share(self._model, layout, self._share, point)
         self._free_model()
 
     def _release_others(self, state: MethodState) -> None:
@@ -499,6 +522,7 @@ class SyncerProcess(Process):
             in_background(serving),
             in_background(start.fetch_pending(self.job.method, state)),
             in_background(self._watch_mail(state)),
+            in_background(self._watch_memory(state)),
             self._taped(ctx, merge=self._merges),
         ):
             await self._follow(asyncio.create_task(work, name="method"), state)

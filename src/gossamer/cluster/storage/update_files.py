@@ -41,9 +41,17 @@ class UpdateFiles:
 
     Args:
         model_bytes: returns the size of the weights that the process holds.
+        is_connected: returns whether the process hears the coordinator. If not, the run may go on
+            without these merges, so the log keeps its snapshots from before them.
     """
 
-    def __init__(self, root: Path, model_bytes: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        root: Path,
+        model_bytes: Callable[[], int],
+        is_connected: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._is_connected = is_connected
         self._folder = root / UPDATE_LOG
         self._model_bytes = model_bytes
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="gossamer-update-log")
@@ -73,8 +81,10 @@ class UpdateFiles:
         if entry.num_updates:
             bytes_max = max(bytes_max, _QUEUED_SHARE * self._model_bytes())
         has_time = sum(e.num_bytes for e in alike) < bytes_max
+        if entry.num_updates:
+            return has_time
         # Updates alone still serve other processes, so a snapshot must not cost them their room.
-        return has_time and (entry.num_updates > 0 or self._has_room(entry))
+        return has_time and self._is_connected() and self._has_room(entry)
 
     def _has_room(self, entry: LogEntry) -> bool:
         needed = entry.num_bytes + _CHECKPOINT_SIZE * self._model_bytes()

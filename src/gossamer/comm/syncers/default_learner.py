@@ -461,7 +461,7 @@ class DefaultLearner(Learner):
             await self._receive_updates(
                 partial(self._decode, is_training=is_training), waits=self._is_idle
             )
-        if not self._has_updates:
+        if self.ctx.rules.logs_updates or not self._has_updates:
             for syncer in self.ctx.syncers:
                 await self._answer_restore(syncer)
         self._take_pulls()
@@ -469,10 +469,19 @@ class DefaultLearner(Learner):
     # ---------------------------------------------------------------------------------------- pulls
 
     def _owners_pulls(self) -> Iterator[Pull]:
-        """Take the new pulls; a new owner's stay unread until the coordinator has named it."""
+        """Take the new pulls of the fragments' owners.
+
+        A new owner's stay unread until the coordinator has named it, and the former owner's last
+        update is in. An answer before that would repeat work which the update has.
+        """
         for syncer, kind, p in self.ctx.arrived():
-            is_due = kind == Pull.kind and not self._is_from_non_owner(syncer, p)
-            if is_due and (pull := read(self.ctx, Pull, syncer, p)):
+            if kind != Pull.kind or self._is_from_non_owner(syncer, p):
+                continue
+            last_syncer = self.state.last_syncers.get(str(p), syncer)
+            update = last_syncer, StepUpdate.kind, p
+            if last_syncer != syncer and update in (*self.ctx.arriving(), *self.ctx.arrived()):
+                continue
+            if pull := read(self.ctx, Pull, syncer, p):
                 yield pull
 
     def _take_pulls(self) -> None:
@@ -569,6 +578,8 @@ class DefaultLearner(Learner):
             record.pull = None
             self._copying.append(record)
         record.enter(State.COPYING)
+        if self.rule.moves_fragments:
+            self.state.last_syncers[str(record.index)] = pull.sender
         work = record.sent = self._work_in_answer(pull)
         self.state.residuals.pop(f"{SENT}{record.index}", None)
         message = self._new_answer(record.index, pull.step)

@@ -76,6 +76,7 @@ class LearnerState(MethodState):
             learner keeps its rounding errors, or follows an `IntervalRule`.
         highest_rate: the highest inner learning rate at a report; only with `tells_rates`.
         held_steps: by fragment, those of `steps` that partial answers have sent only as factors.
+        last_syncers: by fragment, the syncer of its newest answer; only where fragments move.
         dense_ms, partial: those of the newest `Pull` on measured links.
         owed_precise: the fragments whose pull in `owed` asks for more bits.
     """
@@ -106,6 +107,7 @@ class LearnerState(MethodState):
     merge_gaps: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
     highest_rate: float = field(default=0.0, metadata=OPTIONAL)
     held_steps: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
+    last_syncers: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
     dense_ms: int = field(default=0, metadata=OPTIONAL)
     partial: list[int] = field(default_factory=list, metadata=OPTIONAL)
     owed_precise: list[int] = field(default_factory=list, metadata=OPTIONAL)
@@ -206,6 +208,7 @@ class Learner(ABC):
         self.rule = rule
         self.fragments = fragments
         self._owners = owners_of(ctx, rule)
+        self._postponed_requests: dict[int, RestoreRequest] = {}  # by syncer
         self.lock = asyncio.Lock()
         self.likes = [state.anchor[: part.numel] for part in fragments]  # to check updates
         if not ctx.continues:
@@ -407,9 +410,13 @@ class Learner(ABC):
             payload, entries = await ctx.compute(newest, self.fragments[p])
             logged = LoggedUpdates(step=wanted.step, part=p, payload=payload, entries=entries)
             send(ctx, syncer, logged)
-        request = read(ctx, RestoreRequest, syncer)
+        postponed = self._postponed_requests.pop(syncer, None)
+        request = read(ctx, RestoreRequest, syncer) or postponed
         if request and self._accept(request):
             p = request.fragment
+            if self.records[p].update:  # the anchor is ahead of its version until the next turn
+                self._postponed_requests[syncer] = request
+                return
             version = int(state.versions[p])
             total = state.trained
             reply = self._step_receiver.weights.reply
@@ -443,9 +450,13 @@ class Learner(ABC):
     async def _read_updates(self, syncers: list[int], take: Take) -> None:
         """Validate and decode the syncers' updates that are due, and call `take` with each."""
         for syncer, kind, p in self._arrived(syncers):
-            if kind in UPDATES and self._is_from_non_owner(syncer, p):
+            if kind not in UPDATES:
+                continue
+            ends_own_merge = kind == Update.kind and syncer == self.state.last_syncers.get(str(p))
+            is_wanted = ends_own_merge or syncer in syncers[p : p + 1]
+            if not is_wanted and self.rule.moves_fragments:
                 self.ctx.poll(syncer, kind, p)  # the new owner goes on from the learners' versions
-            elif kind in UPDATES and syncer in syncers[p : p + 1] and not self._is_early(p):
+            elif is_wanted and not self._is_early(p):
                 await self._read_update(syncer, kind, self.fragments[p], take)
 
     def _arrived(self, syncers: list[int]) -> list[tuple[int, str, int]]:

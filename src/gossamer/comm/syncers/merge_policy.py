@@ -352,6 +352,10 @@ class MergePolicy:
                 self._now = step + 1
         return []
 
+    def withdraw(self, fragment: int) -> None:
+        """End a fragment's pull without a merge, as if it had not been made."""
+        self._exchanges[fragment].pulled = None
+
     def release(self, fragment: int) -> None:
         """Forget a fragment that another syncer merges from now on, and its open pull."""
         self._exchanges[fragment] = _Exchange()
@@ -371,11 +375,11 @@ class MergePolicy:
         return [learner for learner in self._reached if self._is_reporting(learner)]
 
     def is_outnumbered(self, fragment: int, learners: Collection[int]) -> bool:
-        """Return whether a merge has a single learner, and lacks several that usually keep up."""
+        """Return whether a usual merge has a single learner, and lacks several that keep up."""
         exchange = self._exchanges[fragment]
         others = self._reached.keys() - learners
         num_missing = sum(exchange.missed(other) < STRAGGLER_MISSES for other in others)
-        return len(learners) == 1 and num_missing > 1
+        return len(learners) == 1 and num_missing > 1 and not exchange.is_last
 
     def needs_dense(self, fragment: int) -> bool:
         """Return whether a fragment's next merge must be dense, however slow the links are.

@@ -132,6 +132,16 @@ class OverlappedPulls:
         for learner in action.learners:
             send(self.ctx, learner, pull)
 
+    def _is_cut_off(self, p: int, senders: set[int]) -> bool:
+        """Return whether this syncer hears only the learner on its own machine.
+
+        If it merged on, all others would have to fetch those updates, and lose their own steps.
+        """
+        ctx = self.ctx
+        if not (ctx.rules.logs_updates and self.policy.is_outnumbered(p, senders)):
+            return False
+        return senders == set(ctx.local_peers()).intersection(ctx.connected())
+
     async def _close_if_complete(
         self, part: Fragment, step: int, arrived: set[tuple[int, str, int]]
     ) -> Pulled | None:
@@ -160,6 +170,9 @@ class OverlappedPulls:
             taken = [await shards.answer(m, part, close.step, form) for m in close.learners]
             answers = [answer for answer in taken if answer is not None]
             steps = {answer.sender: answer.steps for answer in answers}
+            if self._is_cut_off(p, set(steps)):
+                self.policy.withdraw(p)
+                return None
             outdated = [own.sender for own in answers if own.version < shards.version(part)]
             read = merge_policy.AnswersRead(p, steps, begun, form is not None, outdated)
             (occasion,) = self.policy.handle(read)

@@ -347,8 +347,6 @@ class SyncerFragments:
         if self._sizes and self._cannot_read(answers, pulled):
             self._sizes.dense_next.add(pulled.part.index)
             answers = []  # their learners keep that work
-        if self._is_cut_off(answers, pulled):
-            answers = []
         await self._spend_on(answers, pulled)
         kind, steps, *_ = pulled.occasion
         self._is_partial = pulled.form is not None
@@ -370,20 +368,6 @@ class SyncerFragments:
         else:
             self._updates.is_precise = kind != MergeKind.USUAL
         return answers
-
-    def _is_cut_off(self, answers: Sequence[Answer], pulled: Pulled) -> bool:
-        """Return whether this syncer hears only the learner on its own machine.
-
-        If it merged on, all others would have to fetch those updates, and lose their own steps.
-        """
-        ctx = self._ctx
-        if not (self._pulls and ctx.rules.logs_updates) or self._rule.beside:
-            return False
-        senders = [answer.sender for answer in answers]
-        if not self._pulls.policy.is_outnumbered(pulled.part.index, senders):
-            return False
-        local = set(ctx.local_peers()).intersection(ctx.connected())
-        return local == set(senders) and pulled.occasion.kind != MergeKind.LAST
 
     def _cannot_read(self, answers: Sequence[Answer], pulled: Pulled) -> bool:
         """Return whether partial answers have masks for weights that this syncer still fetches."""
