@@ -175,16 +175,20 @@ class Regression(Slopes):
         return (model.weight - self.TARGET - 0.1 * batch.view(128, 128)).square().sum()
 
 
-def test_a_converged_regression_gets_a_precise_last_merge(pulls: list[Pull]) -> None:
-    def error_with(release: str | None) -> float:
-        method = gm.DecoupledDiLoCo(**SETTINGS | {"fragments": 2, "began_with": release})
-        training = gm.Training(learning_rate=0.2, weight_decay=0)
-        result = run(method, "130Mbit/s", task=Regression(128 * 128), training=training)
-        assert total(result, "merged_tokens") == pytest.approx(2 * result.summary["samples"])
-        return float((result.averaged["weight"] - Regression.TARGET).square().mean())
+def test_the_slices_of_a_regression_get_no_momentum(monkeypatch) -> None:
+    gains: list[int | None] = []
+    take_step = UpdateSender.take_partial_step
 
-    assert error_with(None) < 0.75 * error_with("0.9.0")
-    assert sorted(pull.part for pull in pulls if pull.is_precise) == [0, 1]
+    def noting_gains(sender: UpdateSender, *given: Any) -> None:
+        gains.append(sender._step.occasion.gain_percent_max)
+        take_step(sender, *given)
+
+    monkeypatch.setattr(UpdateSender, "take_partial_step", noting_gains)
+    method = gm.DecoupledDiLoCo(**SETTINGS | {"fragments": 2})
+    training = gm.Training(learning_rate=0.2, weight_decay=0)
+    run(method, "130Mbit/s", task=Regression(128 * 128), training=training)
+    assert gains[0] is None
+    assert gains.count(100) > len(gains) / 2
 
 
 def test_the_outer_momentum_goes_by_the_steps_of_a_sweep(monkeypatch) -> None:

@@ -44,7 +44,7 @@ def merge_at(bytes_per_s: float, rounds: int, release: str = "0.10.0") -> Merge:
     )
     sizes = MessageSizes(ctx, NUMEL, {"sizes": {"has_merged": True}}, release)
     pull = sizes.sized(Pull(step=1, version=0, delay_max=0), PART, policy)
-    num_bytes = codec_of("int8" if pull.is_precise else method.codec_in_use).num_bytes(NUMEL)
+    num_bytes = codec_of(method.codec_in_use).num_bytes(NUMEL)
     num_slices = 1
     if pull.form and method.has_partial_merges:
         num_bytes = PartialCodec(tiles_in(PART), pull.form).num_bytes

@@ -63,12 +63,12 @@ from gossamer.comm.syncers.messages import (
 )
 from gossamer.comm.syncers.outage import OutageWatch
 from gossamer.comm.syncers.precision import (
+    answer_widths,
     codec_of_payload,
     deserves_precision,
     is_overdue,
     is_worth_waiting,
     precise_codec,
-    precise_size,
 )
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
@@ -110,7 +110,6 @@ class DefaultLearner(Learner):
         self._is_idle = False  # True while the learner waits for its last merge
         self._is_last_round = False
         self._last_transfer_s = 0.0
-        self._further_s = 0.0  # for the last merge, if a syncer has asked for more bits
         self._postponed_until = [0] * len(fragments)  # the `state.step` of each one's next answer
         self._may_be_partial = may_be_partial(ctx, fragments)
         self._asks_for_updates = ctx.rules.logs_updates and sends_steps(ctx) and not rule.beside
@@ -208,7 +207,7 @@ class DefaultLearner(Learner):
             return
         step_s = self._step_s
         idle_steps = math.ceil(_REPORT_S / step_s)
-        usual_patience_s = ctx.deadline + 3 * max(
+        patience_s = ctx.deadline + 3 * max(
             self.merges.longest_s, self.rule.schedule.period * step_s, state.last_merge_s()
         )
         asked: dict[int, int] = {}
@@ -225,7 +224,6 @@ class DefaultLearner(Learner):
             await self._take_turn(0)
             await self._finish_work()
             now_s = ctx.now()
-            patience_s = usual_patience_s + 3 * self._further_s
             if state.tokens.sum() < tokens:
                 since_s = now_s
             unmerged = self._awaited_versions()
@@ -241,7 +239,7 @@ class DefaultLearner(Learner):
             has_reason_to_wait = unmerged or others_train
             if not has_reason_to_wait or now_s > since_s + patience_s:
                 break
-            if now_s > since_s + ctx.deadline + state.last_merge_s() + self._further_s:
+            if now_s > since_s + ctx.deadline + state.last_merge_s():
                 text = f"worker {ctx.worker} waits up to {patience_s:.0f} s for its last merge"
                 ctx.warn_once("last merge", f"{text}: a syncer, or the link to it, is slow or down")
             if now_s >= report_at_s:  # a syncer measures its timeouts in reported steps
@@ -516,25 +514,12 @@ class DefaultLearner(Learner):
         self.state.dense_ms = pull.dense_ms
         self.state.partial = list(pull.partial)
         self.ctx.record(LINK_SHORTFALL, link_shortfall(pull, self._interval, self._step_s))
-        if pull.is_precise and not self._further_s:
-            self._expect_more_bits()
         if pull.partial and pull.version and self.ctx.worker == 0:
             text = (
                 "the links are too slow for frequent dense merges, so merges send low-rank factors "
                 "and a slice of the rest (method.codec=ternary disables that)"
             )
             notify_once("partial_merges", text, severity="info")
-
-    def _expect_more_bits(self) -> None:
-        """Allow the last merge the time of precise payloads, and tell the user if that is long."""
-        further_s = (precise_size(self.ctx.encoding) - 1) * self.state.last_merge_s()
-        if further_s > _WAIT_QUIETLY_S:
-            self._further_s = further_s
-            text = (
-                "this model is sensitive to rounding, so the last merge has more bits, "
-                f"and takes about {format_duration(further_s)} longer"
-            )
-            notify_once("long_last_merge", text, severity="info")
 
     def _postponement(self, pull: Pull) -> int:
         """Return the steps for which an answer may wait for the end of this learner's training.
@@ -678,13 +663,14 @@ class DefaultLearner(Learner):
             steps, usual_steps=usual, wanted_steps=self._interval, run_steps=ctx.num_rounds * period
         )
         if is_precise and is_last and not is_before(self.rule.release, "0.9.0"):
+            usual_width, precise_width = answer_widths(ctx.encoding)
             is_precise = is_worth_waiting(
                 steps,
                 step_s=self._step_s,
                 transfer_s=self._last_transfer_s if self._is_idle else self._transfer_s,
-                size_ratio=precise_size(ctx.encoding),
+                size_ratio=precise_width / usual_width,
             )
-        if (is_precise or pull.is_precise) and answer.message.tokens:
+        if is_precise and answer.message.tokens:
             return precise_codec(ctx.encoding.codec, self.fragments[pull.part].numel)
         if is_last and self._may_be_partial:  # it may carry a whole sweep
             return unshortened(ctx.encoding.codec)

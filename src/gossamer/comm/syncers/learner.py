@@ -78,7 +78,6 @@ class LearnerState(MethodState):
         held_steps: by fragment, those of `steps` that partial answers have sent only as factors.
         last_syncers: by fragment, the syncer of its newest answer; only where fragments move.
         dense_ms, partial: those of the newest `Pull` on measured links.
-        owed_precise: the fragments whose pull in `owed` asks for more bits.
     """
 
     update_base: ClassVar[str] = "anchor"
@@ -110,7 +109,6 @@ class LearnerState(MethodState):
     last_syncers: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
     dense_ms: int = field(default=0, metadata=OPTIONAL)
     partial: list[int] = field(default_factory=list, metadata=OPTIONAL)
-    owed_precise: list[int] = field(default_factory=list, metadata=OPTIONAL)
 
     def __post_init__(self) -> None:
         # By fragment. An update is in the anchor before it is applied, and counts in `versions`.
@@ -146,7 +144,6 @@ class LearnerState(MethodState):
                     version=version,
                     delay_max=delay_max,
                     partial=tuple(form),
-                    is_precise=p in self.owed_precise,
                 )
             yield FragmentRecord(
                 p,
@@ -163,7 +160,6 @@ class LearnerState(MethodState):
     def store(self, records: list[FragmentRecord]) -> None:
         """Write each fragment's merge status to this state's fields, for the next checkpoint."""
         self.owed = {}
-        self.owed_precise = [each.index for each in records if each.pull and each.pull.is_precise]
         self.sent = {}
         self.carried = {}
         self.lacking = {}

@@ -32,7 +32,7 @@ from typing import Any, NamedTuple
 
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.catch_up import CatchUp
-from gossamer.comm.syncers.messages import WHOLE_RUN, LastMergeRequest, Report
+from gossamer.comm.syncers.messages import LastMergeRequest, Report
 from gossamer.comm.syncers.outer_step import MergeKind, Occasion
 from gossamer.comm.syncers.precision import overdue_after
 from gossamer.comm.syncers.reports import Joined, Left
@@ -52,7 +52,6 @@ _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
 STRAGGLER_MISSES = 2  # missed merges in a row; a single miss may be a lost message
 _UPDATE_EVERY_MAX = 16  # a straggler is included at least once in this many merges
-_NEAR_END = 0.9 * WHOLE_RUN
 _STORED_KEYS = {  # of the fields of `_Exchange` that a checkpoint has under another name
     "age_at_half": "half_took",
     "age_at_majority": "most_took",
@@ -390,10 +389,6 @@ class MergePolicy:
         unmerged_steps = self._now - (exchange.answered or self._now)  # unknown after a restart
         may_be_apart = unmerged_steps > max(APART_STEPS, self._overdue_after(exchange))
         return exchange.is_last or may_be_apart
-
-    def ends_run(self, fragment: int) -> bool:
-        """Return whether a fragment's next merge is a last one near the end of the run."""
-        return self._exchanges[fragment].is_last and self._pace_of_all().progress > _NEAR_END
 
     def skips(self, learner: int, fragment: int) -> bool:
         """Return whether a slow learner is left out of a fragment's next update and pull.

@@ -36,7 +36,6 @@ from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.merge_policy import MergePolicy, Postpone
 from gossamer.comm.syncers.messages import Capacity, Pull, read_all
 from gossamer.comm.syncers.partial_merge import tiles_in
-from gossamer.comm.syncers.precision import LARGE_SHARE, precise_size
 from gossamer.comm.syncers.relearning import Relearning
 from gossamer.migrations.releases import Release, is_before
 from gossamer.mixing.fragments import Fragment
@@ -51,8 +50,6 @@ _BYTES_LEAST = 1.5 * MEASURED_BYTES_LEAST  # or a link's recovery would go unnot
 _BUSY_SHARE = 0.9  # of the interval, for which a process may compute
 _RANK_LEAST = 8  # for less, the interval grows
 _FIXED_RANKS = 16  # a partial merge's passes over memory take as long as this much more rank
-_SWEEP_MERGES = 2  # a sweep takes about as long as so many dense merges
-_SENSITIVE_SHARE = 0.5  # of `Relearning`
 _TIMES_KEPT = 5
 _FORGETTING = 0.98  # in each dense merge, so that processes which were slow are tried again
 _AWAY_SHARE = 2 / 3  # of a link: as much as updates take when they alternate with answers
@@ -219,8 +216,6 @@ class MessageSizes:
         form = None
         if not (policy.needs_dense(part.index) or part.index in self.dense_next):
             form = self._fitting(part, policy, max(dense_s, lagging_s))
-        if form is None and self._needs_precise_end(pull, part, policy, dense_s):
-            pull = replace(pull, is_precise=True)
         self.dense_next.discard(part.index)
         if lagging_s:  # no answer comes over that link, which would set the pace
             target_s = _target_s(policy.wanted_interval(), policy.fastest_step_s())
@@ -241,17 +236,6 @@ class MessageSizes:
             dense_ms=round(1000 * dense_s),
             partial=tuple(form or ()),
         )
-
-    def _needs_precise_end(
-        self, pull: Pull, part: Fragment, policy: MergePolicy, dense_s: float
-    ) -> bool:
-        """Return whether this is a last merge whose rounding would spoil the model."""
-        if self.relearning is None or self.relearning.share < _SENSITIVE_SHARE:
-            return False
-        run_s = pull.step * policy.fastest_step_s()
-        holds_much = _SWEEP_MERGES * dense_s > LARGE_SHARE * run_s
-        is_affordable = precise_size(self._ctx.encoding) * dense_s < run_s
-        return holds_much and is_affordable and policy.ends_run(part.index)
 
     def _fitting(self, part: Fragment, policy: MergePolicy, dense_s: float) -> PartialFormat | None:
         size, rank = budget_for(

@@ -30,8 +30,6 @@ from gossamer.notices import notify
 WHOLE_RUN = 1_000_000
 """The value of `Report.progress` at the end of a run: progress is counted in millionths."""
 
-_PRECISE = (1,)  # see `Pull`
-
 
 @dataclass(frozen=True, kw_only=True)
 class Message:
@@ -214,8 +212,7 @@ class Report(Message):
 class Pull(Message):
     """A syncer's request that a learner send fragment `part` of its model, to be merged.
 
-    The learner's weights should be based on the global weights of `version`. With `is_precise` it
-    asks for more bits; its header then has a 1 in the place of `partial`.
+    The learner's weights should be based on the global weights of `version`.
     """
 
     kind = "pull"
@@ -229,17 +226,6 @@ class Pull(Message):
     def form(self) -> PartialFormat | None:
         """The format of a partial answer; None for a dense one."""
         return PartialFormat(*self.partial) if self.partial else None
-
-    def header(self) -> tuple[int, ...]:
-        return super().header() + (_PRECISE if self.is_precise else ())
-
-    @classmethod
-    def of(cls, letter: Letter, part: int = 0) -> Self:
-        num_singles = len(cls._header_fields()) - 1
-        if tuple(letter.note[num_singles:]) != _PRECISE:
-            return super().of(letter, part)
-        usual = super().of(replace(letter, note=letter.note[:num_singles]), part)
-        return replace(usual, is_precise=True)
 
     def __post_init__(self) -> None:
         is_complete = len(self.partial) == len(PartialFormat._fields)

@@ -18,7 +18,7 @@ from gossamer.codec import PLAIN, codec_of
 from gossamer.comm.coding import Encoding
 
 PRECISE_CODEC = "int8"
-LARGE_SHARE = 0.1  # of a run's steps; the rounding error of fewer hardly changes the model
+_LARGE_SHARE = 0.1  # of a run's steps; the rounding error of fewer hardly changes the model
 _SHORT_WAIT_S = 10.0  # less than a run takes to start
 _SHORT_WAIT_STEPS = 30  # learners count transfers in whole steps, too coarsely for less
 _LONGER_RATIO = 2  # from which an interval is clearly longer than another
@@ -44,7 +44,7 @@ def deserves_precision(steps: int, *, usual_steps: int, wanted_steps: int, run_s
         usual_steps: the interval between the fragment's previous merges.
         wanted_steps: the interval that a fast link would give.
     """
-    return steps > LARGE_SHARE * run_steps or usual_steps <= _LONGER_RATIO * wanted_steps
+    return steps > _LARGE_SHARE * run_steps or usual_steps <= _LONGER_RATIO * wanted_steps
 
 
 def is_worth_waiting(steps: int, *, step_s: float, transfer_s: float, size_ratio: float) -> bool:
@@ -73,12 +73,6 @@ def answer_widths(encoding: Encoding) -> tuple[float, float]:
     usual = "fp32" if encoding.codec == PLAIN else encoding.codec
     precise = precise_codec(usual, numel) if encoding.keeps_error else usual
     return codec_of(usual).num_bytes(numel) / numel, codec_of(precise).num_bytes(numel) / numel
-
-
-def precise_size(encoding: Encoding) -> float:
-    """Return a precise payload's size, as a multiple of a usual one's."""
-    usual_width, precise_width = answer_widths(encoding)
-    return precise_width / usual_width
 
 
 def codec_of_payload(payload: Tensor, usual: str, numel: int) -> str:

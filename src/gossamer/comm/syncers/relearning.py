@@ -6,8 +6,7 @@ is still progress when it arrives. A model that depends on all directions alike,
 does, learns it again. The error then counts twice, and momentum overshoots further.
 
 The syncer sees that in the slices of the answers, which repeat its error. It then limits the
-momentum, and asks for a precise last merge, as such a model does not bear rounding errors either.
-It keeps the error, as very steady gradients look the same, and would lose progress.
+momentum. It keeps the error, as very steady gradients look the same, and would lose progress.
 """
 
 from __future__ import annotations
