@@ -121,4 +121,6 @@ def test_a_run_of_the_former_preset_keeps_it_with_or_without_its_store(tmp_path:
 def test_outer_values_are_named_only_where_the_preset_has_any() -> None:
     method = build_method(RECOMMENDED, {})
     assert outer_note(method, 4, 40) is None
-    assert "outer_momentum = 0.9" in outer_note(method, 4, 5000)
+    assert outer_note(method, 4, 5000) is None
+    stored = build_method(RECOMMENDED, {"began_with": "0.9.0"})
+    assert "outer_momentum = 0.9" in outer_note(stored, 4, 5000)

@@ -14,6 +14,7 @@ from gossamer.comm.syncers.recovery import REPLAYED_UPDATES, GlobalWeights
 from gossamer.comm.syncers.syncer import SyncerFragments
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.sim.faults.settings import CrashAt, JoinAt, Outage
+from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from harnesses.decoupled_runs import QUIET, total
 from harnesses.log_cases import checking_bits
@@ -58,7 +59,7 @@ def run(faults: gm.Faults, syncers: int = SITES, links: Any = None, **more: Any)
         "timing": gm.Timing(step_time=1.0, parameters=10**9, ranks=8),
         "network": gm.Network(bandwidth=5e6, **links or {}),
     }
-    return gm.simulate(measure=QUIET, faults=faults, **given | more)
+    return simulate(measure=QUIET, faults=faults, **given | more)
 
 
 def crash(site: int, start: float, away_s: float | None, **more: Any) -> gm.Faults:
@@ -79,15 +80,15 @@ def assert_one_model(result: Any, workers: tuple[int, ...]) -> None:
 @pytest.mark.standard
 def test_a_fragment_is_merged_while_its_site_is_away_and_then_goes_back(merges: Merges) -> None:
     with checking_bits():
-        result = run(crash(0, 50, 30))
+        result = run(crash(0, 50, 30), as_programs=True)
     assert owners_of(merges[0]) == [0, 1, 0]
-    assert any(50 < time_s < 80 for time_s, _ in merges[0])
+    assert sum(owner == 1 for _, owner in merges[0]) >= 3
     assert total(result, OVERWRITTEN_STEPS) == 0
     assert_one_model(result, (0, 1, 2))
 
 
 def test_a_site_that_is_lost_for_good_leaves_no_step_unmerged(merges: Merges) -> None:
-    result = run(crash(2, 40, None), rounds=4)
+    result = run(crash(2, 40, None), rounds=4, as_programs=True)
     assert owners_of(merges[2]) == [2, 0]
     assert total(result, "pending_tokens") == 0
     assert_one_model(result, (0, 1))
@@ -97,9 +98,9 @@ def test_a_site_that_is_lost_for_good_leaves_no_step_unmerged(merges: Merges) ->
 def test_a_new_owner_has_the_updates_from_before_its_time(merges: Merges, syncers: int) -> None:
     away = CrashAt(worker=2, start=30, return_after=50)
     moved = CrashAt(worker=SITES, start=60, return_after=1, loses_disk=True)
-    result = run(gm.Faults(crashes=[away, moved]), syncers)
+    result = run(gm.Faults(crashes=[away, moved]), syncers, as_programs=True)
     assert total(result, REPLAYED_UPDATES) >= 6
-    assert result.workers == (0, 1, 2)
+    assert_one_model(result, (0, 1, 2))
 
 
 def test_a_syncer_that_is_cut_off_pauses_and_the_others_do_not(merges: Merges) -> None:

@@ -51,7 +51,8 @@ async def average_replicas(
     The means are weighted by `ctx.data_weights`.
 
     Args:
-        is_spoilt: this worker's training has failed. Its parameters count only if all are.
+        is_spoilt: this worker's training has failed. Without `anchored`, its parameters count
+            only if all are; with it, stale steps are left out instead.
         num_peers: the peer count of the run, if workers may have joined that were not planned.
         anchored: of a learner; all then get the model of `gossamer.mixing.anchored_average`.
         state: the method's. If it has global weights, only the differences to them are sent.

@@ -78,7 +78,8 @@ class Ending:
         (`Results.deliver`), as it does after a stop.
 
         Args:
-            training_failure: see `_failure`.
+            training_failure: why `gossamer.runtime.worker` has found the training spoilt; with the
+                default method, mostly that merges have stopped (`comm.syncers.merge_watch`).
             commit: ends the worker's training for good. Until then, `OutOfSync` lets it join again.
         """
         self._training_failure = training_failure

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 
+from gossamer.codec.partial import DENSE
 from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.messages import (
     Answer,
@@ -53,7 +54,10 @@ class Restorer:
             if received and received.version >= ahead.version:
                 return received
         request = replace(request, held=await self.weights.held(part))
-        with announced(self.ctx, CATCHING_UP, self.weights.num_bytes(part)) as transfer:
+        num_bytes = self.weights.num_bytes(part)
+        if int(self.weights.versions[part.index]) != LOST:  # it usually lacks a single update
+            num_bytes = DENSE.num_bytes(part.numel)
+        with announced(self.ctx, CATCHING_UP, num_bytes) as transfer:
             return await self._fetch(ahead.sender, part, request, transfer.advance)
 
     def _suitability(self, answer: Answer) -> tuple[int, int]:
