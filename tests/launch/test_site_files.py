@@ -299,6 +299,11 @@ def test_other_runs_get_one_syncer_and_keep_it(gossamer: Any, option: str) -> No
         assert [path.name for path in Path("run/certs").glob("syncer-?.pem")] == ["syncer-0.pem"]
 
 
+def test_many_sites_get_no_more_syncers_than_a_run_may_have(gossamer: Any) -> None:
+    assert gossamer(*APART, "--workers=33").code == 0
+    assert read_site_file(Path("run/site-32.json")).syncers == (32,)
+
+
 def test_a_recipes_sites_get_the_default_syncers_as_its_coordinator_does(gossamer: Any) -> None:
     recipe = Path("my.toml")
     recipe.write_text('[method]\nname = "recommended"\n[train]\nrounds = 3\n')

@@ -96,6 +96,15 @@ def test_a_coordinator_that_names_the_preset_keeps_int8(
         check_changes(stored, changed, has_syncers=True, is_finished=False)
 
 
+def test_a_long_run_of_0_9_0_keeps_its_momentum_without_its_store(tmp_path: Path) -> None:
+    new, old = (
+        coordinator_of(*_coordinated(None, text, 2, 5000, []), store=tmp_path / "new.sqlite")
+        for text in ("recommended", "recommended:began_with=0.9.0")
+    )
+    assert (new.outer, old.outer) == ((1.0, 0.0), (0.7, 0.9))
+    assert new.with_former_defaults(old.configuration).configuration == old.configuration
+
+
 def test_a_launched_program_has_its_rules_before_any_worker_joins(tmp_path: Path) -> None:
     """A resume drops the store, and the first worker to join may be new."""
     run = shutil.copytree(STORED / "4d306f81/learner", tmp_path / "run")

@@ -123,6 +123,8 @@ def prepare_run(
         raise ConfigError(f"{folder} has no {COORDINATOR_FILE}; give a prepared run as --out")
     coordinator, bucket = _locations(former, coordinator, bucket)
     settings = _changed(kept or PreparedSettings(), given, changes)
+    if spreads_syncers and is_for_new_run:
+        settings = settings.model_copy(update={"default_syncers": 0})
     if spreads_syncers and not settings.default_syncers:
         settings = _with_spread_syncers(settings)
     if is_one_machine is None:

@@ -302,7 +302,9 @@ class SiteSession:
         with suppress(RunFailed, LaterRun):
             status = await self._status_if_there()
             if status and status.prepared and status.prepared.stop:
-                return math.inf  # other sites may be in their last round
+                own = {status.num_workers + index for index in self._site.file.syncers}
+                if any(row.alive for row in status.workers if row.worker in own):
+                    return math.inf  # other sites may be in their last round
         return LINGER_S
 
     async def _keep_syncer(self) -> None:

@@ -124,7 +124,10 @@ def kept_defaults(method: object, stored: Mapping[str, Any] | None) -> dict[str,
 def with_former_defaults(method: M, stored: Mapping[str, Any] | None) -> M:
     """Return `method` with the former defaults of the run that it continues, where it sets none."""
     kept = kept_defaults(method, stored)
-    if stored and "merge_every" in kept and not getattr(method, "outer_momentum", None):
+    # Until 0.9.0 a long run had momentum with merge_every = "auto" too.
+    is_former_preset = "began_with" in kept and getattr(method, "merge_every", None) == "auto"
+    may_have_momentum = "merge_every" in kept or is_former_preset
+    if stored and may_have_momentum and not getattr(method, "outer_momentum", None):
         # A coordinator without its store has chosen these for frequent merges.
         kept |= {name: float(stored[name]) for name in _OUTER if name in stored}
     if not kept:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from gossamer.methods.base import Method
+from gossamer.utils.limits import SYNCERS_MAX
 
 SITES_MIN = 3  # with two, each link carries the same bytes wherever the syncers are
 _SEATS_PER_SITE = 2  # a run keeps its number of syncers, so added sites need spare ones
@@ -27,4 +28,4 @@ def default_syncers(method: Method, num_sites: int) -> int:
     """Return the spread syncers of a new run on several machines; 0: the method's own stay."""
     if num_sites < SITES_MIN or not may_spread(method):
         return 0
-    return _SEATS_PER_SITE * num_sites
+    return min(_SEATS_PER_SITE * num_sites, SYNCERS_MAX)

@@ -979,7 +979,7 @@ class Coordinator:
         )
 
     def _replan(self, settings: CoordinatorSettings) -> None:
-        """Continue with other rounds, as after a restart with them; no process takes part."""
+        """Continue with another plan, as after a restart with it; no process takes part."""
         old = self.membership
         now = self._clock.now()
         self.settings = settings
@@ -1003,7 +1003,8 @@ class Coordinator:
             if is_first or self._is_free_for(request.run_id):
                 settings = settings.with_former_defaults(given)
         check_configuration(settings.configuration, request)
-        if self.settings.rounds is None:
+        has_fixed_shares = self._plan.moves_fragments and not settings.plan().moves_fragments
+        if self.settings.rounds is None or has_fixed_shares:
             self._replan(settings)
         self.settings = settings
 

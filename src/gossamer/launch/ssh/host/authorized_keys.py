@@ -26,6 +26,7 @@ _FORCED_COMMAND = rf"test \"$SSH_ORIGINAL_COMMAND\" = {IDLE_COMMAND} && cat >/de
 # that nothing dials, and at which only root could listen.
 _LIMITS = f'restrict,command="{_FORCED_COMMAND}",port-forwarding,permitlisten="127.0.0.1:1"'
 _KEY = re.compile(r'" (ssh-\S+ \S+) ')
+_PERMIT = re.compile(r'permitopen="127\.0\.0\.1:(\d+)"')
 _GRANT = re.compile(r" (coordinator|site-\d+)=(\d+)")
 
 _Grants = list[tuple[str, int]]  # the node and number of each permitted port
@@ -123,7 +124,9 @@ def _take_line(lines: list[bytes], comment: str, without: str = "") -> tuple[str
     key = _KEY.search(text)
     if key is None:
         return "", []
-    return key[1], [(node, int(port)) for node, port in _GRANT.findall(text) if node != without]
+    # A line of 0.9.0 names no nodes.
+    grants = _GRANT.findall(text) or [("coordinator", port) for port in _PERMIT.findall(text)]
+    return key[1], [(node, int(port)) for node, port in grants if node != without]
 
 
 def _append_line(lines: list[bytes], comment: str, public_key: str, grants: _Grants) -> None:
