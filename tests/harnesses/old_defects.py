@@ -19,10 +19,10 @@ def ends_with_those_turned_away() -> Iterator[None]:
     """Joiners that come too late count as finished at once, and so end a run that others are in."""
     serve = Membership._serve_joiners
 
-    def defective(self: Membership, now_s: float) -> None:
+    def defective(self: Membership) -> None:
         if self.log.next_change >= self.plan.num_rounds:
             self._turn_away()
-        serve(self, now_s)
+        serve(self)
 
     with mock.patch.object(Membership, "_serve_joiners", defective):
         yield

@@ -113,6 +113,14 @@ def test_a_syncer_that_is_cut_off_pauses_and_the_others_do_not(merges: Merges) -
     assert result.summary["records"].get(OVERWRITTEN_STEPS, {"count": 0})["count"] <= 2
 
 
+def test_merges_go_on_at_once_after_a_cut_that_is_shorter_than_any_timeout(merges: Merges) -> None:
+    settings = {"fragments": 6, "syncers": SITES, "syncers_at": "sites"}
+    method = gm.build_method("recommended", settings).with_batch_divisor(4)
+    cut = gm.Faults(outages=[Outage(worker=2, start=30, duration=20)])
+    run(cut, method=method, rounds=1, numerics="none", network=gm.Network(bandwidth=2e7))
+    assert [p for p, own in merges.items() if not any(50 < at_s < 95 for at_s, _ in own)] == []
+
+
 def test_an_added_site_takes_a_share_and_a_slow_one_has_none(merges: Merges) -> None:
     slow = {"workers": [{"worker": 1, "bandwidth": 1.5e6}]}
     run(gm.Faults(joins=[JoinAt(start=20)]), 4, slow, rounds=4, numerics="none")

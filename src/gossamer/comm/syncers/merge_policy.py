@@ -17,6 +17,7 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
 - A learner that is too slow for that is a straggler. No merge waits for it until it has answered
   within a round. It gets ever fewer updates, as each would replace the one that is still under way.
 - A learner that has missed updates is not awaited either, while it catches up (`catch_up`).
+- When a cut link is back, no merge waits for the messages that it has lost.
 - With data weights the quorum is all learners, so no learner that reports is a straggler.
 - A learner that ends asks for a last merge, which makes a fragment due at once. That merge is a
   plain average, and so is an *overdue* one (`precision.overdue_after`), as after an outage.
@@ -50,6 +51,7 @@ _ROUNDS_MOVING_MAX = 4  # that timeout's limit, if earlier answers were slow
 ROUNDS_SILENT = 0.5  # timeout in rounds for a report, or for an answer to begin
 _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
+_CUT_S = 5.0  # without reports; transfers outlast a shorter outage
 STRAGGLER_MISSES = 2  # missed merges in a row; a single miss may be a lost message
 _UPDATE_EVERY_MAX = 16  # a straggler is included at least once in this many merges
 _STORED_KEYS = {  # of the fields of `_Exchange` that a checkpoint has under another name
@@ -163,6 +165,12 @@ class OpenPull(NamedTuple):
     delay_max: int
 
 
+class RepeatVersions(NamedTuple):
+    """Action: tell a learner each fragment's version, so that it asks for updates it has lost."""
+
+    learner: int
+
+
 class ClosePull(NamedTuple):
     """Action: stop waiting for a fragment, and read the learners' answers to the pull of `step`."""
 
@@ -192,7 +200,8 @@ Event = (
     | LateAnswer
     | Merged
 )
-Action = OpenPull | ClosePull | Occasion  # an `Occasion` says how to merge the answers just read
+# An `Occasion` says how to merge the answers just read.
+Action = OpenPull | ClosePull | RepeatVersions | Occasion
 
 
 class _Pace(NamedTuple):
@@ -297,6 +306,7 @@ class MergePolicy:
         # Until then pulls wait for the learners that have yet to report for the first time.
         self._early_until: float | None = saved.get("early_until")
         self._gap_ended: int = saved.get("gap_ended", 0)  # end of the last gap in all reports
+        self._cut_until: dict[int, int] = dict(saved.get("cut_until", ()))  # by learner
         self._due: list[int] = list(saved.get("due", ()))  # fragments, the longest due first
         self.catch_up = self._catch_up_type(len(sizes), saved.get("catch_up", {}))
         self._is_requested = False  # a last merge has fallen due since the last `Tick`
@@ -311,6 +321,7 @@ class MergePolicy:
             "early_until": self._early_until,
             "gap_ended": self._gap_ended,
             "paces": [[learner, *pace] for learner, pace in self._paces.items()],
+            "cut_until": [list(item) for item in self._cut_until.items()],
             "due": list(self._due),
             "catch_up": self.catch_up.saved(),
             "reached": [list(item) for item in self._reached.items()],
@@ -323,7 +334,7 @@ class MergePolicy:
             case Joined() | Left():
                 self._on_membership(event)
             case Report():
-                self._on_report(event)
+                return self._on_report(event)
             case LastMergeRequest(part=p):
                 self._on_last_request(p)
             case Tick(fragments):
@@ -409,23 +420,24 @@ class MergePolicy:
             exchange.forgive(learner)
         if isinstance(event, Joined):
             self._connected.add(learner)
-            self._excuse(learner)  # open pulls went to its previous process
-
-    def _excuse(self, learner: int) -> None:
-        for exchange in self._exchanges:
-            exchange.asked = tuple(m for m in exchange.asked if m != learner)
+            for exchange in self._exchanges:  # open pulls went to its previous process
+                exchange.asked = tuple(m for m in exchange.asked if m != learner)
 
     def _was_cut_off(self, report: Report) -> bool:
-        """Return whether a silent learner has trained on, so that messages to it were lost too."""
-        unreported_steps = report.step - self._steps[report.sender]
-        is_long = unreported_steps > max(self._jitter(), ROUNDS_SILENT * self._round_steps)
-        return self._rules.logs_updates and is_long and not self._is_reporting(report.sender)
-
-    def _on_report(self, report: Report) -> None:
+        """Return whether a learner has trained on unheard, so that other messages were lost too."""
         learner = report.sender
+        if learner not in self._reached or not self._rules.logs_updates:
+            return False
+        unreported_s = (report.step - self._steps[learner] - 1) * self._step_s[learner]
+        is_late = self._now - self._reached[learner] > _JITTER_STEPS + self._jitter(learner)
+        return is_late and unreported_s > _CUT_S
+
+    def _on_report(self, report: Report) -> list[RepeatVersions]:
+        learner = report.sender
+        was_cut_off = self._was_cut_off(report)
+        if was_cut_off:
+            self._cut_until[learner] = self._now
         if learner in self._reached:
-            if self._was_cut_off(report):
-                self._excuse(learner)
             reached = self._reached[learner] + max(1, report.step - self._steps[learner])
             # Keep slower learners near the global step, so they advance it if the fastest leaves.
             self._reached[learner] = max(reached, self._now - _JITTER_STEPS)
@@ -436,6 +448,7 @@ class MergePolicy:
         if report.interval is not None and report.progress is not None:
             limits = report.rate_percent, report.gain_percent_max
             self._paces[learner] = _Pace(report.interval, report.progress, *limits)
+        return [RepeatVersions(learner)] if was_cut_off else []
 
     def _on_last_request(self, fragment: int) -> None:
         self._exchanges[fragment].is_last = True
@@ -599,13 +612,18 @@ class MergePolicy:
         for learner in awaited:
             late = age - self._jitter(learner)
             may_yet_end = late <= end_timeout and learner in seen.begun
-            if late <= begin_timeout or may_yet_end:
+            may_yet_begin = late <= begin_timeout and not self._has_lost(learner, exchange.pulled)
+            if may_yet_begin or may_yet_end:
                 return []
             missing[learner] = Reason.NOT_BEGUN if late <= end_timeout else Reason.UNFINISHED
         timed_out = [m for m, why in missing.items() if why not in _NOT_AWAITED]
         if any(age * self.fastest_step_s() < seen.stall_s(m) for m in timed_out):
             return []
         return [ClosePull(seen.fragment, exchange.pulled, tuple(exchange.asked), missing)]
+
+    def _has_lost(self, learner: int, pulled: int) -> bool:
+        """Return whether a cut link has had time to deliver a pull from before its repair."""
+        return pulled <= self._cut_until.get(learner, -1) < self._now - self._jitter(learner)
 
     def _is_behind(self, learner: int, seen: AnswersSeen) -> bool:
         return self.catch_up.lacks(learner, seen.fragment) and learner not in seen.begun

@@ -58,6 +58,7 @@ class OverlappedPulls:
     shards: ByFragment
     fragments: Sequence[Fragment]
     sizes: MessageSizes | None = None  # None: all merges are dense
+    repeat_versions: Callable[[int], None] = lambda learner: None
     follow_owners: Callable[[], Awaitable[None]] | None = None  # None: no fragment moves
 
     async def next(self, merged_step: int) -> Pulled:
@@ -105,7 +106,9 @@ class OverlappedPulls:
         shards = self.shards
         fragments = self.fragments
         for event in self.reports.collect():
-            policy.handle(event)
+            for repeat in policy.handle(event):
+                assert isinstance(repeat, merge_policy.RepeatVersions)
+                self.repeat_versions(repeat.learner)
         in_charge = self._own_fragments()
         for last in read_all(ctx, LastMergeRequest) if ctx.rules.ends_with_merge else ():
             # A learner with an older version asks again when its update has come.
@@ -172,7 +175,7 @@ class OverlappedPulls:
             steps = {answer.sender: answer.steps for answer in answers}
             if self._is_cut_off(p, set(steps)):
                 self.policy.withdraw(p)
-                return None
+                return Pulled(part, close.step, close.learners, [])  # which repeats the version
             outdated = [own.sender for own in answers if own.version < shards.version(part)]
             read = merge_policy.AnswersRead(p, steps, begun, form is not None, outdated)
             (occasion,) = self.policy.handle(read)

@@ -30,7 +30,7 @@ from gossamer.comm.syncers.block_merge import (
 )
 from gossamer.comm.syncers.buffer_merges import merge_buffers
 from gossamer.comm.syncers.codec_costs import spend_on, spend_on_masks
-from gossamer.comm.syncers.downlink import FED_BACK, KEPT_ERROR, UpdateSender
+from gossamer.comm.syncers.downlink import FED_BACK, KEPT_ERROR, UpdateSender, sends_steps
 from gossamer.comm.syncers.former_merge_policy import FormerMergePolicy
 from gossamer.comm.syncers.former_outer_step import FormerOuterStep
 from gossamer.comm.syncers.letters import LOST, LetterContext
@@ -186,10 +186,23 @@ class SyncerFragments:
             kind = MergePolicy if ctx.rules.logs_updates else FormerMergePolicy
             policy = kind(rule, sizes, saved, ctx.rules, answer_widths(ctx.encoding))
             self._pulls = OverlappedPulls(
-                ctx, policy, self._reports, self.shards, fragments, self._sizes
+                ctx,
+                policy,
+                self._reports,
+                self.shards,
+                fragments,
+                self._sizes,
+                self._repeat_versions,
             )
             if rule.moves_fragments:
                 self._pulls.follow_owners = self._follow_owners
+
+    def _repeat_versions(self, learner: int) -> None:
+        if self._rule.beside or not sends_steps(self._ctx):
+            return
+        for part in filter(self.shards.merges, self._fragments):
+            if version := self.shards.version(part):
+                self._updates.post(learner, part.index, None, version)
 
     def _own_numel(self) -> int:
         return sum(part.numel for part in self._fragments if self.shards.merges(part))
