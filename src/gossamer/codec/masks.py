@@ -78,7 +78,7 @@ class Mask:
 
     @cached_property
     def has_only_lines(self) -> bool:
-        """Whether it covers only whole rows and columns, which the factors alone can leave out."""
+        """True if the mask covers only whole rows and columns, which factors can leave out."""
         return not (self.has_zeros or self.magnitude < math.inf or self.singles.any())
 
     def covered(self, weights: Matrix, start: int = 0) -> Flags:

@@ -41,7 +41,7 @@ class TilePayload:
 
     @property
     def masks_values(self) -> bool:
-        """Whether its mask takes further passes over the values."""
+        """True if the tile has a mask of single values, which takes further passes over them."""
         return self._mask is not None and not self._mask.has_only_lines
 
     def free_values(self, base: Tensor, start: int = 0) -> Tensor | None:
