@@ -533,7 +533,7 @@ def test_clean_takes_no_key_through_a_host_that_may_share_its_home(
     revoked = []
     monkeypatch.setattr(Node, "call_host", lambda each, *_: revoked.append(each.host))
     assert inventory.remove_key(run) == []
-    assert revoked == asked
+    assert sorted(revoked) == asked  # the hosts are asked side by side
 
 
 @needs_rsync
