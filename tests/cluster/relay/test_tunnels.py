@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import re
+import socket
 from pathlib import Path
 
 import pytest
@@ -275,3 +276,26 @@ async def test_callers_share_one_search_for_a_path(
     for text in "search 1", "search 2":
         errors = await asyncio.gather(*map(dialer.find, [target] * 8), return_exceptions=True)
         assert {(type(error), str(error)) for error in errors} == {(ServerAway, text)}
+
+
+async def test_a_tunnel_that_opens_after_its_caller_has_left_is_closed(
+    certs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own = tunnels.Tunnels(TunnelSettings("127.0.0.1:1", Credentials.load(certs, "worker-0")))
+    own.handlers()
+    target = Target.of_server(Server(address="127.0.0.2:1", tls_name="worker-1"))
+    has_left = asyncio.Event()
+    with socket.socket() as opened:
+
+        async def open_late(_: Target) -> socket.socket:
+            own.stop_dialling()
+            await has_left.wait()
+            return opened
+
+        monkeypatch.setattr(own, "_socket_to", open_late)
+        with pytest.raises(OSError, match="shutting down"):
+            await asyncio.to_thread(own.dial, target, 1.0)
+        has_left.set()
+        await asyncio.sleep(0)
+        await own.close()
+        assert opened.fileno() == -1

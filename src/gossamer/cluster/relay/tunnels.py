@@ -135,6 +135,7 @@ class Tunnels:
         while not self._is_closed:
             if concurrent.futures.wait([result], timeout=0.1).done:
                 return result.result() or dial_tcp(target.port.address, timeout_s)
+        result.add_done_callback(_close_unclaimed)
         raise NoPath("this process is shutting down")
 
     def stop_dialling(self) -> None:
@@ -275,6 +276,11 @@ class Tunnels:
         for copying, (target, path) in list(self._open.items()):
             if path.kind == "relay" and path != self._dialer.paths[target]:
                 copying.cancel()  # the transport connects again, and loses nothing
+
+
+def _close_unclaimed(result: concurrent.futures.Future[socket.socket | None]) -> None:
+    if result.exception() is None and (opened := result.result()):
+        opened.close()
 
 
 def _pass_on(done: asyncio.Task[Any], result: concurrent.futures.Future[Any]) -> None:
