@@ -49,7 +49,7 @@ NAVIGATION = {
     "Methods": (f"{METHOD_PAGES}/*.md",),
     "Reference": (f"{REFERENCE}/*.md", "docs/glossary.md"),
     "Results": ("docs/performance.md", "benchmarks/*.md", "docs/papers/*.md"),
-    "Project": ("CHANGELOG.md", "CONTRIBUTING.md", "docs/stress-tests.md", "SECURITY.md"),
+    "Project": ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"),
 }
 
 

@@ -89,7 +89,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # Shorter forms of the checks in docs/stress-tests.md.
+        # Shorter forms of the stress tests in CONTRIBUTING.md.
         check:
           - fault_plans.py --seeds 0-1999
           - fault_plans.py --seeds 0-499 --slow

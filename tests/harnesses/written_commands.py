@@ -19,7 +19,8 @@ PLACEHOLDER = re.compile(r"[A-Z]+")
 
 def texts() -> Iterator[tuple[Path, str]]:
     """(file, text) of the pages, the shipped recipes, and the docstrings of programs' functions."""
-    pages = [ROOT / "README.md", ROOT / "benchmarks" / "README.md", *(ROOT / "docs").rglob("*.md")]
+    pages = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "benchmarks/README.md")]
+    pages += (ROOT / "docs").rglob("*.md")
     for path in [*pages, *shipped_recipes().values()]:
         yield path, path.read_text(encoding="utf-8")
     for path in (path for folder in PROGRAMS for path in (ROOT / folder).glob("*.py")):
