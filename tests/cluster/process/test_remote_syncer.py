@@ -68,6 +68,6 @@ def test_it_merges_without_weights_and_saves_only_real_ones(
         (first, records), (second, _) = threads.map(work, range(2))
     assert is_ready()
     assert torch.equal(first, second)
-    assert FETCHED_SNAPSHOTS not in records
+    assert arrive or FETCHED_SNAPSHOTS not in records  # the log begins with the weights' arrival
     assert torch.equal(states[0].point, first) == arrive
     assert bool(syncer._checkpoints.labels()) == arrive

@@ -275,7 +275,8 @@ class Tunnels:
         await asyncio.gather(*map(self._dialer.find, targets), return_exceptions=True)
         for copying, (target, path) in list(self._open.items()):
             if path.kind == "relay" and path != self._dialer.paths[target]:
-                copying.cancel()  # the transport connects again, and loses nothing
+                # The transport connects again. A task must have begun, to close its pipes.
+                self._loop.call_soon(copying.cancel)
 
 
 def _close_unclaimed(result: concurrent.futures.Future[socket.socket | None]) -> None:
