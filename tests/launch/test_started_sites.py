@@ -311,7 +311,7 @@ def test_sites_come_and_go_with_the_syncers_that_they_have_by_default(
     rounds = max(complete(Path("out/worker-000")))
     assert gossamer("export", "out", "--out=model").code == 0
     for tensor in load_file("model/model.safetensors").values():  # each step has added 1 or more
-        assert tensor.min() > 0.8 * 30 * rounds
+        assert tensor.min() > 0.8 * 30 * (rounds - 1)  # the other site may lack the last one
 
 
 @pytest.mark.extended
