@@ -20,6 +20,7 @@ from gossamer.comm.checks import checked
 from gossamer.comm.collectives import all_gather_until_agreed
 from gossamer.comm.context import Context, Round
 from gossamer.comm.final_average import tally_kind
+from gossamer.comm.transfers import announced
 from gossamer.sharding import gathered
 from gossamer.training.replica import Replica
 
@@ -52,9 +53,14 @@ async def restore_zeros(ctx: Context, round_: Round, masks: Masks | None) -> Non
     vote = _Vote(ctx, round_, abstains=masks is None)
     own = masks or {}
     is_sparse = await vote.at_all_sites(np.array([slot in own for slot in range(len(slots))]))
-    for batch in _batches(replica, np.flatnonzero(is_sparse).tolist()):
-        is_zero = await vote.at_all_sites(await ctx.compute(_flags, replica, own, batch))
-        await ctx.compute(_set_zeros, replica, batch, is_zero)
+    sparse = np.flatnonzero(is_sparse).tolist()
+    flag_bytes = (len(vote.round_.members.workers) - 1) / 8  # a bit from each other site
+    num_flags = sum(slots[slot].numel for slot in sparse)
+    with announced(ctx, "comparing the pruning masks", num_flags * flag_bytes) as transfer:
+        for batch in _batches(replica, sparse):
+            is_zero = await vote.at_all_sites(await ctx.compute(_flags, replica, own, batch))
+            await ctx.compute(_set_zeros, replica, batch, is_zero)
+            transfer.advance(len(is_zero) * flag_bytes)
 
 
 @dataclass
