@@ -114,7 +114,8 @@ class SyncerLink:
             self.tell(ctx, Remainder(step=step, payload=content, version=rounds, origin=origin))
 
     def _remainder_size(self, replica: Replica) -> int:
-        return max(self.remainder_bytes, replica.buffers.numel() * replica.buffers.dtype.itemsize)
+        num_values = replica.buffers.numel() + sum(map(math.prod, replica.ema_shapes.values()))
+        return max(self.remainder_bytes, num_values * replica.buffers.dtype.itemsize)
 
     async def fetch_saved(self, ctx: WorkerContext, fetcher: Fetcher, syncer: int) -> MethodState:
         """Return the state with which the syncers resume. Raises `PeerLost`."""
