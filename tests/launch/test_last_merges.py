@@ -174,9 +174,9 @@ def test_a_stopped_run_exports_what_partial_merges_have_not_sent(
     assert bool(notices.texts("long_last_merge")) != by_signal
 
 
-@pytest.mark.parametrize("lacks_much", [False, True])
+@pytest.mark.parametrize("lacks", ["little", "many updates", "an EMA"])
 def test_a_site_that_is_restarted_after_the_last_step_gets_the_model_or_its_place(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacks_much: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacks: str
 ) -> None:
     is_done, average = threading.Event(), Ending._agree
 
@@ -190,7 +190,10 @@ def test_a_site_that_is_restarted_after_the_last_step_gets_the_model_or_its_plac
         model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, total_iters=12)
-        run = gm.join(address, model=model, optimizer=optimizer, scheduler=scheduler, worker=index)
+        ema = {"ema": torch.nn.Linear(400, 400)} if lacks == "an EMA" else {}
+        run = gm.join(
+            address, model=model, optimizer=optimizer, scheduler=scheduler, worker=index, **ema
+        )
         loader = run.prepare(torch.utils.data.DataLoader(data, batch_size=4))
         for _ in run.epochs(2):
             if fails:
@@ -206,16 +209,17 @@ def test_a_site_that_is_restarted_after_the_last_step_gets_the_model_or_its_plac
 
     monkeypatch.setattr(Ending, "_agree", when_it_is_back)
     data = torch.randn(48, 2)
-    codec = "int8" if lacks_much else "none"  # only compressed updates have a log
+    codec = "none" if lacks == "little" else "int8"  # only compressed updates have a log
     method = gm.DecoupledDiLoCo(inner_steps=4, codec=codec, codec_down=codec)
     with ThreadPoolExecutor(1) as thread, with_syncers(tmp_path, method, 2, None) as (address, _):
         other = thread.submit(train, 0)
         train(1, fails=True)
         assert is_done.wait(PATIENCE_S)
-        if not lacks_much:
+        if lacks == "little":
             torch.testing.assert_close(train(1), other.result(PATIENCE_S), rtol=0, atol=0)
             return
-        monkeypatch.setattr("gossamer.cluster.process.late_sites._SMALL_SHARE", -1.0)
+        small_share = 0.0 if lacks == "many updates" else 1000.0
+        monkeypatch.setattr("gossamer.cluster.process.late_sites._SMALL_SHARE", small_share)
         monkeypatch.setattr("gossamer.cluster.process.late_sites._WAIT_S", 0.0)
         with pytest.raises(TooLate, match=r"worker-000/model .* model/ in the run's folder"):
             train(1)

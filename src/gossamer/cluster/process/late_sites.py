@@ -42,6 +42,7 @@ from gossamer.comm.syncers.recovery import GlobalWeights
 from gossamer.comm.tasks import in_background
 from gossamer.comm.transfers import announced
 from gossamer.errors import CheckpointError, PeerLost, TimedOut
+from gossamer.measure.pooled import workers_named
 from gossamer.membership.protocol import View
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
@@ -135,7 +136,7 @@ async def hand_out(member: Member, ctx: WorkerContext, state: MethodState) -> No
     """Serve the final model to the sites that are still waiting to join the run.
 
     Only the running or finished worker with the lowest index does so. Returns when those sites have
-    the model, or when the transfers have stalled for one failure timeout.
+    the model or have given up, or when the transfers have stalled for one failure timeout.
     """
     view = member.view()
     transport = member.transport
@@ -149,19 +150,25 @@ async def hand_out(member: Member, ctx: WorkerContext, state: MethodState) -> No
     content = await member.in_thread("copying buffers", remainder_of, replica, MethodState())
     method = member.job.method
     outside = ctx.outside_method()
+    until_s = math.inf
     if isinstance(state, LearnerState) and method.logs_updates(ctx.num_workers):
         weights = GlobalWeights(outside, replica.parameters, state.versions)
         serving = serve_global(outside, weights, method.lent_fragments(replica.layout))
+        # An EMA goes whole with the offer, and a site cannot give up before it has that.
+        if sum(t.nbytes for t in replica.kept.values()) > _SMALL_SHARE * replica.parameters.nbytes:
+            until_s = time.monotonic() + _WAIT_S
     else:
         serving = serve(outside, lambda: replica.parameters, pieces_of(method, replica.layout))
     offer = Remainder(step=time.monotonic_ns(), payload=content)
+    text = f"offering the final model to {workers_named(sorted(lacking))}, which came too late"
+    notify("waits_for_late_site", text, severity="info")
     for worker in sorted(lacking):
         send(transport, worker, offer)
     seen = 0
     sent = 0
     moved_s = time.monotonic()
     with in_background(serving):
-        while lacking and time.monotonic() < moved_s + ctx.deadline:
+        while lacking and time.monotonic() < min(until_s, moved_s + ctx.deadline):
             member.progress.count()  # waiting for others must not look like a hang
             seen = await transport.mail(seen, REPEAT_S)
             lacking -= {receipt.sender for receipt in read_all(transport, HasFinalModel)}
