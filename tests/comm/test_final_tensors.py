@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -24,15 +26,19 @@ MODEL_BYTES = 4 * 2 * MATRIX
 SLOW = gm.Network(bandwidth="10kB/s", deadline=2.0)
 
 
-class TwoMatrices:
+class Matrices:
+    def __init__(self, count: int = 2) -> None:
+        self._count = count
+
     def build(self) -> nn.Module:
-        model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(2)))
+        rows = 2 * WIDTH // self._count
+        model = nn.ParameterList(torch.ones(rows, WIDTH) for _ in range(self._count))
         model.register_buffer("statistics", torch.tensor([0.0, 0.0]))
         model.register_buffer("count", torch.tensor([0]))
         return model
 
     def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
-        return model(batch).sum()
+        return sum((matrix * batch).sum() for matrix in model)
 
     def train_batch(self, worker: int, step: int) -> Tensor:
         return torch.ones(1, WIDTH)
@@ -64,7 +70,7 @@ def at_all(workers: int, work: Any, **settings: Any) -> tuple[Tensor, float]:
         ctx.end_method()
         return await work(ctx, round_)
 
-    outcome = run_workers(workers, after_method, task=TwoMatrices(), **settings)
+    outcome = run_workers(workers, after_method, **{"task": Matrices()} | settings)
     first, *others = outcome.results.values()
     assert len(outcome.results) == workers - ("faults" in settings)
     assert all(torch.equal(first, other) for other in others)
@@ -126,18 +132,76 @@ def test_rounding_keeps_a_clamp() -> None:
     assert sent < 0.3
 
 
-def test_data_weights_give_the_weighted_mean(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(final_tensors, "_BATCH_VALUES", MATRIX)
+def test_data_weights_give_the_weighted_mean() -> None:
     result, _ = at_all(3, best_of(data_weights=(0.75, 0.0, 0.25)))
     assert error(result, 0.75 * near(0) + 0.25 * near(2)) < 0.015
 
 
+@pytest.fixture
+def eight_batches(monkeypatch: pytest.MonkeyPatch) -> Matrices:
+    """Return a task that fills all stages of the pipeline."""
+    monkeypatch.setattr(final_tensors, "_VOTE_VALUES", 1)
+    monkeypatch.setattr(final_tensors, "FEW_VALUES", WIDTH)
+    return Matrices(8)
+
+
+@pytest.mark.extended
+def test_disks_and_all_links_work_at_the_same_time(eight_batches: Matrices) -> None:
+    link_s = 2 * MATRIX / 1000  # for a byte of each value
+    read_s = link_s / 20  # each of eight bases is read twice
+    ends_s = []
+
+    async def work(ctx: Any, round_: Any) -> Tensor:
+        reads = []
+        thread = asyncio.Lock()
+
+        def final(slot: Any) -> Tensor:
+            reads.append(slot)
+            return FINAL[slot.offset : slot.end]
+
+        async def compute(function: Any, *given: Any, **named: Any) -> Any:
+            async with thread:
+                reads.clear()
+                result = function(*given, **named)
+                await asyncio.sleep(read_s * len(reads))
+            return result
+
+        ctx.compute = compute
+        ctx.replica.parameters.copy_(near(ctx.worker))
+        bases = {slot.name: partial(final, slot) for slot in ctx.replica.layout.slots}
+        await share_best(ctx, round_, float(ctx.worker), bases)
+        ends_s.append(ctx.now())
+        return ctx.replica.parameters
+
+    result, _ = at_all(3, work, task=eight_batches, network=gm.Network(bandwidth="1kB/s"))
+    assert error(result, near(0)) < 0.01
+    # One after the other: 1 from the source, 0.5 between the others, and 0.8 for the disk.
+    assert link_s < max(ends_s) < 1.6 * link_s
+
+
+@pytest.mark.extended
+def test_batches_of_all_kinds_follow_each_other(eight_batches: Matrices) -> None:
+    def own(worker: int) -> Tensor:
+        matrices = near(worker).view(8, -1)
+        matrices[2].relu_()
+        if worker != 1:
+            matrices[4] = FINAL.view(8, -1)[4]
+        return matrices.flatten()
+
+    result, _ = at_all(3, best_of(own, data_weights=(0.5, 0.0, 0.5)), task=eight_batches)
+    wanted = (own(0) + own(2)) / 2
+    assert (result - wanted).abs().max() < 0.005
+    assert torch.equal(result.view(8, -1)[[2, 4]], wanted.view(8, -1)[[2, 4]])
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("lost", [0, 2])
-@pytest.mark.parametrize("at_s", [2.0, 10.0])
-def test_the_best_of_the_remaining_sites_wins(lost: int, at_s: float) -> None:
+@pytest.mark.parametrize("at_s", [2.0, 8.0])
+def test_the_best_of_the_remaining_sites_wins(
+    lost: int, at_s: float, eight_batches: Matrices
+) -> None:
     faults = Faults(crashes=(CrashAt(worker=lost, start=at_s),))
-    result, _ = at_all(3, best_of(), network=SLOW, faults=faults)
+    result, _ = at_all(3, best_of(), task=eight_batches, network=SLOW, faults=faults)
     assert error(result, near(0 if lost else 1)) < 0.01
 
 

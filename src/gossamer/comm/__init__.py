@@ -9,7 +9,8 @@
 - `coding`, `shown`, `checks`: encoding of payloads, and checks of what is received.
 - `state`, `manifest`, `rounding`: a method's state, for checkpoints and joiners.
 - `fetch`: the transfer of weights at a start, a join and the end (`final_weights`).
-- `best_model`, `final_ema`: what programs share at the end; by `final_tensors` and `fetched_mean`.
+- `best_model`, `final_ema`: what programs share at the end; by `final_tensors`, `fetched_mean`
+  and `final_group`.
 - `syncers`: letters and quorums, for methods with servers.
 
 May import `measure`, `codec`, `mixing`, `outer`, `training` and the layers below; never a method

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Round
-from gossamer.comm.fetched_mean import FinalGroup, MemberLost
+from gossamer.comm.final_group import FinalGroup, MemberLost
 from gossamer.comm.final_tensors import FEW_VALUES, FinalTensor, share_tensors
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.training.layout import new_like

@@ -7,7 +7,7 @@ on meanwhile. Of the global weights only the missed updates travel (`comm.syncer
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from torch import Tensor
@@ -220,6 +220,30 @@ async def serve_global(
         return Weights(step=step, part=p, version=version, payload=payload, replay=replay)
 
     await _answer_requests(ctx, weights_for, metadata, to_syncers=False)
+
+
+async def serve_payloads(
+    ctx: LetterContext, payloads: Mapping[int, Tensor], version: Callable[[], int]
+) -> None:
+    """Answer the workers' `Fetcher`s with payloads that do not change; never returns.
+
+    Nothing is copied, so no answer waits for this process's arithmetic.
+    """
+
+    def weights_for(request: Fetch) -> Weights:
+        step = request.step
+        p = request.part
+        if p not in payloads or version() < request.min_version:
+            return NoWeights(step=step, part=p, version=version())
+        return Weights(step=step, part=p, version=version(), payload=payloads[p])
+
+    seen = 0
+    while True:
+        seen = await ctx.mail(seen)
+        for peer, kind, part in ctx.arrived():
+            is_request = kind == Fetch.kind and peer not in ctx.syncers
+            if is_request and (request := read(ctx, Fetch, peer, part)):
+                send(ctx, peer, weights_for(request))
 
 
 async def _answer_requests(

@@ -16,8 +16,8 @@ from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Coding
 from gossamer.comm.collectives import all_reduce_encoded, all_reduce_until_complete, gather_numbers
 from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.fetched_mean import FinalGroup
 from gossamer.comm.final_ema import average_ema
+from gossamer.comm.final_group import FinalGroup
 from gossamer.comm.final_tensors import DIFFERENCE_CODEC, FEW_VALUES
 from gossamer.comm.segments import TABLE, TALLY
 from gossamer.comm.shown import check_finite

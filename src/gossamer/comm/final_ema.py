@@ -9,7 +9,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from gossamer.comm.fetched_mean import FinalGroup, MemberLost
+from gossamer.comm.final_group import FinalGroup, MemberLost
 from gossamer.comm.final_tensors import FinalTensor, share_tensors
 from gossamer.mixing.data_weights import shares_among
 from gossamer.sharding import gathered
