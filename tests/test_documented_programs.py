@@ -23,7 +23,10 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 PROGRAMS = {  # by page, what its program prints
     "docs/how-to/compare.md": r"eval_loss[\s\S]*Name: train_loss",
     "docs/how-to/images.md": r"^(0\.9|1\.0)",
-    "docs/how-to/write-a-method.md": r"^0\.[6-9].*\nnone 0\.[5-9].* 0\nint8 0\.[5-9].* 0\n",
+    "docs/how-to/write-a-method.md": (
+        r"^0\.[6-9].*\nnone 0\.[5-9].* 0\nint8 0\.[5-9].* 0\n"
+        r"low rank 0\.[5-9]\d* 0\.[0-4]\d*\nsigns 0\.[5-9]\d* 0\.0\n"
+    ),
     "docs/how-to/write-a-task.md": r"^accuracy 0\.[89].*\nJS distance 0\.[01]",
     "docs/tutorial/2-simulator.md": r"torch\.Size\(\[4, ",
 }
