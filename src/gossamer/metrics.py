@@ -88,6 +88,9 @@ METRICS = {
 LINK_SHORTFALL = "link_shortfall"
 """A learner's record for each pull: the factor by which links are too slow for a dense merge."""
 
+SLICE_TIMES = "slice_times"
+"""A key of `bytes_by_kind` in runs whose gossip was replaced by an all-reduce of slices."""
+
 EFFECTIVE_STEPS = "effective_inner_steps"
 """Recorded by a learner: its steps between two merges of one fragment, the effective H."""
 

@@ -17,6 +17,8 @@ from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.migrations.defaults import former_defaults_in, with_former_defaults
 from gossamer.plan.estimate import estimate
 from gossamer.plan.question import build_question
+from gossamer.report.over_seeds import over_seeds
+from gossamer.report.tables import remarks
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, JoinAt, SlowPhase
 from gossamer.sim.network.links import Network
@@ -204,3 +206,15 @@ def test_programs_get_one_model_whatever_their_ranks(
     goals = [torch.randn(sharded.shape, generator=torch_stream(0, worker)) for worker in range(2)]
     expected = (1 - 0.99**36) * sum(goals) / 2  # of the harness's 36 steps of SGD
     assert 0.01 < (sharded - expected).norm() / expected.norm() < 0.2  # rounded, so in slices
+
+
+def test_a_table_names_the_runs_in_which_slices_replaced_the_gossip() -> None:
+    def row(label: str, link: str, seed: int) -> dict[str, Any]:
+        summary = run(preset(), link, rounds=3, seed=seed, numerics="none").summary
+        return {**summary, "label": label, "failure": None}
+
+    slow = [row("thin", "500Mbit/s", 0), row("thin", "900Mbit/s", 1)]
+    fast = [row("wide", "1000Gbit/s", 0)]
+    for rows in [slow[0], *fast], over_seeds([slow, fast]):
+        (line,) = (line for line in remarks(rows) if "all-reduce of slices" in line)
+        assert line.startswith("thin: ")

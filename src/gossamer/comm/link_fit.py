@@ -24,7 +24,7 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.link_probe import probe_links
 from gossamer.comm.slice_average import SliceAverage, SliceState
 from gossamer.comm.slow_links import slices_of
-from gossamer.metrics import EFFECTIVE_STEPS
+from gossamer.metrics import EFFECTIVE_STEPS, SLICE_TIMES
 from gossamer.mixing.slice_sizes import SLICE_CODEC, Exchanges, fitting_share
 from gossamer.notices import notify
 from gossamer.outer.interval_rule import IntervalRule
@@ -135,9 +135,9 @@ class LinkFit:
         notify(
             "slice_averages",
             f"the links are too slow for this method's exchanges every {self._inner_steps} steps. "
-            f"All workers average a slice of the model during training instead, as {SLICE_CODEC}: "
-            f"each weight about every {self._inner_steps / share:.0f} steps. With merge_every = "
-            f'"round" they would wait for the exchanges',
+            f"An all-reduce of slices replaces them, during training and as {SLICE_CODEC}: it "
+            f"averages each weight about every {self._inner_steps / share:.0f} steps. With "
+            f'merge_every = "round" the workers would wait for the method\'s own exchanges',
         )
 
     async def _slice_round(self, round_: Round, point: Tensor) -> None:
@@ -166,7 +166,7 @@ class LinkFit:
         begun_s = ctx.now()
         times = last.model_s, last.training_s, last.latency_s
         round_, (models_s, trainings_s, latencies_s) = await gather_numbers(
-            ctx, round_, "slice_times", times
+            ctx, round_, SLICE_TIMES, times
         )
         agreed_s = ctx.now()
         # All wait for the slowest worker, whose own latency alone has no such wait in it.

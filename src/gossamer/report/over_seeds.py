@@ -92,6 +92,9 @@ def _mean_row(runs: Sequence[Row]) -> dict[str, Any]:
 def _mean(values: Sequence[Any]) -> Any:
     if all(value == values[0] for value in values):
         return values[0]
+    if all(isinstance(value, Mapping) for value in values):
+        keys = dict.fromkeys(key for value in values for key in value)
+        return {key: _mean([value.get(key) for value in values]) for key in keys}
     numbers = [value for value in values if isinstance(value, int | float)]
     return sum(numbers) / len(numbers) if len(numbers) == len(values) else None
 

@@ -10,7 +10,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from gossamer.metrics import GOODPUT_MEANING
+from gossamer.metrics import GOODPUT_MEANING, SLICE_TIMES
 from gossamer.report.fitted_table import FittedTable
 from gossamer.report.outcomes import plain_words
 from gossamer.utils.shell import printable
@@ -159,7 +159,16 @@ def remarks(rows: Sequence[Row]) -> list[str]:
         for row in rows
         if row.get("missing")
     ]
-    return [*failed, *plain_words(rows), *_unequal_training(rows), *_mixed_clocks(rows)]
+    caveats = [*_replaced_gossip(rows), *_unequal_training(rows), *_mixed_clocks(rows)]
+    return [*failed, *plain_words(rows), *caveats]
+
+
+def _replaced_gossip(rows: Sequence[Row]) -> list[str]:
+    """Return a line that names the runs whose figures are not those of their paper's algorithm."""
+    names = [_name(row) for row in rows if SLICE_TIMES in (row.get("bytes_by_kind") or {})]
+    if not names:
+        return []
+    return [f"{', '.join(names)}: an all-reduce of slices replaced the gossip on these slow links."]
 
 
 def _mixed_clocks(rows: Sequence[Row]) -> list[str]:
