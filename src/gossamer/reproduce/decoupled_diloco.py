@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from gossamer.reproduce.findings import PaperSetting, PublishedTable, Races, long_contest
 from gossamer.reproduce.race import Entrant
-from gossamer.reproduce.text import ALONE, DILOCO, OUTER
+from gossamer.reproduce.text import ALONE, DATA_PARALLEL, DILOCO, OUTER
 from gossamer.reproduce.tuned import Contender
 
 _DECOUPLED = Contender("Decoupled DiLoCo", "decoupled_diloco:due_steps=2", OUTER)
 _EIGHT = PaperSetting(8, 30)
 _EQUAL = (DILOCO, _DECOUPLED, ALONE)
-_DATA_PARALLEL = Contender("data parallel", "local_sgd", is_alone=True, has_all_batches=True)
 
 
 def _variant(label: str, *changes: str, by_tokens: bool = False) -> Entrant:
@@ -50,7 +49,7 @@ TABLES = (
         "decoupled-text/loss",
         "loss beside DiLoCo and data parallel, with equal hardware",
         "an hour and a half",
-        long_contest(_EIGHT, (*_EQUAL, _DATA_PARALLEL)),
+        long_contest(_EIGHT, (*_EQUAL, DATA_PARALLEL)),
     ),
     PublishedTable(
         "decoupled-text/unequal",

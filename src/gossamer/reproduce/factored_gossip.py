@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from gossamer.methods import build_method
 from gossamer.reproduce.disagreement import Disagreement
 from gossamer.reproduce.findings import (
@@ -13,7 +15,7 @@ from gossamer.reproduce.findings import (
     long_contest,
 )
 from gossamer.reproduce.race import Entrant
-from gossamer.reproduce.text import ALONE, DILOCO, OUTER
+from gossamer.reproduce.text import ALONE, DATA_PARALLEL, DILOCO, OUTER
 from gossamer.reproduce.tuned import Contender
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
@@ -87,13 +89,12 @@ def _failures_table(order: Order) -> list[Findings]:
     return [Findings(title, ("method", "never", "in 5 % of exchanges"), rows, (remark,))]
 
 
-_VARIANTS = (
-    Contender("GlobalM1LocalM2", "GlobalM1LocalM2", OUTER),
-    # 46 % of the recipe's parameters; the paper's subset is 43 % of its model.
-    Contender("subset", "GlobalM1LocalM2-subset:mix2_subset=embedding+head+layers.0", OUTER),
-    Contender("LocalM1M2", "LocalM1M2", OUTER),
-    Contender("GlobalM1", "GlobalM1", OUTER),
-)
+_GLOBAL_AND_LOCAL = Contender("GlobalM1LocalM2", "GlobalM1LocalM2", OUTER)
+# 46 % of the recipe's parameters; the paper's subset is 43 % of its model.
+_SUBSET = Contender("subset", "GlobalM1LocalM2-subset:mix2_subset=embedding+head+layers.0", OUTER)
+_LOCAL = Contender("LocalM1M2", "LocalM1M2", OUTER)
+_GLOBAL = Contender("GlobalM1", "GlobalM1", OUTER)
+_VARIANTS = (_GLOBAL_AND_LOCAL, _SUBSET, _LOCAL, _GLOBAL)
 _NO_MIX1 = Contender("without Mix1", "factored_gossip:mix1=none,mix2=pair", OUTER)
 _PERPLEXITIES = {
     "DiLoCo": 18.65,
@@ -119,6 +120,15 @@ _SLOW_LINKS = {
 # LocalM1M2 is left out: it has the utilisation of GlobalM1LocalM2, so equal steps compare the two.
 _ENTRANTS = [Entrant(label) for label in ("GlobalM1LocalM2", "subset", "GlobalM1", ALONE.label)]
 
+_SIXTEEN = PaperSetting(
+    16,
+    30,
+    {"DiLoCo": 19.99, "LocalM1M2": 22.24, "data parallel": 17.22},
+    ("train.batch_size=1",),  # as many tokens as with eight
+)
+# Five and ten times the usual round, as are the paper's H = 500 and H = 1000.
+_LONG_ROUNDS = (PaperSetting(8, 150, {"DiLoCo": 22.67}), PaperSetting(8, 300, {"DiLoCo": 28.17}))
+
 TABLES = (
     PublishedTable(
         "factored-gossip/utilisation",
@@ -143,6 +153,18 @@ TABLES = (
         "their loss at equal time",
         "an hour after factored-gossip/order",
         Races(_ORDER, _SLOW_LINKS, _ENTRANTS),
+    ),
+    PublishedTable(
+        "factored-gossip/many-workers",
+        "loss with 16 workers beside DiLoCo and data parallel, at equal tokens",
+        "an hour and a half",
+        long_contest(_SIXTEEN, (DILOCO, _GLOBAL_AND_LOCAL, _LOCAL, DATA_PARALLEL)),
+    ),
+    PublishedTable(
+        "factored-gossip/long-rounds",
+        "loss with rounds five and ten times as long, at equal steps",
+        "two hours",
+        replace(_ORDER, settings=_LONG_ROUNDS, contenders=(DILOCO, _GLOBAL_AND_LOCAL, _GLOBAL)),
     ),
     PublishedTable(
         "factored-gossip/disagreement",

@@ -20,6 +20,7 @@ OUTER = (
 )
 DILOCO = Contender("DiLoCo", "diloco", OUTER)
 ALONE = Contender("one worker alone", "local_sgd", is_alone=True)
+DATA_PARALLEL = Contender("data parallel", "local_sgd", is_alone=True, has_all_batches=True)
 
 _BYTES = 256
 _UNSEEN = 0.01  # count that is added to each pair
