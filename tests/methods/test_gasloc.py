@@ -30,6 +30,7 @@ from gossamer.training.settings import Training
 from harnesses.tiers import scheduled
 
 ADAMW = Training(learning_rate=0.02, clip_norm=0)
+CONSTANT = Training(learning_rate=0.02, schedule="constant", clip_norm=0, weight_decay=0)
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 MLP = TinyMLP(dtype=torch.float64)
 
@@ -75,8 +76,13 @@ def neighbours_of(topology: str, worker: int, round_index: int) -> set[int]:
     return mine
 
 
-def algorithm_1(task: Started, topology: str, *, rounds: int, lr: float, mu: float) -> torch.Tensor:
-    """All workers' parameters at the end [8, P], by the paper's lines and PyTorch's optimizers."""
+def algorithm_1(
+    task: Started, topology: str, *, steps: list[list[int]], lr: float, mu: float
+) -> torch.Tensor:
+    """All workers' parameters at the end [8, P], by the paper's lines and PyTorch's optimizers.
+
+    `steps` has H_i by round and worker, of H = 3.
+    """
     models = [task.build() for _ in range(8)]
     inner = [
         torch.optim.AdamW(m.parameters(), lr=0.02, betas=(0.9, 0.95), weight_decay=0)
@@ -84,11 +90,11 @@ def algorithm_1(task: Started, topology: str, *, rounds: int, lr: float, mu: flo
     ]
     x = [nn.utils.parameters_to_vector(m.parameters()).detach().clone() for m in models]
     outer = [torch.optim.SGD([point], lr=lr, momentum=mu, nesterov=mu > 0) for point in x]
-    for t in range(rounds):
+    for t, local_steps in enumerate(steps):
         y = []
         for i, model in enumerate(models):
             nn.utils.vector_to_parameters(x[i].clone(), model.parameters())
-            for step in range(3 * t, 3 * t + 3):
+            for step in range(3 * t, 3 * t + local_steps[i]):
                 inner[i].zero_grad()
                 task.loss(model, task.train_batch(i, step)).backward()
                 inner[i].step()
@@ -98,6 +104,14 @@ def algorithm_1(task: Started, topology: str, *, rounds: int, lr: float, mu: flo
             x[i].grad = x[i] - mean
             outer[i].step()
     return torch.stack(x)
+
+
+def assert_parameters(result: SimulationResult, expected: torch.Tensor, task: Started) -> None:
+    layout = ParameterLayout.of(task.start)
+    for row, theirs in zip(result.parameters, expected, strict=True):
+        views = layout.views(row)
+        mine = torch.cat([views[name].flatten() for name, _ in task.start.named_parameters()])
+        assert float((mine - theirs).abs().max()) < 1e-14
 
 
 @pytest.mark.standard
@@ -114,15 +128,27 @@ def algorithm_1(task: Started, topology: str, *, rounds: int, lr: float, mu: flo
 def test_it_is_the_papers_algorithm(topology: str, lr: float, mu: float) -> None:
     task = Started()
     method = GASLoC(inner_steps=3, topology=topology, outer_learning_rate=lr, outer_momentum=mu)
-    training = Training(learning_rate=0.02, schedule="constant", clip_norm=0, weight_decay=0)
-    result = run(method, task=task, training=training)
-    expected = algorithm_1(task, topology, rounds=4, lr=lr, mu=mu)
-    layout = ParameterLayout.of(task.start)
-    for row, theirs in zip(result.parameters, expected, strict=True):
-        views = layout.views(row)
-        mine = torch.cat([views[name].flatten() for name, _ in task.start.named_parameters()])
-        assert float((mine - theirs).abs().max()) < 1e-14
+    result = run(method, task=task, training=CONSTANT)
+    expected = algorithm_1(task, topology, steps=[[3] * 8] * 4, lr=lr, mu=mu)
+    assert_parameters(result, expected, task)
     assert topology == "complete" or float(expected.std(0).max()) > 1e-3
+
+
+@pytest.mark.parametrize(("topology", "fewer"), [("random_pairs", 2), ("random_ring", 1)])
+def test_by_link_is_the_papers_algorithm_with_fewer_steps_for_the_straggler_alone(
+    topology: str, fewer: int
+) -> None:
+    """A round may take 4.5 s, and each of worker 7's exchanges takes 2 s. Two rounds measure."""
+    task = Started()
+    result = run(
+        GASLoC(inner_steps=3, topology=topology, local_steps="by_link"),
+        task=task,
+        training=CONSTANT,
+        timing=Timing(step_time=1.0, parameters=1e6, payload_dtype="fp32"),
+        network=Network(bandwidth="20MB/s", workers=[{"worker": 7, "bandwidth": "2MB/s"}]),
+    )
+    steps = 2 * [[3] * 8] + 2 * [[3] * 7 + [fewer]]
+    assert_parameters(result, algorithm_1(task, topology, steps=steps, lr=0.9, mu=0.6), task)
 
 
 def test_where_degrees_differ_the_mean_of_all_is_kept() -> None:
@@ -209,8 +235,8 @@ def test_an_unstable_choice_is_refused_with_its_rate_and_a_stable_one() -> None:
             {"gamma": 0.5, "outer_momentum": 0.5},
             "^unknown setting 'gamma'; allowed: .*, outer_momentum",
         ),
-        ({"round_budget": 2}, '^round_budget: needs local_steps = "by_time", got "equal"'),
-        ({"local_steps": "fast"}, "^local_steps: .*'equal', 'by_speed' or 'by_time'"),
+        ({"round_budget": 2}, '^round_budget: needs .* "by_link" or "by_time", got "equal"'),
+        ({"local_steps": "fast"}, "^local_steps: .*'equal', 'by_speed', 'by_link' or 'by_time'"),
     ],
 )
 def test_mistakes_are_named(given_: dict[str, Any], message: str) -> None:
@@ -313,7 +339,7 @@ def test_with_blocking_links_it_has_the_published_steps(topology: str, share: fl
     assert rounds[-1]["time_s"] - rounds[-2]["time_s"] == pytest.approx(published_s)
 
 
-@pytest.mark.parametrize("local_steps", ["equal", "by_time"])
+@pytest.mark.parametrize("local_steps", ["equal", "by_link", "by_time"])
 def test_vectors_are_mixed_beside_the_network(
     local_steps: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

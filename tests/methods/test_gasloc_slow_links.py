@@ -1,4 +1,4 @@
-"""GASLoC with "by_time": healthy workers neither wait for a slow link nor take fewer steps."""
+"""GASLoC's rules for a slow link: "by_time" exchanges during training, "by_link" cuts steps."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 
+from gossamer.comm.link_steps import steps_by_link
 from gossamer.comm.news import Row
 from gossamer.comm.slow_links import TimedSwap, link_seconds, slices_of
 from gossamer.measure.settings import Measure
@@ -32,6 +33,10 @@ SIZE = 200
 
 def by_time(**given_: Any) -> GASLoC:
     return GASLoC(inner_steps=STEPS, local_steps="by_time", **given_)
+
+
+def by_link(**given_: Any) -> GASLoC:
+    return GASLoC(inner_steps=STEPS, local_steps="by_link", **given_)
 
 
 def run(
@@ -195,3 +200,36 @@ def test_a_link_is_not_blamed_for_being_shared_or_for_a_slow_peer() -> None:
     assert link_seconds(0, [TimedSwap(0, 60, 1, 0), TimedSwap(0, 3, 1, 0)]) == 3
     assert link_seconds(3, [TimedSwap(0, 15, 0.5, peer_s=30)]) == 3
     assert link_seconds(3, [TimedSwap(0, 15, 0.5, peer_s=3)]) == 30
+
+
+def test_by_link_solves_the_papers_equation() -> None:
+    """k T_comm + H_i T_comp is 36 s for the first four; the last two are not measured."""
+    times = [(1, 3), (1, 10), (2, 3), (4, 8), (1, 50), (1, 0)]
+    rows = {worker: Row(0, *own) for worker, own in enumerate(times)}
+    steps = [steps_by_link(30, w, rows, num_peers=2, budget=1, slack=1) for w in range(7)]
+    assert steps == [30, 16, 15, 5, 1, 30, 30]
+
+
+@pytest.mark.parametrize(
+    ("workers", "rates", "topology"),
+    [
+        (4, dict.fromkeys(range(4), 0.02), "random_ring"),
+        (5, dict.fromkeys(range(5), 0.1), "random_pairs"),
+        (2, {1: 0.1}, "random_ring"),
+    ],
+)
+def test_by_link_cuts_no_steps_if_all_edges_are_slow(
+    workers: int, rates: dict[int, float], topology: str
+) -> None:
+    methods = by_link(topology=topology), GASLoC(inner_steps=STEPS, topology=topology)
+    timed, equal = (run(one, rates, workers=workers, rounds=4) for one in methods)
+    assert torch.equal(timed.parameters, equal.parameters)
+
+
+@pytest.mark.extended
+def test_by_link_resumes_bit_for_bit_with_a_crash_and_failing_links(tmp_path: Path) -> None:
+    faults = Faults(crashes=[CrashAt(worker=1, start=70)])
+    crashing = partial(run, by_link(codec="int8"), {3: 0.1}, failing=0.05, faults=faults, rounds=6)
+    whole = crashing()
+    assert min(per_round(whole, "local_steps")) < STEPS and whole.summary["failed_exchanges"]
+    assert_same(whole, stopped_again_and_again(crashing, tmp_path))

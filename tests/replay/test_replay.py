@@ -161,6 +161,13 @@ def test_a_replay_averages_the_same_slices_if_all_links_are_slow(run: Path) -> N
     assert torch.equal(stacked(replayed(run, job)), parameters)
 
 
+def test_a_replay_takes_the_same_steps_behind_a_slow_link(run: Path) -> None:
+    method = METHODS["gasloc"](inner_steps=INNER_STEPS, local_steps="by_link")
+    job = replace(job_of("gasloc"), method=method)
+    parameters = simulated(job, workers=[{"worker": 2, "bandwidth": "10kbit/s"}])
+    assert torch.equal(stacked(replayed(run, job)), parameters)
+
+
 def test_a_replay_sends_the_same_slices_over_a_slow_link(run: Path) -> None:
     method = METHODS["gasloc"](inner_steps=INNER_STEPS, local_steps="by_time")
     job = replace(job_of("gasloc"), method=method)

@@ -37,6 +37,18 @@ def test_the_random_graphs_are_the_papers(capsys: pytest.CaptureFixture[str]) ->
         assert row["mean of L²"] == pytest.approx(row["paper's L²"], abs=1e-4)
 
 
+@pytest.mark.extended
+def test_a_straggler_takes_the_published_steps(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.reproduce.gasloc._TIMED_ROUNDS", 5)
+    assert cli.run(["reproduce", "gasloc/local-steps", "--json"]) == 0
+    (table,) = json.loads(capsys.readouterr().out)["tables"]
+    assert [row["straggler's steps"] for row in table["rows"]] == [1, 15, 15, 30]
+    for row, published_s in zip(table["rows"], (2 * 30 + 1, 45, 45, 45), strict=True):
+        assert row["by_time"] < published_s <= row["by_link"] <= row["equal"]
+
+
 def test_results_are_shown_without_running_anything(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

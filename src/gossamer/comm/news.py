@@ -5,7 +5,7 @@ measured then. It hands all rows to those that it mixes with. So a number spread
 does, nobody collects anything, and rows that grow old reveal a worker that is cut off.
 
 From the rows follow the local steps of a worker, so that none waits long for a slow one, and which
-links are slow (`slow_links`).
+links are slow (`slow_links`, `link_steps`).
 """
 
 from __future__ import annotations
@@ -144,4 +144,9 @@ def steps_by_speed(most: int, worker: int, rows: Mapping[int, Row], slack: float
     fastest = min(row.step_s for row in rows.values())
     if rows[worker].step_s <= slack * fastest:
         return most
-    return max(1, math.floor(most * fastest / rows[worker].step_s + _ROUNDING))
+    return whole_steps(most * fastest / rows[worker].step_s)
+
+
+def whole_steps(steps: float) -> int:
+    """Round down the steps that fit into a measured time, but to at least 1."""
+    return max(1, math.floor(steps + _ROUNDING))

@@ -32,14 +32,15 @@ Departures  On graphs whose workers have different numbers of neighbours, which 
             graph, which the paper allows. With `train.data_weights` a worker's change counts by its
             data's share divided by H_i (`mixing.data_weights`).
 
-            The paper also cuts H_i behind a slow link. Its peers would still wait, as their y has
-            to pass that link after their H steps. So with "by_time" such an edge is left out of
+            "by_link" is the paper's rule for a slow link, fewer steps behind it, with measured
+            times (`comm.link_steps`). The straggler's peers still wait for their exchange with it.
+            "by_time" is not in the paper, and spares them that: such an edge is left out of
             D_i, and exchanges as much of x as it can during training (`comm.slow_links`):
             x_i <- x_i + w (x_j - x_i) on that slice, after the outer step, with the old x. In a
             random ring the straggler's two peers average with each other in its place.
 
-            The preset has `merge_every` = "auto": on slow links, averages of slices among all
-            workers replace the gossip (`comm.link_fit`).
+            The preset has `merge_every` = "auto": on slow links, an all-reduce of slices
+            replaces the gossip (`comm.link_fit`).
 
 Reduces to  diloco          complete graph
             local_sgd       complete graph, lr = 1, mu = 0
@@ -68,6 +69,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
+from gossamer.comm.link_steps import mix_and_time_link, steps_by_link
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.comm.news import News, steps_by_speed
 from gossamer.comm.reuse import reusing_memory
@@ -106,7 +108,8 @@ from gossamer.training.layout import ParameterLayout, copy_of
 from gossamer.training.replica import Replica
 
 Neighbours = Sequence[tuple[int, float]]  # (peer, weight of its y), sorted by peer
-_SPEED_NOISE = 1.2  # step times within this factor of the fastest count as healthy
+_SPEED_NOISE = 1.2  # times within this factor of the fastest count as healthy
+_WITH_BUDGET = ("by_link", "by_time")
 
 
 @dataclass(kw_only=True)
@@ -135,17 +138,19 @@ class GASLoC(FittedGossip):
     topology: TopologySetting = topology_field("random_ring")
     outer_learning_rate: float = outer_learning_rate(0.9)
     outer_momentum: float = outer_momentum(0.6)
-    local_steps: Literal["equal", "by_speed", "by_time"] = Field(
+    local_steps: Literal["equal", "by_speed", "by_link", "by_time"] = Field(
         "equal",
         description='inner steps of a worker in a round: "equal": H for all; "by_speed": fewer for '
-        'stragglers; "by_time": the same, and a link far slower than the others exchanges '
-        "during training, so that nobody waits for it",
+        'workers with slow steps; "by_link": also fewer behind a slow link, as in the paper; '
+        '"by_time": as "by_speed", and a link far slower than the others exchanges during '
+        "training, so that nobody waits for it",
     )
     round_budget: float = Field(
         1.5,
         ge=1,
-        description='with local_steps = "by_time": a slow link is waited for if the round then '
-        "takes at most this multiple of the time in which the fastest worker does H steps",
+        description="the time that a round may take, as a multiple of the fastest worker's H "
+        'steps; beyond it a straggler takes fewer steps (local_steps = "by_link"), or a slow '
+        'link exchanges during training ("by_time")',
     )
     overlaps_slow_links: bool | None = Field(
         None,
@@ -166,9 +171,10 @@ class GASLoC(FittedGossip):
     @model_validator(mode="after")
     def _settings_fit_local_steps(self) -> GASLoC:
         default = type(self).model_fields["round_budget"].default
-        if self.local_steps != "by_time" and self.round_budget != default:
+        if self.local_steps not in _WITH_BUDGET and self.round_budget != default:
             raise ValueError(
-                f'round_budget: needs local_steps = "by_time", got "{self.local_steps}"'
+                'round_budget: needs local_steps = "by_link" or "by_time", '
+                f'got "{self.local_steps}"'
             )
         if self.local_steps != "by_time" and self.overlaps_slow_links is not None:
             raise ValueError(
@@ -323,8 +329,20 @@ class GASLoC(FittedGossip):
         """Return H_i."""
         if self.local_steps == "equal":
             return self.inner_steps
-        slack = min(_SPEED_NOISE, self.round_budget) if self.local_steps == "by_time" else 1.0
-        return steps_by_speed(self.inner_steps, worker, news.recent(round_), slack)
+        rows = news.recent(round_)
+        if self.local_steps == "by_speed":
+            return steps_by_speed(self.inner_steps, worker, rows)
+        slack = min(_SPEED_NOISE, self.round_budget)
+        if self.local_steps == "by_time":
+            return steps_by_speed(self.inner_steps, worker, rows, slack)
+        return steps_by_link(
+            self.inner_steps,
+            worker,
+            rows,
+            num_peers=len(neighbours),
+            budget=self.round_budget,
+            slack=slack,
+        )
 
     async def _train(
         self, ctx: Context, round_: Round, news: News, neighbours: Neighbours, point: Tensor
@@ -347,6 +365,9 @@ class GASLoC(FittedGossip):
         """Replace the parameters by their mean with the neighbours', and exchange news."""
         present = ctx.refresh_members(round_).members
         neighbours = [(peer, weight) for peer, weight in neighbours if peer in present]
+        if self.local_steps == "by_link":
+            await mix_and_time_link(ctx, round_, news, neighbours)
+            return
         news.send(ctx, round_, "news", [peer for peer, _ in neighbours])
         held = await mix_neighbours(ctx, round_, "mix", ctx.replica.parameters, neighbours)
         await news.take(ctx, round_, "news", held)

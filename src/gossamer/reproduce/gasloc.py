@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
 import numpy as np
 
 from gossamer.measure.settings import Measure
@@ -25,6 +29,10 @@ from gossamer.tasks.toy import PureNoise
 
 _GRAPHS = 500
 _TIMED_ROUNDS = 20
+_MEASURING_ROUNDS = 2  # until the workers know their links
+_TOPOLOGIES = {"2-Peer": "random_ring", "1-Peer": "random_pairs"}
+# Figure 3: the straggler's steps, by the graph and its link's percentage of the bandwidth.
+_STRAGGLER_STEPS = {("2-Peer", 10): 1, ("2-Peer", 20): 15, ("1-Peer", 10): 15, ("1-Peer", 20): 30}
 
 
 def _graphs_table(order: Order) -> list[Findings]:
@@ -67,8 +75,8 @@ def _graphs_table(order: Order) -> list[Findings]:
     return [Findings(title, headings, tuple(rows), (remark,))]
 
 
-def _training_percent(method: Method, workers: int, percent: int) -> tuple[float, float]:
-    """Return the percentage of time in training: from the second round on, and of the whole run."""
+def _rounds_with_slow_link(method: Method, workers: int, percent: int) -> list[Mapping[str, Any]]:
+    """Return the rounds' events in the setting of section 4.2, with steps of one second."""
     slow = {"worker": workers - 1, "bandwidth": f"{10 * percent}Mbit/s"}
     history = simulate(
         method=method,
@@ -80,11 +88,47 @@ def _training_percent(method: Method, workers: int, percent: int) -> tuple[float
         measure=Measure(every=0),
         numerics="none",
     ).history
-    rounds = [event for event in history if event["kind"] == "round"]
+    return [event for event in history if event["kind"] == "round"]
+
+
+def _training_percent(method: Method, workers: int, percent: int) -> tuple[float, float]:
+    """Return the percentage of time in training: from the second round on, and of the whole run."""
+    rounds = _rounds_with_slow_link(method, workers, percent)
     trained_s = [event.get("local_steps", method.inner_steps) for event in rounds]
     first_s, last_s = rounds[0]["time_s"], rounds[-1]["time_s"]
     settled, whole = sum(trained_s[1:]) / (last_s - first_s), sum(trained_s) / last_s
     return round(100 * settled, 1), round(100 * whole, 1)
+
+
+def _round_s(rounds: Sequence[Mapping[str, Any]]) -> float:
+    """Return the mean time of the rounds after those that measure the links."""
+    ends = [event["time_s"] for event in rounds[_MEASURING_ROUNDS - 1 :]]
+    return round(float(np.diff(ends).mean()), 1)
+
+
+def _local_steps_table(order: Order) -> list[Findings]:
+    """The straggler's steps by the paper's rule, and the time of a round with both rules."""
+    workers = 8
+    most = 30
+    rows: list[tuple[str | float | None, ...]] = []
+    for (graph, percent), published in _STRAGGLER_STEPS.items():
+        gasloc = partial(GASLoC, inner_steps=most, topology=_TOPOLOGIES[graph])
+        methods = {rule: gasloc(local_steps=rule) for rule in ("equal", "by_link", "by_time")}
+        runs = {
+            name: _rounds_with_slow_link(method, workers, percent)
+            for name, method in {"DiLoCo": DiLoCo(inner_steps=most), **methods}.items()
+        }
+        all_steps = workers * runs["by_link"][-1]["local_steps"]
+        straggler_steps = round(all_steps - (workers - 1) * most)
+        times = [_round_s(rounds) for rounds in runs.values()]
+        rows.append((graph, f"{percent} %", straggler_steps, published, *times))
+    headings = ("graph", "slow link", "straggler's steps", "paper's", *runs)
+    title = f"One slow link among {workers}: steps with by_link, and seconds of a round"
+    remark = (
+        f"H = {most} steps of 1 s, rounds {_MEASURING_ROUNDS + 1} to {_TIMED_ROUNDS}. The time of "
+        f"an exchange and round_budget are fitted to the paper's steps."
+    )
+    return [Findings(title, headings, tuple(rows), (remark,))]
 
 
 def _straggler_table(order: Order) -> list[Findings]:
@@ -92,13 +136,14 @@ def _straggler_table(order: Order) -> list[Findings]:
     rows: list[tuple[str | float | None, ...]] = []
     for workers, percent in ((4, 10), (8, 10), (8, 20), (8, 2)):
         row = [_training_percent(DiLoCo(inner_steps=30), workers, percent)[1]]
-        for topology in ("random_ring", "random_pairs"):
+        for topology in _TOPOLOGIES.values():
             method = GASLoC(inner_steps=30, topology=topology, local_steps="by_time")
             row += _training_percent(method, workers, percent)
         rows.append((workers, f"{percent} %", *row))
     headings = ("workers", "slow link", "DiLoCo", "2-Peer", "2-Peer, all", "1-Peer", "1-Peer, all")
     remark = f'From the second round on; "all": over all {_TIMED_ROUNDS} rounds.'
-    return [Findings("Time in training with one slow link, %", headings, tuple(rows), (remark,))]
+    title = "Time in training with one slow link and by_time, %"
+    return [Findings(title, headings, tuple(rows), (remark,))]
 
 
 _TWO_PEERS = Contender("GASLoC 2-Peer", "gasloc", OUTER)
@@ -124,9 +169,12 @@ _SLOW_LINKS = {
     )
     for percent in (10, 20)
 }
-_BY_TIME = (
-    Entrant(_TWO_PEERS.label, changes=("method.local_steps=by_time",)),
-    Entrant(_ONE_PEER.label, changes=("method.local_steps=by_time",)),
+_BOTH_RULES = (
+    *(
+        Entrant(f"{tuned.label}, {rule}", tuned.label, (f"method.local_steps={rule}",))
+        for rule in ("by_link", "by_time")
+        for tuned in (_TWO_PEERS, _ONE_PEER)
+    ),
     Entrant(ALONE.label),
 )
 
@@ -151,13 +199,19 @@ TABLES = (
         "gasloc/graphs", "mean Laplacians of the random graphs", "5 seconds", _graphs_table
     ),
     PublishedTable(
+        "gasloc/local-steps",
+        "steps behind a slow link, and the time of a round",
+        "15 seconds",
+        _local_steps_table,
+    ),
+    PublishedTable(
         "gasloc/straggler", "time in training with one slow link", "10 seconds", _straggler_table
     ),
     PublishedTable(
         "gasloc/slow-link",
-        "loss beside DiLoCo at equal time, where one link has 10 or 20 % of the rate",
-        "two hours",
-        Races(long_contest(_SETTING, _MAIN), _SLOW_LINKS, _BY_TIME),
+        "loss beside DiLoCo at equal time with one slow link, by the paper's rule and by ours",
+        "three hours",
+        Races(long_contest(_SETTING, _MAIN), _SLOW_LINKS, _BOTH_RULES),
     ),
     PublishedTable(
         "gasloc/many-steps",

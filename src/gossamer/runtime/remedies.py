@@ -71,7 +71,7 @@ def _without_waits(method: Method) -> str:
 
 def for_slow_link(method: Method, exchange: RoundSeconds) -> str:
     """Return what spares the others one worker's slow link."""
-    has_the_setting = getattr(method, "local_steps", None) in ("equal", "by_speed")
+    has_the_setting = getattr(method, "local_steps", None) in ("equal", "by_speed", "by_link")
     prefix = "" if has_the_setting else "gasloc:"
     waiting = exchange.blocked_s / exchange.train_s
     budget = {"round_budget": 1} if waiting < 1 else {}  # the default accepts a short wait

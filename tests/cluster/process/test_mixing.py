@@ -80,6 +80,17 @@ def test_a_slow_process_is_waited_for_and_the_result_is_the_simulators(
     assert "Worker 2 makes progress" in run.workers[0].wait("warning")["message"]
 
 
+def test_a_process_behind_a_slow_link_takes_fewer_steps(cluster: Callable[..., Cluster]) -> None:
+    """Worker 2's exchanges take seconds, and the others' steps and exchanges milliseconds."""
+    settings = {"inner_steps": 4, "local_steps": "by_link"}
+    run = cluster(method="gasloc", hyperparameters=settings, workers=3, rounds=3, hidden=2000)
+    for worker in range(3):
+        run.start(worker, rate=1e5 if worker == 2 else None)
+    summaries = {worker: end["summary"] for worker, end in run.finish().items()}
+    assert not any(summary["failed_exchanges"] for summary in summaries.values())
+    assert summaries[2]["records"]["local_steps"]["mean"] < 4
+
+
 @pytest.mark.usefixtures("warm_python")
 def test_a_launched_run_leaves_out_a_worker_that_has_drifted_and_exits_with_3(
     recipe: list[str], folder: Path, capsys: pytest.CaptureFixture[str]
