@@ -1,4 +1,4 @@
-"""The gossip presets on slow links, beside the program alone.
+"""The all-reduce of slices that both gossip presets become on slow links, beside one machine.
 
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/presets.py [TASK ...]
 
@@ -37,7 +37,7 @@ def pauses_s(run: Run, steps: int) -> float:
 
 def main() -> None:
     cells, names = parse_options(__doc__, ["bert_w128", "long_w128"])
-    print_head("task", "link", "preset", *OUTCOME, "**share**")
+    print_head("task", "link", "algorithm (preset)", *OUTCOME, "**share**")
     for name, link, preset in product(names, LINKS, PRESETS):
         run = Run(name, 4, preset, rate=cells.results.best_rate(name, cells.seeds[:1]), case=link)
         share = cells.text(cells.share, run)
@@ -45,7 +45,8 @@ def main() -> None:
             steps = cells.value(cells.alone(run), "steps")
             speed = steps * run.job.step_s / (cells.value(run, "seconds") + pauses_s(run, steps))
             _, *losses = outcome(cells, run)
-            print_row(name, LINKS[link], f"`{preset}`", f"{speed:.1f}", *losses, share)
+            algorithm = f"all-reduce of slices (`{preset}`)"
+            print_row(name, LINKS[link], algorithm, f"{speed:.1f}", *losses, share)
 
 
 if __name__ == "__main__":
