@@ -10,7 +10,7 @@ from gossamer.codec.partial import PartialCodec, PartialFormat, with_masks
 from gossamer.codec.tiles import tiles_of
 from gossamer.comm.checks import checksum_of_runs
 from gossamer.comm.syncers.message_size import budget_for
-from gossamer.comm.syncers.outer_step import IntervalOuterStep, Occasion
+from gossamer.comm.syncers.outer_step import IntervalOuterStep, MergeKind, Occasion
 from gossamer.comm.syncers.partial_merge import (
     advance_anchor,
     checked_codec,
@@ -229,6 +229,39 @@ def test_owners_share_the_work_and_keep_the_tiles_that_they_hold(ranks: int) -> 
 
     assert sorted(owners([(768, 2048)] * 2 * ranks)) == sorted([*range(ranks)] * 2)
     assert owners([(4096, 4096)]) == [int((tile + 0.5) * ranks / 8) for tile in range(8)]
+
+
+@pytest.mark.parametrize(
+    ("rows", "occasion", "refines", "multiple"),
+    [
+        ((0, 0, 0, 0), Occasion(steps=100), True, 1),
+        (
+            (0, 0, 1, 2),
+            Occasion(steps=100),
+            True,
+            4 / 3,
+        ),  # the mean's square is 6/16 of an answer's
+        ((0, 1, 2, 3), Occasion(steps=100), True, 1 / 0.7),
+        ((0, 1, 2, 3), Occasion(steps=100, gain_percent_max=220), True, 1.2),  # momentum has 2
+        ((0, 1, 2, 3), Occasion(steps=3), True, 1),
+        ((0, 1, 2, 3), Occasion(MergeKind.OVERDUE, steps=100), True, 1),
+        ((0, 1, 2, 3), Occasion(steps=100), False, 1),
+    ],
+)
+def test_the_mean_of_answers_that_disagree_is_lengthened(
+    rows: tuple[int, ...], occasion: Occasion, refines: bool, multiple: float
+) -> None:
+    changes = torch.zeros(4, SIDE, SIDE)
+    changes[range(4), rows] = 1
+    anchor = torch.zeros(SQUARE.numel)
+    form = PartialFormat(1, 4, 1)
+    answers = [encode_answer(anchor, SQUARE, change.flatten(), form, {}) for change in changes]
+    outer = outer_step(anchor, 0.5)
+    outer.occasion = occasion
+    error = torch.zeros(SQUARE.numel)
+    merge_answers(SQUARE, answers, [0.25] * 4, outer, error, refines=refines)
+    expected = multiple * changes.mean(0).flatten()
+    torch.testing.assert_close(outer.weights - error, expected, rtol=0.01, atol=1e-6)
 
 
 def test_rows_that_are_frozen_later_come_to_rest() -> None:

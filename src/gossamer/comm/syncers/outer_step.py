@@ -1,4 +1,4 @@
-"""No single outer optimizer suits all merges, so the syncer chooses the update rule for each.
+"""The syncer's outer optimizers, which choose an update rule for each merge.
 
 Frequent merges are plain averages, and rare ones use Nesterov momentum. A worker's last merge, and
 one after an outage, is always a plain average.
@@ -51,6 +51,11 @@ class Occasion(NamedTuple):
     rate_percent: int | None = None
     gain_percent_max: int | None = None
 
+    @property
+    def gain_max(self) -> float:
+        """The limit on the amplification as a multiple, from 1 to infinity."""
+        return max(1.0, (self.gain_percent_max or math.inf) / 100)
+
 
 class Coefficients(NamedTuple):
     """One outer step, with the momentum v; by default the plain average.
@@ -98,6 +103,10 @@ class OuterStep(ABC):
     def _usual_coefficients(self) -> Coefficients:
         """Return the step of a merge that is neither overdue nor a learner's last."""
 
+    def extrapolation_max(self) -> float:
+        """Return the limit on a partial merge's `gossamer.comm.syncers.extrapolation`."""
+        return 1.0
+
     def clear_if_stale(self, slices: Sequence[slice]) -> None:
         """Clear the momentum of these slices if it is out of date; this belongs to each step."""
         if self.occasion.kind == MergeKind.OVERDUE:
@@ -111,7 +120,7 @@ class OuterStep(ABC):
 
         The step amplifies the pseudo-gradient by `gain`; the blend stays within the merge's limit.
         """
-        gain_max = max(1.0, (self.occasion.gain_percent_max or math.inf) / 100)
+        gain_max = self.occasion.gain_max
         return 1.0 if gain <= gain_max else (gain_max - 1) / (gain - 1)
 
     @as_one_call
@@ -181,6 +190,15 @@ class IntervalOuterStep(OuterStep):
             intake=(1 - momentum) / steps,
             momentum_rate=plain * share * values.effective_rate * momentum * steps,
         )
+
+    def extrapolation_max(self) -> float:
+        """Return the multiple that undoes the lower inner rate, within the limit on the gain."""
+        occasion = self.occasion
+        if occasion.kind != MergeKind.USUAL:
+            return 1.0
+        gain = self.rule.outer_values(occasion.steps).effective_rate
+        spare_gain = max(0.0, occasion.gain_max - gain)
+        return min(1 / self.rule.inner_share(occasion.steps), 1 + spare_gain)
 
     def clear_if_stale(self, slices: Sequence[slice]) -> None:
         """Clear it also when merges become frequent, as they do not keep it up to date."""

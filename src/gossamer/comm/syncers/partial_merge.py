@@ -35,6 +35,7 @@ from gossamer.codec.tile_values import TilePayload, add_products
 from gossamer.codec.tiles import Tile, TileKind, tiles_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.syncers.answers import memory_for_update, placement_of
+from gossamer.comm.syncers.extrapolation import extrapolation
 from gossamer.comm.syncers.outer_step import Coefficients, OuterStep
 from gossamer.comm.syncers.relearning import Relearning
 from gossamer.comm.syncers.tile_ranks import (
@@ -406,16 +407,21 @@ def merge_answers(
     update_masks = [NOTHING] * len(sizes)
     no_momentum = Coefficients(outer.values.outer_learning_rate)
     with_momentum = outer.coefficients()
-    rates = [no_momentum.rate * share for share in shares]
+    multiple_max = outer.extrapolation_max() if refines else 1.0
     outer.clear_if_stale(part.slices)
 
     def merge_tile(index: int, base: Tensor, step: Tensor, sent: Tensor) -> None:
         tile_codec = codec.of_tiles[index]
         masks = masks_by_tile[index]
         given = list(map(TilePayload, repeat(tile_codec), answers_by_tile[index], masks))
+        rate = no_momentum.rate
+        if tile_codec.rank and multiple_max > 1:
+            rate *= extrapolation([answer.factors for answer in given], shares, multiple_max)
+        rates = [rate * share for share in shares]
         known = _add_answers(given, rates, base, step.copy_(errors[index]))
         mean = _dense_mean(given, shares)
         rule = no_momentum if tile_codec.tile.kind == TileKind.THIN else with_momentum
+        rule = rule._replace(rate=rule.rate + (rate - no_momentum.rate))
         if relearning is not None and tile_codec.rank:
             relearning.compare(index, errors[index][tile_codec.dense], mean)
         _add_dense_step(step, tile_codec.dense, mean, rule, momentum[index])
