@@ -792,6 +792,8 @@ class DefaultLearner(Learner):
             replaced = update.replaced or self._unmerged_work(p)
             gap = update.version - int(state.versions[p])
             interval = gap if str(p) in state.held_steps else 0
+            if self._is_idle:  # the gap then includes the wait, in which nobody has trained
+                interval = min(interval, state.merge_gaps.get(str(p), interval))
             self._settle(self.fragments[p], update.merged_tokens, replaced, interval)
             if not update.holds_steps:
                 state.held_steps.pop(str(p), None)
