@@ -94,6 +94,13 @@ def test_sites_that_end_a_few_steps_apart_share_one_last_merge(pulls: list[Pull]
     assert total(result, "merged_tokens") == pytest.approx(4 * result.summary["samples"])
 
 
+def test_the_wait_for_the_last_merge_does_not_count_as_an_interval(pulls: list[Pull]) -> None:
+    result = run(rounds=2, numerics="none")
+    steps = [pull.step for pull in pulls if pull.part == 0 and pull.step <= 60]
+    longest = max(later - earlier for earlier, later in pairwise(steps))
+    assert mean(result, EFFECTIVE_STEPS) <= longest + 1
+
+
 def test_a_slow_download_alone_makes_merges_partial(pulls: list[Pull]) -> None:
     links = [WorkerLink(worker=1, download="50Mbit/s")]
     run(network=gm.Network(bandwidth="10Gbit/s", workers=links), rounds=3, numerics="none")
@@ -175,7 +182,9 @@ class Regression(Slopes):
         return (model.weight - self.TARGET - 0.1 * batch.view(128, 128)).square().sum()
 
 
-def test_the_slices_of_a_regression_get_no_momentum(monkeypatch) -> None:
+def test_a_regression_loses_its_momentum_and_then_its_factors(
+    monkeypatch, pulls: list[Pull]
+) -> None:
     gains: list[int | None] = []
     take_step = UpdateSender.take_partial_step
 
@@ -189,6 +198,8 @@ def test_the_slices_of_a_regression_get_no_momentum(monkeypatch) -> None:
     run(method, "130Mbit/s", task=Regression(128 * 128), training=training)
     assert gains[0] is None
     assert gains.count(100) > len(gains) / 2
+    ranks = [pull.form.rank for pull in pulls if pull.form]
+    assert min(ranks[:10]) > 1 == ranks[-1]
 
 
 def test_the_outer_momentum_goes_by_the_steps_of_a_sweep(monkeypatch) -> None:

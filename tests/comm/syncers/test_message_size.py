@@ -30,7 +30,7 @@ class Merge(NamedTuple):
     sweep_steps: float
 
 
-def merge_at(bytes_per_s: float, rounds: int, release: str = "0.10.0") -> Merge:
+def merge_at(bytes_per_s: float, rounds: int, release: str = "0.10.0", syncers: int = 1) -> Merge:
     """Return what the default method sends for 8B parameters, with steps of a second."""
     method = resolve_outer(build_method("recommended", {"began_with": release}), 4, rounds)
     wanted = merge_interval(method.inner_steps, rounds, 0.0)
@@ -42,7 +42,8 @@ def merge_at(bytes_per_s: float, rounds: int, release: str = "0.10.0") -> Merge:
         wanted_interval=lambda: wanted,
         fastest_step_s=lambda: 1.0,
     )
-    sizes = MessageSizes(ctx, NUMEL, {"sizes": {"has_merged": True}}, release)
+    saved = {"sizes": {"has_merged": True}}
+    sizes = MessageSizes(ctx, NUMEL, saved, release, model_numel=syncers * NUMEL)
     pull = sizes.sized(Pull(step=1, version=0, delay_max=0), PART, policy)
     num_bytes = codec_of(method.codec_in_use).num_bytes(NUMEL)
     num_slices = 1
@@ -70,6 +71,11 @@ def test_a_longer_run_has_no_fewer_merges_and_no_smaller_ones(bytes_per_s: float
         assert merges[long].num_bytes >= merges[short].num_bytes
         assert long / merges[long].steps >= 0.99 * short / merges[short].steps
     assert merges[1000].steps == pytest.approx(merge_at(bytes_per_s, 999).steps, abs=1.1)
+
+
+def test_syncers_that_share_links_leave_room_on_them() -> None:
+    assert merge_at(3e7, 10, syncers=4).num_bytes == merge_at(2e7, 10).num_bytes
+    assert merge_at(3e7, 10, "0.9.0", syncers=4) == merge_at(3e7, 10, "0.9.0")
 
 
 def test_a_run_of_an_earlier_release_keeps_its_sizes() -> None:

@@ -5,7 +5,8 @@ carries in the target interval: dense ones if they fit, and else partial ones
 (`gossamer.codec.partial`). Their rank is at most what the slowest process can compute in that time.
 
 Rates are measured between two processes, while payloads are under way. Syncers that share a link
-thus each see their part of it, and need no agreement.
+thus each see their part of it, and need no agreement. But each also gains from the others' pauses,
+so it counts on less. Otherwise payloads would grow until they queue, and arrive stale.
 
 A syncer's first merges are partial on any link, as a dense one could hold an unmeasured link for
 hundreds of steps.
@@ -36,7 +37,7 @@ from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.merge_policy import MergePolicy, Postpone
 from gossamer.comm.syncers.messages import Capacity, Pull, read_all
 from gossamer.comm.syncers.partial_merge import tiles_in
-from gossamer.comm.syncers.relearning import Relearning
+from gossamer.comm.syncers.relearning import Relearning, RelearningState
 from gossamer.migrations.releases import Release, is_before
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.interval import TARGET_STEPS
@@ -48,6 +49,7 @@ _TARGET_S_LEAST = 2.0  # shorter intervals depend on latency more than on size
 _FIRST_SIZE = 1 / 16
 _BYTES_LEAST = 1.5 * MEASURED_BYTES_LEAST  # or a link's recovery would go unnoticed
 _BUSY_SHARE = 0.9  # of the interval, for which a process may compute
+_SUSTAINED_SHARE = 2 / 3  # of a rate that is measured on a link which several syncers share
 _RANK_LEAST = 8  # for less, the interval grows
 _FIXED_RANKS = 16  # a partial merge's passes over memory take as long as this much more rank
 _TIMES_KEPT = 5
@@ -125,7 +127,6 @@ class _Measured:
         formats: that of each fragment's newest pull, if it is partial.
         last_seen: the time of a dense merge on each learner's link, and the global step, when it
             last took part.
-        relearnt: the sums of `Relearning`.
     """
 
     has_merged: bool = False
@@ -134,7 +135,6 @@ class _Measured:
     swept: dict[str, float] = field(default_factory=dict)
     formats: dict[str, list[int]] = field(default_factory=dict)
     last_seen: dict[str, list[float]] = field(default_factory=dict)
-    relearnt: list[float] = field(default_factory=lambda: [0.0, 0.0])
 
 
 class MessageSizes:
@@ -144,6 +144,7 @@ class MessageSizes:
         numel: the values in this syncer's fragments.
         saved: the result of `saved`; empty for a syncer that starts.
         release: the one with which the run began.
+        model_numel: the values in all syncers' fragments.
 
     Attributes:
         dense_next: the fragments whose next pull must be dense.
@@ -151,16 +152,23 @@ class MessageSizes:
     """
 
     def __init__(
-        self, ctx: LetterContext, numel: int, saved: Mapping[str, Any], release: Release
+        self,
+        ctx: LetterContext,
+        numel: int,
+        saved: Mapping[str, Any],
+        release: Release,
+        *,
+        model_numel: int,
     ) -> None:
         self._ctx = ctx
         self._release = release
+        self._model_numel = model_numel
         self._numel = numel
         self.dense_next = set[int]()
         self._measured = _Measured(**deepcopy(saved.get("sizes", {})))
         self.relearning: Relearning | None = None
         if not is_before(release, "0.10.0"):
-            self.relearning = Relearning(self._measured.relearnt)
+            self.relearning = Relearning(RelearningState(**saved.get("relearning", {})))
 
     def set_share(self, numel: int) -> None:
         """Note that this syncer's fragments now have so many values."""
@@ -168,14 +176,21 @@ class MessageSizes:
 
     def saved(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
-        return {"sizes": asdict(self._measured)}
+        saved = {"sizes": asdict(self._measured)}
+        if self.relearning is not None:
+            saved["relearning"] = asdict(self.relearning.state)
+        return saved
 
     def _dense_s(self, learners: Sequence[int]) -> float:
         """Return the time of a dense merge on the slowest of these links; 0 if none is measured."""
         rates = [self._ctx.link_rate(learner) for learner in learners]
         rates += [bytes_per_s for bytes_per_s, _ in self._capacities(learners)]
         num_bytes = DENSE.num_bytes(self._numel) * self._ctx.rules.size_scale
-        return max((num_bytes / rate for rate in rates if rate), default=0.0)
+        measured_s = max((num_bytes / rate for rate in rates if rate), default=0.0)
+        shares_links = self._numel < self._model_numel
+        if not shares_links or is_before(self._release, "0.10.0"):
+            return measured_s
+        return measured_s / _SUSTAINED_SHARE
 
     def _lagging_dense_s(self, policy: MergePolicy, step: int) -> float:
         """Return `_dense_s` for the learners that are away or behind, and note the others'."""
@@ -246,6 +261,8 @@ class MessageSizes:
         )
         if not self._measured.has_merged:
             size = _FIRST_SIZE
+        if self.relearning is not None and self.relearning.is_lasting:
+            rank = 1
         least = _BYTES_LEAST / self._ctx.rules.size_scale
         dense_bytes = DENSE.num_bytes(part.numel)
         if is_before(self._release, "0.10.0"):  # dense payloads may exceed the budget by half
@@ -263,7 +280,7 @@ class MessageSizes:
             measured.rank_s = [_FORGETTING * each for each in measured.rank_s]
             return
         if self.relearning is not None:
-            self.relearning.end_merge()
+            self.relearning.end_merge(part.numel / self._numel)
         own_s = time_of_a_rank(seconds * self._numel / part.numel, form.rank)
         others_s = [rank_ns / 1e9 for _, rank_ns in self._capacities(learners)]
         measured.rank_s = [*measured.rank_s[1:], max([own_s, *others_s])]

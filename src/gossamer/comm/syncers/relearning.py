@@ -7,9 +7,13 @@ does, learns it again. The error then counts twice, and momentum overshoots furt
 
 The syncer sees that in the slices of the answers, which repeat its error. It then limits the
 momentum. It keeps the error, as very steady gradients look the same, and would lose progress.
+If the relearning lasts, the factors' bytes go to the slices. Factors cause most of the error, and
+their rounding keeps the global weights from settling, which would spoil the last merge.
 """
 
 from __future__ import annotations
+
+from dataclasses import dataclass
 
 from torch import Tensor
 
@@ -18,25 +22,42 @@ from gossamer.comm.syncers.outer_step import Occasion
 _USUAL_OVERLAP = 0.3  # transformers have up to as much
 _FULL_OVERLAP = 0.5  # a regression has more, even at the end of a decay
 _MEMORY = 0.9  # of the sums, in each merge
+_LASTING_MERGES = 5  # in a run's first few, any model's gradients are steady
+
+
+@dataclass
+class RelearningState:
+    """The checkpointed state of `Relearning`.
+
+    Args:
+        product: the running sum of the error's products with the answers' mean.
+        square: that of its products with itself.
+        full_merges: the merges of all fragments with a share of 1, since that was last 0.
+    """
+
+    product: float = 0.0
+    square: float = 0.0
+    full_merges: float = 0.0
 
 
 class Relearning:
-    """A syncer's running regression of the answers' slices on its error.
+    """A syncer's running regression of the answers' slices on its error."""
 
-    Args:
-        sums: of the error's products with the answers' mean, and with itself; updated in place.
-    """
-
-    def __init__(self, sums: list[float]) -> None:
-        self._sums = sums
+    def __init__(self, state: RelearningState) -> None:
+        self.state = state
         self._by_tile: dict[int, tuple[float, float]] = {}
 
     @property
     def share(self) -> float:
         """The share of the error that counts as learnt again, from 0 to 1."""
-        product, square = self._sums
-        overlap = product / square if square else 0.0
+        state = self.state
+        overlap = state.product / state.square if state.square else 0.0
         return min(1.0, max(0.0, (overlap - _USUAL_OVERLAP) / (_FULL_OVERLAP - _USUAL_OVERLAP)))
+
+    @property
+    def is_lasting(self) -> bool:
+        """True if the model has relearnt for so long that factors do it more harm than good."""
+        return self.state.full_merges >= _LASTING_MERGES
 
     def limited(self, occasion: Occasion) -> Occasion:
         """Return a merge's occasion with a gain of at most 1 / `share`."""
@@ -50,11 +71,16 @@ class Relearning:
         error = error.to(mean)
         self._by_tile[tile] = float(error @ mean), float(error @ error)
 
-    def end_merge(self) -> None:
-        """Add the compared tiles to the sums, in an order that does not depend on threads."""
-        product, square = (_MEMORY * each for each in self._sums)
-        for _, (tile_product, tile_square) in sorted(self._by_tile.items()):
-            product += tile_product
-            square += tile_square
-        self._sums[:] = [product, square]
+    def end_merge(self, share_of_values: float) -> None:
+        """Add the compared tiles of a fragment, which has this share of the syncer's values."""
+        state = self.state
+        state.product *= _MEMORY
+        state.square *= _MEMORY
+        for _, (product, square) in sorted(self._by_tile.items()):  # whatever the threads' order
+            state.product += product
+            state.square += square
         self._by_tile.clear()
+        if self.share == 1:
+            state.full_merges += share_of_values
+        elif self.share == 0:
+            state.full_merges = 0.0

@@ -177,7 +177,10 @@ class SyncerFragments:
         )
         self._sizes = None
         if may_be_partial(ctx, fragments):
-            self._sizes = MessageSizes(ctx, self._own_numel(), saved, rule.release)
+            numel = sum(part.numel for part in fragments)
+            self._sizes = MessageSizes(
+                ctx, self._own_numel(), saved, rule.release, model_numel=numel
+            )
             self._updates.relearning = self._sizes.relearning
         self._restorer = Restorer(ctx, self._updates.weights, self._reports, self._put_restored)
         self._pulls = None  # under the paper's rule
