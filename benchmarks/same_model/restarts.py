@@ -90,6 +90,8 @@ def timed(method: gm.Method, sites: int, steps: int, **more: Any) -> Timed:
         summary = simulate(
             method=method, training=training, numerics="none", measure=gm.Measure(every=0), **more
         ).summary
+    if summary["samples"] < 0.999 * steps * sites:
+        print(f"the next row is void: {summary['samples']} of {steps * sites} steps were trained")
 
     def total(name: str) -> float:
         record = summary["records"].get(name, {"count": 0, "mean": 0})

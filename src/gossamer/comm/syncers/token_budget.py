@@ -12,6 +12,7 @@ first, the others would train on alone, and the model would forget the fast site
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import NamedTuple, Protocol
 
 from gossamer.comm.syncers.letters import LetterContext
@@ -227,6 +228,8 @@ class Tally:
         ctx = self._ctx
         trained = self._trained
         connected = {str(learner): learner for learner in ctx.connected()}  # JSON has no numbers
+        if ctx.rules.logs_updates:
+            self._read_departed(connected.values())
         for name in [name for name in trained if name != _LEFT and name not in connected]:
             self._close(name)
         reporters = []
@@ -250,6 +253,16 @@ class Tally:
             receivers = connected.values() if is_for_all else reporters
             for learner in receivers:
                 send(ctx, learner, TokensTotal(step=total, tokens=total))
+
+    def _read_departed(self, connected: Container[int]) -> None:
+        """Take the last reports of learners that have gone, which would count anew at a return."""
+        for sender, kind, _ in self._ctx.arrived():
+            if kind != TokensTrained.kind or sender in connected:
+                continue
+            report = read(self._ctx, TokensTrained, sender)
+            name = str(sender)
+            if report is not None and name in self._trained:
+                self._trained[name] = max(self._trained[name], report.tokens)
 
     def _rounds_in(self, total: int) -> float:
         return total * self._ctx.num_rounds // self._budget
