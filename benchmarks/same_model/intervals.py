@@ -80,6 +80,7 @@ def planned(job: Job) -> Figures:
         "lora": job.lora,
         "sites": [{"gpus": f"{job.ranks}xH100"}] * job.sites,
         "network": {"bandwidth": f"{job.bits_per_s:.0f}bit/s", "latency": "20ms"},
+        "spread_syncers": job.method().spreads_syncers,
         "step_time": divided_step_s(job),
         "step_tokens": STEP_TOKENS,
         "tokens": job.steps * STEP_TOKENS,

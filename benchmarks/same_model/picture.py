@@ -3,7 +3,8 @@
     python benchmarks/same_model/picture.py
 
 It trains nothing, but draws the stored runs of `slow_links.py`. A task's figures are means over
-the seeds that all of its runs have, and its title counts them.
+the seeds that all of its runs have, and its title counts them. The sites have the rules of release
+0.9.0, the newest with which all four tasks were run.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from results import RESULTS, SEEDS, Results
-from runs import DEFAULT, Run
+from runs import FORMER, Run
 
 from gossamer.report.plots import COLOURS, INK, STYLE
 
@@ -42,7 +43,7 @@ class Bar(NamedTuple):
 def runs_of(results: Results, task: str) -> dict[str, Run]:
     """Return a task's runs by their labels."""
     alone = results.tuned(Run(task))
-    sites = replace(alone, sites=4, method=DEFAULT)
+    sites = replace(alone, sites=4, method=FORMER)
     return {
         "one machine": alone,
         "four sites, 1 Gbit/s": replace(sites, case="C"),

@@ -17,7 +17,7 @@ from tasks import TASKS, Task
 DDP = "ddp"
 DEFAULT = "default"
 GROW = "grow"  # the default, with the program's whole batch at each site
-FORMER = "0.8.0"  # the default, with the rules of that release
+FORMER = "0.9.0"  # the default, with the rules of that release
 MEGABITS = " Mbit/s"
 BF16_BYTES = 2
 REAL_STEP_S = 1.0  # for a whole batch, so that real sites which share cores are equally fast

@@ -3,7 +3,7 @@
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/slow_links.py [TASK ...]
 
 The options and the *share* are those of `table.py`. The first table has the default method,
-beside the rules of release 0.8.0. The others have harder cases. The first seed chooses the rates.
+beside the rules of release 0.9.0. The others have harder cases. The first seed chooses the rates.
 """
 
 from __future__ import annotations
@@ -42,10 +42,8 @@ def print_runs(cells: Cells, heading: str, runs: Iterable[tuple[str, Run]]) -> N
     for label, run in runs:
         share = cells.text(cells.share, run)
         ratios = [cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot")]
-        before = ["", ""]
-        if not run.condition.startswith("killed"):  # those compare with the undisturbed run
-            former = replace(run, method=FORMER)
-            before = [outcome(cells, former)[0], cells.text(cells.share, former)]
+        former = replace(run, method=FORMER)
+        before = outcome(cells, former)[0], cells.text(cells.share, former)
         print_row(run.task, label, *outcome(cells, run), share, *ratios, *before)
 
 

@@ -14,6 +14,7 @@ from functools import partial
 from itertools import combinations
 
 from runs import DEFAULT, MEGABITS, Run
+from slow_links import LINKS as SLOW_LINKS
 from table import OUTCOME, Cells, Figure, option_parser, outcome, parse_with, print_head, print_row
 from time_to_loss import time_to_loss
 
@@ -21,6 +22,17 @@ from tasks import WIDE
 
 SITES = (2, 4, 8)
 LINKS = (100, 200, 1000, 2000, 10_000)
+
+
+def on_link(run: Run, megabits: int) -> Run:
+    """Return the run on such links, under its name in `slow_links.py` if it has one there."""
+    run = replace(run, case=f"{megabits}{MEGABITS}")
+    named = (replace(run, case=case) for case in SLOW_LINKS)
+    return next((other for other in named if other.job == run.job), run)
+
+
+def link_of(run: Run) -> str:
+    return f"{run.job.bits_per_s / 1e6:g}{MEGABITS}"
 
 
 def speed_to_loss(cells: Cells, run: Run) -> float | None:
@@ -43,7 +55,7 @@ def reversals(figure: Figure, runs: Sequence[Run], seeds: Sequence[int]) -> Iter
 
     for lesser, greater in combinations(runs, 2):
         if values(lesser) and values(greater) and max(values(greater)) < min(values(lesser)):
-            yield f"{greater.sites} sites at {greater.case} than {lesser.sites} at {lesser.case}"
+            yield " than ".join(f"{run.sites} sites at {link_of(run)}" for run in (greater, lesser))
 
 
 def print_sweep(cells: Cells, by_sites: list[list[Run]], to_loss: Figure) -> None:
@@ -53,7 +65,7 @@ def print_sweep(cells: Cells, by_sites: list[list[Run]], to_loss: Figure) -> Non
         interval = cells.text(partial(cells.value, key="interval"), run)
         if interval:
             figures = cells.text(cells.share, run), cells.text(to_loss, run, 1)
-            print_row(run.task, run.sites, run.case, interval, *outcome(cells, run), *figures)
+            print_row(run.task, run.sites, link_of(run), interval, *outcome(cells, run), *figures)
     print()
     for runs in by_sites:
         for pair in reversals(cells.share, runs, cells.seeds):
@@ -72,11 +84,10 @@ def main() -> None:
     searched = cells
     if options.no_search:
         searched = replace(cells, results=replace(cells.results, trains=False))
-    cases = [f"{link}{MEGABITS}" for link in sorted(options.links)]
     for name in options.tasks:
         rate = cells.results.best_rate(name, [0]) if name in WIDE else cells.results.best_rate(name)
         by_sites = [
-            [Run(name, sites, DEFAULT, rate=rate, case=case) for case in cases]
+            [on_link(Run(name, sites, DEFAULT, rate=rate), link) for link in sorted(options.links)]
             for sites in sorted(options.sites)
         ]
         print_sweep(cells, by_sites, partial(speed_to_loss, searched))
