@@ -16,6 +16,7 @@ from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import to_device
 from gossamer.training.replica import Replica
 from gossamer.utils.forks import has_loop, private
+from gossamer.utils.run_files import EMA_STEPS
 from gossamer.utils.stored_tensors import DTYPE_NAMES
 
 S = TypeVar("S", bound=MethodState)
@@ -186,6 +187,11 @@ def kept_from(tensors: Mapping[str, Tensor], replica: Replica) -> dict[str, Tens
 def kept_of(replica: Replica) -> dict[str, Tensor]:
     """Return the tensors of `Replica.kept` by their names in a state; not copies."""
     return {f"kept.{name}": tensor for name, tensor in replica.kept.items()}
+
+
+def ema_names(replica: Replica) -> list[str]:
+    """Return the names in a state of a program's EMAs, and of their count of updates."""
+    return [f"kept.{name}" for name in (*replica.ema_shapes, EMA_STEPS)]
 
 
 def below(prefix: str, named: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
+    ema_names,
     kept_from,
     kept_of,
     progress_of,
@@ -48,13 +49,14 @@ class Loan(NamedTuple):
     fragments: Sequence[Sequence[int]]
 
 
-def remainder_of(replica: Replica, state: MethodState) -> Tensor:
+def remainder_of(replica: Replica, state: MethodState, *, has_ema: bool = True) -> Tensor:
     """Return a learner's state without its weights and its inner optimizer, as bytes."""
     named = tensors_by_name(replica, shared_tensors(state)) | kept_of(replica)
+    left_out = {*_WEIGHTS} if has_ema else {*_WEIGHTS, *ema_names(replica)}
     tensors = {
         name: gathered(tensor).to("cpu", copy=True).contiguous()
         for name, tensor in named.items()
-        if name not in _WEIGHTS and not tensor.is_meta
+        if name not in left_out and not tensor.is_meta
     }
     document = {"state": state_scalars(state), "model": replica.model, "schedule": replica.schedule}
     tensors["document"] = _as_tensor(json.dumps(document | progress_of(replica)).encode())

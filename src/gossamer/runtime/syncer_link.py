@@ -52,6 +52,10 @@ def syncers_of(ctx: WorkerContext, method: Method, nearest: int | None = None) -
     return [syncers[f.index % len(syncers)] for f in method.lent_fragments(ctx.replica.layout)]
 
 
+def _ema_bytes(replica: Replica) -> int:
+    return sum(map(math.prod, replica.ema_shapes.values())) * replica.parameters.dtype.itemsize
+
+
 async def serve_learners(
     ctx: WorkerContext,
     method: Method,
@@ -106,16 +110,22 @@ class SyncerLink:
         is_first = self.view().running_workers()[:1] == (ctx.worker,)
         may_send = is_first or self.method.starts_from_syncers(ctx.num_workers)
         most = math.inf if is_first and is_saved else _SMALL_BYTES
-        is_small = self._remainder_size(replica) <= most
+        is_small = self._remainder_size(ctx) <= most
         if may_send and is_small and self.method.lent_fragments(replica.layout):
-            content = await self.in_thread("copying buffers", remainder_of, replica, state)
+            build = partial(remainder_of, has_ema=self._sends_ema(ctx))
+            content = await self.in_thread("copying buffers", build, replica, state)
             self.remainder_bytes, rounds = content.numel(), state.rounds_completed
             step, origin = step_at(ctx.now()), (ctx.worker, entry.generation, entry.incarnation)
             self.tell(ctx, Remainder(step=step, payload=content, version=rounds, origin=origin))
 
-    def _remainder_size(self, replica: Replica) -> int:
-        num_values = replica.buffers.numel() + sum(map(math.prod, replica.ema_shapes.values()))
-        return max(self.remainder_bytes, num_values * replica.buffers.dtype.itemsize)
+    def _sends_ema(self, ctx: WorkerContext) -> bool:
+        """Return whether remainders have the EMA; a large one would cost what the log saves."""
+        return not self._has_log(ctx) or _ema_bytes(ctx.replica) <= _SMALL_BYTES / 2
+
+    def _remainder_size(self, ctx: WorkerContext) -> int:
+        buffers = ctx.replica.buffers
+        ema_bytes = _ema_bytes(ctx.replica) if self._sends_ema(ctx) else 0
+        return max(self.remainder_bytes, buffers.numel() * buffers.dtype.itemsize + ema_bytes)
 
     async def fetch_saved(self, ctx: WorkerContext, fetcher: Fetcher, syncer: int) -> MethodState:
         """Return the state with which the syncers resume. Raises `PeerLost`."""
@@ -135,7 +145,7 @@ class SyncerLink:
     ) -> tuple[MethodState, Loan] | None:
         """Return a joiner's state from running syncers, and its origin; None if they have none."""
         # A large remainder comes too rarely to wait for it.
-        may_wait = self._has_log(ctx) and self._remainder_size(ctx.replica) <= _SMALL_BYTES
+        may_wait = self._has_log(ctx) and self._remainder_size(ctx) <= _SMALL_BYTES
         while True:
             try:
                 if may_wait:

@@ -37,7 +37,7 @@ from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.run_files import round_name, worker_name
+from gossamer.utils.run_files import EMA_STEPS, round_name, worker_name
 
 _LOADING = "loading a checkpoint"
 _READING = "reading its own checkpoints"
@@ -138,6 +138,7 @@ class StateFetcher:
             blank = await ctx.compute(member.job.method.init, ctx.replica)
             state = await member.in_thread(_LOADING, load, round_index, ctx.replica, blank)
         await self._restore_user_state(round_index)
+        await self._restore_ema(ctx.replica, round_index)
         if saved is not None:
             set_aside = partial(saved.checkpoints.set_aside, after=round_index)
             await member.in_thread(_READING, set_aside)
@@ -159,10 +160,11 @@ class StateFetcher:
     async def complete_donation(self, replica: Replica, round_index: int) -> None:
         """After receiving a peer's state, restore the parts that this site has saved itself.
 
-        These are the user's `state=` objects and, if the settings say so, the optimizer state.
-        Checkpoints later than `round_index` are moved aside.
+        These are the user's `state=` objects, a large EMA and, if the settings say so, the
+        optimizer state. Checkpoints later than `round_index` are moved aside.
         """
         await self._restore_user_state(round_index)
+        await self._restore_ema(replica, round_index)
         if self._saved is None:
             return
         checkpoints = self._saved.checkpoints
@@ -179,6 +181,18 @@ class StateFetcher:
                 f"the run resumes from round {round_index}, before this worker's newest "
                 f"checkpoint, which is kept in {kept}",
             )
+
+    async def _restore_ema(self, replica: Replica, round_index: int) -> None:
+        """Give a new process its site's own EMA, if the run's state has come without one."""
+        is_new = self._program is not None and not self._program.steps_here
+        if not (is_new and round_index and replica.ema_shapes) or EMA_STEPS in replica.kept:
+            return
+        if self._saved is not None:
+            load = self._saved.checkpoints.load_ema
+            await self._member.in_thread(_READING, load, replica, round_index)
+        if EMA_STEPS not in replica.kept:
+            text = "this site has no checkpoint with its EMA, so that begins at the run's weights"
+            notify("ema_begins_anew", text, severity="info")
 
     async def _restore_user_state(self, round_index: int) -> None:
         """Load the user's `state=` objects from a checkpoint, or from a newer copy."""

@@ -40,6 +40,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
     S,
     below,
+    ema_names,
     has_optional_fields,
     kept_of,
     moments_of,
@@ -558,6 +559,14 @@ class WorkerCheckpoints(Checkpoints):
                 read_into(saved, {"state.anchor": replica.parameters})
                 return saved["state.versions"]
         return None
+
+    def load_ema(self, replica: Replica, round_index: int) -> None:
+        """Add the EMA of the newest checkpoint up to a round to `Replica.kept`, if there is one."""
+        rounds = [number for number in self.numbers() if number <= round_index]
+        if rounds:
+            saved = StoredTensors(self._folder(rounds[-1]) / self.file)
+            tensors = {name: saved[name] for name in ema_names(replica) if name in saved}
+            replica.kept = replica.kept | below("kept.", tensors)
 
     def load_moments(self, replica: Replica) -> int | None:
         """Load only the optimizer state of the newest checkpoint, for a joiner that keeps its own.
