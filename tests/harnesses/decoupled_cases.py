@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossamer.comm.transfers import WEIGHTS_WAIT_S
 from gossamer.errors import RunFailed, check
 from gossamer.measure.settings import Measure
 from gossamer.sim.compute import Timing
@@ -27,6 +28,7 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
+from harnesses.decoupled_runs import total
 from harnesses.draws import Draw
 
 ROUNDS = 8
@@ -102,7 +104,9 @@ class Case:
         method, timing = self.method, self.timing
         quickest_alone = method.waits is True and method.quorum < self.workers
         cycle_s = method.inner_steps * timing.step_time / min(timing.speeds or (1,))
-        goes_on = self.quiet_after_s + 2 * cycle_s < float(result.summary["time_s"])
+        # After a damaged log, the end may wait for snapshots, while nobody trains.
+        active_s = float(result.summary["time_s"]) - total(result, WEIGHTS_WAIT_S)
+        goes_on = self.quiet_after_s + 2 * cycle_s < active_s
         may_fail = self.network.failure_probability + self.network.corruption_probability > 0
         sent_s = 4 * rows.numel() / self.network.bandwidth + self.network.latency
         fits = 2 * sent_s < (self.network.deadline or math.inf)  # updates take the same links
