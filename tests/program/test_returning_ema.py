@@ -15,6 +15,8 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.methods import RECOMMENDED
+from gossamer.program.ranks.site import ALONE
+from gossamer.program.state.ema import Ema
 from gossamer.runtime import syncer_link
 from gossamer.runtime.remainder import remainder_of
 from gossamer.utils.checkpoint_folders import complete
@@ -78,3 +80,19 @@ def test_a_site_continues_its_own_ema_or_begins_at_the_runs_weights(
         other.result()
     assert torch.equal(ema, torch.full_like(ema, MARK) if has_disk else weights)
     assert max(sizes) < ema.nbytes / 10
+
+
+@pytest.mark.parametrize("kind", ["module", "part", "parameters"])
+def test_a_new_ema_tells_layers_with_equal_first_values_apart(kind: str) -> None:
+    def block() -> nn.Module:
+        return nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.BatchNorm1d(4))
+
+    model = nn.Sequential(block(), block())
+    followed = {"module": model, "part": model[1]}.get(kind, nn.ParameterList(model.parameters()))
+    average = copy.deepcopy(followed)
+    ema = Ema(average)
+    ema.begin(model, dict(model.named_parameters()))
+    for tensor in filter(Tensor.is_floating_point, model.state_dict().values()):
+        tensor.uniform_()
+    ema.follow_start(model, ALONE)
+    torch.testing.assert_close(average.state_dict(), followed.state_dict())

@@ -162,7 +162,7 @@ def test_what_is_no_ema_is_refused() -> None:
     with pytest.raises(ConfigError, match="ema: got float"):
         Ema(0.999)
     with pytest.raises(ConfigError, match="pass a copy"):
-        Ema(model := layer(0)).begin(dict(model.named_parameters()))
+        Ema(model := layer(0)).begin(model, dict(model.named_parameters()))
 
 
 class Shadows:

@@ -120,7 +120,9 @@ class SyncerLink:
 
     def _sends_ema(self, ctx: WorkerContext) -> bool:
         """Return whether remainders have the EMA; a large one would cost what the log saves."""
-        return not self._has_log(ctx) or _ema_bytes(ctx.replica) <= _SMALL_BYTES / 2
+        if not self._has_log(ctx) or self.method.began_before("0.10.0"):
+            return True
+        return _ema_bytes(ctx.replica) <= _SMALL_BYTES / 2
 
     def _remainder_size(self, ctx: WorkerContext) -> int:
         buffers = ctx.replica.buffers

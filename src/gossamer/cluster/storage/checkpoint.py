@@ -563,9 +563,9 @@ class WorkerCheckpoints(Checkpoints):
     def load_ema(self, replica: Replica, round_index: int) -> None:
         """Add the EMA of the newest checkpoint up to a round to `Replica.kept`, if there is one."""
         rounds = [number for number in self.numbers() if number <= round_index]
-        if rounds:
+        if rounds and self.verify(rounds[-1]):
             saved = StoredTensors(self._folder(rounds[-1]) / self.file)
-            tensors = {name: saved[name] for name in ema_names(replica) if name in saved}
+            tensors = _read_new(saved, replica, [n for n in ema_names(replica) if n in saved])
             replica.kept = replica.kept | below("kept.", tensors)
 
     def load_moments(self, replica: Replica) -> int | None:
@@ -583,9 +583,7 @@ class WorkerCheckpoints(Checkpoints):
         path = self._folder(rounds[-1]) / self.file
         saved = StoredTensors(path)
         names = [name for name in saved if name.startswith("moments.")]
-        shards = _new_shards(saved, replica, names)
-        read_into(saved, shards)
-        moments = {name: shards[name] if name in shards else saved[name] for name in names}
+        moments = _read_new(saved, replica, names)
         replica.optimizer.load_state_tensors(below("moments.", moments), copy=False)
         return rounds[-1]
 
@@ -768,6 +766,13 @@ def _read_parts(
     if missing:
         raise CheckpointError(f"{files[0].parent} is of another model")
     return others
+
+
+def _read_new(saved: StoredTensors, replica: Replica, names: list[str]) -> dict[str, Tensor]:
+    """Return new tensors with the saved values, sharded if the replica is."""
+    shards = _new_shards(saved, replica, names)
+    read_into(saved, shards)
+    return {name: shards[name] if name in shards else saved[name] for name in names}
 
 
 def _new_shards(

@@ -16,9 +16,10 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.program.ranks.site import Site, local_part, named_parameters, notify_of_site
+from gossamer.program.ranks.site import Site, local_part, notify_of_site
 from gossamer.program.state.ema_decay import Decay, decay_of, is_uniform
-from gossamer.program.state.models import apart_from, originals_of
+from gossamer.program.state.ema_origins import named_tensors, origins_of
+from gossamer.program.state.models import apart_from
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import unwrapped
 from gossamer.training.layout import plain_name
@@ -84,8 +85,8 @@ class Ema:
             _mapped(note, name, average.state_dict())
         return found
 
-    def begin(self, trained: Mapping[str, Tensor]) -> None:
-        """Find the EMA tensors that sites exchange, and the parameter that each is a copy of.
+    def begin(self, model: nn.Module, trained: Mapping[str, Tensor]) -> None:
+        """Find the EMA tensors that sites exchange, and the model's tensor that each is a copy of.
 
         Some EMAs also hold the `trained` parameters themselves, which are left out. Raises
         `ConfigError` if no weights remain.
@@ -97,7 +98,7 @@ class Ema:
                 "model, and freeze it with `requires_grad_(False)` if it is a part of `model=`"
             )
         self.shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
-        self._originals = originals_of(tensors, trained) if tensors else {}
+        self._originals = origins_of(tensors, model, trained) if tensors else {}
 
     def follow_start(self, model: nn.Module, site: Site) -> None:
         """Copy the model's weights into EMAs that have not been updated yet.
@@ -106,10 +107,10 @@ class Ema:
         """
         if self.steps or not self.shapes:
             return
-        weights = named_parameters(model)
+        weights = named_tensors(model)
         with self.writing() as tensors:
             for name, original in site.broadcast(self._originals.copy).items():
-                if self.shapes[name] == weights[original].shape:
+                if original in weights and self.shapes[name] == weights[original].shape:
                     site.write(tensors[name], site.read(weights[original]))
 
     def keep_horizon(self, run_step: int, step_ratio: float, site: Site) -> None:

@@ -40,7 +40,7 @@ class KeptState:
     def __init__(self, model: nn.Module, site: Site, exchanged: Collection[str], ema: Ema) -> None:
         self._site, self._ema = site, ema
         named = named_parameters(model)
-        ema.begin({name: weight for name, weight in named.items() if name in exchanged})
+        ema.begin(model, {name: weight for name, weight in named.items() if name in exchanged})
         if ema.shapes:  # an EMA may be a frozen part of the model, and must not be kept twice
             exchanged = {*exchanged, *named.keys() - apart_from(named, ema.kept().values()).keys()}
         self._watch = StateWatch(model, exchanged)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -158,23 +158,35 @@ def apart_from(tensors: Mapping[K, Tensor], others: Iterable[Tensor]) -> dict[K,
     return {key: value for key, value in tensors.items() if repr(key) not in shared}
 
 
+class Sample(NamedTuple):
+    """A few of a tensor's values, and its size."""
+
+    values: Tensor
+    numel: int
+
+    def matches(self, other: Sample) -> bool:
+        """Return whether one tensor may be a copy of the other, in any dtype."""
+        narrow, wide = sorted((self.values, other.values), key=Tensor.element_size)
+        return self.numel == other.numel and torch.equal(narrow, wide.to(narrow.dtype))
+
+
+def samples_of(tensors: Mapping[K, Tensor]) -> dict[K, Sample]:
+    """Return samples of the dense floating-point tensors."""
+    dense = {k: t for k, t in tensors.items() if not (t.is_meta or unusual_kind(t))}
+    floats = {key: tensor for key, tensor in dense.items() if tensor.is_floating_point()}
+    return {key: Sample(sampled(tensor).cpu(), tensor.numel()) for key, tensor in floats.items()}
+
+
 def originals_of(copies: Mapping[K, Tensor], originals: Mapping[K, Tensor]) -> dict[K, K]:
     """Map the key of each copy to the key of an original with the same values, in any dtype.
 
     Only samples are compared. Copies without a match are left out.
     """
-
-    def samples_of(tensors: Mapping[K, Tensor]) -> dict[K, Tensor]:
-        dense = {k: t for k, t in tensors.items() if not (t.is_meta or unusual_kind(t))}
-        return {key: sampled(t).cpu() for key, t in dense.items() if t.is_floating_point()}
-
     candidates = samples_of(originals)
     pairs = {}
     for key, sample in samples_of(copies).items():
         for candidate, values in candidates.items():
-            narrow, wide = sorted((sample, values), key=Tensor.element_size)
-            is_alike = copies[key].numel() == originals[candidate].numel()
-            if is_alike and torch.equal(narrow, wide.to(narrow.dtype)):
+            if sample.matches(values):
                 pairs[key] = candidate
                 candidates[candidate] = candidates.pop(candidate)  # equal originals match in turn
                 break
