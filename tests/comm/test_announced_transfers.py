@@ -17,7 +17,9 @@ from gossamer.testing import run_workers
 SIZE = 1_000_000
 
 
-def received(seconds: float, *, announces: bool = True, until_s: float = 999, **given: Any) -> Any:
+def received(
+    seconds: float, *, announces: bool = True, until_s: float = 999, size: int = SIZE, **given: Any
+) -> Any:
     """Return the outcome, the lines with their times, and the reported state after 30 s."""
     lines, states = [], []
 
@@ -31,7 +33,7 @@ def received(seconds: float, *, announces: bool = True, until_s: float = 999, **
             ctx.transfers.observer, say=lambda _, text: lines.append((round(ctx.now(), 1), text))
         )
         asyncio.get_running_loop().call_later(30, lambda: states.append(ctx.progress.transfer()))
-        block = announced(ctx, "fetching it", SIZE, **given) if announces else nullcontext()
+        block = announced(ctx, "fetching it", size, **given) if announces else nullcontext()
         with suppress(TimeoutError), block as transfer:
             payload = await asyncio.wait_for(ctx.recv(1, tag), until_s)
             if transfer is not None:
@@ -53,6 +55,11 @@ def test_a_long_transfer_states_its_size_and_time_and_shows_progress_within_a_pi
     assert state.left_s == pytest.approx(10)
     assert outcome.records[0][WEIGHTS_BYTES] == (1, SIZE)
     assert outcome.records[0][WEIGHTS_WAIT_S] == (1, pytest.approx(40))
+
+
+def test_no_time_is_promised_once_the_link_has_carried_more_than_the_size() -> None:
+    _, lines, _ = received(40, size=SIZE // 2)
+    assert lines[2] == (32.5, "worker 0 is fetching it: 495 kB of 500 kB after 32.5 s")
 
 
 def test_a_short_transfer_beside_the_training_is_only_recorded() -> None:

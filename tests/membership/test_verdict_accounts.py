@@ -147,6 +147,23 @@ def test_a_wait_for_the_first_weights_counts_whoever_reports_first(order: tuple[
     assert verdict.cause == "weight_transfers" and "(75% of" in verdict.cost
 
 
+def test_a_wait_for_weights_at_the_end_is_not_blamed_on_the_seed() -> None:
+    accounts = Accounts(range(0))
+    workload = Workload(unit="batches", planned=2 * STEPS, share_done=1)
+    for steps, waited_s in ((1, 0), (STEPS, 300)):
+        time_s = steps + waited_s
+        sums = dict.fromkeys(("examples", "examples_s", "stepping_s"), steps)
+        effort = Effort(
+            process="a", time_s=time_s, useful_s=steps, settled_s=steps, rounds=steps, round_s=1,
+            tally=Tally(weights_wait_s=waited_s, alive_s=time_s, **sums), workload=workload,
+            step=steps,
+        )  # fmt: skip
+        for site in range(2):
+            accounts.note(site, effort, 5000 + time_s, is_founder=True)
+    verdict = verdict_of(accounts.costs(str, is_finished=True))
+    assert verdict.cause == "later_transfers" and "seed" not in verdict.remedy
+
+
 def test_the_slowest_of_several_slow_sites_is_named() -> None:
     verdict = verdict_of(finished_after(100, 300, 400, 350))
     assert f"site 2 has {100 / 400:.0%} of the fastest's speed" in verdict.cost

@@ -17,7 +17,7 @@ from gossamer.training.settings import Training
     [
         ("seed", "worker 1 begins at round 4 with the initial parameters"),
         ("checkpoint", "worker 1 resumes from its checkpoint of round 4"),
-        ("donor", "worker 1 joins after round 4 and copies the state of worker 2"),
+        ("donor", "worker 1 joins after round 4 and catches up with worker 2"),
         ("wait", "worker 1 waits for its turn"),
         ("over", "worker 1 came after the last round"),
     ],

@@ -89,15 +89,19 @@ class WeightTransfer:
 
     def moved_bytes(self) -> float:
         """Return the bytes of the complete pieces, and an estimate for the one under way."""
-        counts = zip(self._observer.link_bytes(), self._link_bytes, strict=True)
-        since = max(now - before for now, before in counts)
         missing = self.num_bytes - self.confirmed_bytes
-        return self.confirmed_bytes + min(max(since, 0), _UNCONFIRMED_SHARE_MAX * missing)
+        under_way = min(self._unconfirmed_bytes(), _UNCONFIRMED_SHARE_MAX * missing)
+        return self.confirmed_bytes + under_way
+
+    def _unconfirmed_bytes(self) -> int:
+        counts = zip(self._observer.link_bytes(), self._link_bytes, strict=True)
+        return max(0, *(now - before for now, before in counts))
 
     def left_s(self) -> float | None:
         """Return the time that is left at the rate so far; None while that is unknown."""
         moved = self.moved_bytes()
-        if moved < _MEASURED_BYTES:
+        exceeds_size = self.confirmed_bytes + self._unconfirmed_bytes() > self.num_bytes
+        if moved < _MEASURED_BYTES or exceeds_size:
             return None
         return (self.num_bytes - moved) * self.seconds() / moved
 

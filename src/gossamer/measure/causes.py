@@ -123,9 +123,10 @@ def _starting_s(run: RunCosts, site: SiteCosts) -> float:
 
 def _weight_transfers(run: RunCosts, stalled_s: float) -> Cause:
     starting_s = sum(_starting_s(run, site) for site in run.sites)
-    return Cause(
-        "weight_transfers", starting_s + stalled_s, "waits for whole copies of the weights"
-    )
+    cost_s = starting_s + stalled_s
+    if stalled_s > starting_s:
+        return Cause("later_transfers", cost_s, "waits for weights, such as a best model or an EMA")
+    return Cause("weight_transfers", cost_s, "waits for the weights with which sites start")
 
 
 def _absence(run: RunCosts) -> Cause:

@@ -13,6 +13,7 @@ Kind = Literal[
     "slow_site",
     "slow_link",
     "weight_transfers",
+    "later_transfers",
     "busy_syncer",
     "busy_worker",
     "absence",
@@ -86,6 +87,7 @@ _REMEDIES: dict[Kind, tuple[_Remedy, ...]] = {
         _Remedy("use faster links"),
         _FEWER_PARAMETERS,
     ),
+    "later_transfers": (_Remedy("use faster links"), _FEWER_PARAMETERS),
     "busy_syncer": (
         _Remedy("give it up to {cores} free cores"),
         _Remedy("share the merging among more sites (with two: a new run with --spread-syncers)"),

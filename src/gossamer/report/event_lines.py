@@ -18,7 +18,7 @@ _STARTS = {
     "seed": "begins at round {round} with the initial parameters",
     "checkpoint": "resumes from its checkpoint of {unit} {round}",
     "lent": "resumes after round {round}, from a newer state than its own (syncers or bucket)",
-    "donor": "joins after round {round} and copies the state of {donor}",
+    "donor": "joins after round {round} and catches up with {donor}",
     "rollback": "goes back to its checkpoint of round {round}",
     "learners": "has no checkpoint of the run, and starts again from the workers' weights",
     "wait": "waits for its turn",

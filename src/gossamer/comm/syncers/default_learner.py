@@ -239,9 +239,7 @@ class DefaultLearner(Learner):
             has_reason_to_wait = unmerged or others_train
             if not has_reason_to_wait or now_s > since_s + patience_s:
                 break
-            if now_s > since_s + ctx.deadline + state.last_merge_s():
-                text = f"worker {ctx.worker} waits up to {patience_s:.0f} s for its last merge"
-                ctx.warn_once("last merge", f"{text}: a syncer, or the link to it, is slow or down")
+            self._explain_wait(now_s - began_s, now_s - since_s, patience_s)
             if now_s >= report_at_s:  # a syncer measures its timeouts in reported steps
                 state.step += idle_steps
                 self._report()
@@ -262,6 +260,16 @@ class DefaultLearner(Learner):
             duration = format_duration(seconds)
             text = f"the last merge sends all unsent progress: about {duration} on these links"
             notify_once("long_last_merge", text, severity="info")
+
+    def _explain_wait(self, waited_s: float, stalled_s: float, patience_s: float) -> None:
+        """Tell the user of a last merge that takes longer than expected."""
+        ctx = self.ctx
+        expected_s = self.state.last_merge_s()
+        if stalled_s > ctx.deadline + expected_s:
+            text = f"worker {ctx.worker} waits up to {patience_s:.0f} s for its last merge"
+            ctx.warn_once("last merge", f"{text}: a syncer, or the link to it, is slow or down")
+        elif waited_s > max(expected_s, _WAIT_QUIETLY_S):
+            notify_once("waits_for_last_merge", "waiting for the last merge", severity="info")
 
     def _awaited_versions(self) -> dict[int, int]:
         """Map each fragment with unmerged steps and a connected syncer to its current version."""
