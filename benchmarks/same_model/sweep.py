@@ -13,12 +13,13 @@ from dataclasses import replace
 from functools import partial
 from itertools import combinations
 
+from results import SEEDS
 from runs import DEFAULT, MEGABITS, Run
 from slow_links import LINKS as SLOW_LINKS
 from table import OUTCOME, Cells, Figure, option_parser, outcome, parse_with, print_head, print_row
 from time_to_loss import time_to_loss
 
-from tasks import WIDE
+from tasks import QUICK, WIDE
 
 SITES = (2, 4, 8)
 LINKS = (100, 200, 1000, 2000, 10_000)
@@ -85,7 +86,7 @@ def main() -> None:
     if options.no_search:
         searched = replace(cells, results=replace(cells.results, trains=False))
     for name in options.tasks:
-        rate = cells.results.best_rate(name, [0]) if name in WIDE else cells.results.best_rate(name)
+        rate = cells.results.best_rate(name, [0] if name in WIDE | QUICK else SEEDS)
         by_sites = [
             [on_link(Run(name, sites, DEFAULT, rate=rate), link) for link in sorted(options.links)]
             for sites in sorted(options.sites)

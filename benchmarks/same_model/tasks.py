@@ -223,6 +223,9 @@ WIDE = {
     "scratch_w256": _characters("plays", 256, 2, 19_200)(learning_rate=1e-3, **_LIKE_REAL_JOBS),
     "long_w128": _characters("plays", 128, 2, 76_800)(learning_rate=2e-3, **_LIKE_REAL_JOBS),
 }
+QUICK = {  # for the sweep, which needs dozens of runs
+    "scratch_w128": _characters("plays", 128, 2, 9600)(learning_rate=4e-3, **_LIKE_REAL_JOBS),
+}
 _SMALLER_BATCH = _LIKE_REAL_JOBS | {"batch_size": 16}
 VOCABULARY = {
     "tied_w128": _words(4800, is_fine_tuning=False)(learning_rate=4e-3, **_SMALLER_BATCH),
@@ -237,5 +240,5 @@ GANS = GanTask(
     optimizer_type=partial(ADAMW, betas=(0.5, 0.999), weight_decay=0.0),
     job="C",
 )
-TASKS = SMALL | USUAL | WIDE | VOCABULARY | {"gans": GANS}
+TASKS = SMALL | USUAL | WIDE | QUICK | VOCABULARY | {"gans": GANS}
 TWO_MACHINES = _language("queries", 2, 1920)(batch_size=8, learning_rate=5e-5, job="A")
