@@ -251,10 +251,26 @@ def test_owners_share_the_work_and_keep_the_tiles_that_they_hold(ranks: int) -> 
 def test_the_mean_of_answers_that_disagree_is_lengthened(
     rows: tuple[int, ...], occasion: Occasion, refines: bool, multiple: float
 ) -> None:
+    assert_lengthened(rows, occasion, multiple, refines=refines)
+
+
+@pytest.mark.parametrize(("num_slices", "multiple"), [(2, 1), (5, 1.214), (8, 1 / 0.7)])
+def test_the_lengthening_fades_towards_a_dense_merge(num_slices: int, multiple: float) -> None:
+    assert_lengthened((0, 1, 2, 3), Occasion(steps=100), multiple, num_slices=num_slices)
+
+
+def assert_lengthened(
+    rows: tuple[int, ...],
+    occasion: Occasion,
+    multiple: float,
+    *,
+    refines: bool = True,
+    num_slices: int = 16,
+) -> None:
     changes = torch.zeros(4, SIDE, SIDE)
     changes[range(4), rows] = 1
     anchor = torch.zeros(SQUARE.numel)
-    form = PartialFormat(1, 4, 1)
+    form = PartialFormat(1, num_slices, 1)
     answers = [encode_answer(anchor, SQUARE, change.flatten(), form, {}) for change in changes]
     outer = outer_step(anchor, 0.5)
     outer.occasion = occasion

@@ -19,6 +19,17 @@ from torch import Tensor
 from gossamer.codec.factors import Factors
 
 _SAMPLED_COLUMNS = 32  # not rows, as a few of an embedding's dominate
+_SLICES_LEAST = 2  # of a partial merge
+_RARE_SLICES = 8  # from which the slices' momentum adds little
+
+
+def limit_for_sweep(limit: float, num_slices: int) -> float:
+    """Return the part of a limit that the slices' momentum leaves.
+
+    In the shortest sweep, it makes up for the lower learning rate alone, as in dense merges.
+    """
+    share = (num_slices - _SLICES_LEAST) / (_RARE_SLICES - _SLICES_LEAST)
+    return min(limit, 1 + max(0.0, share) * (limit - 1))
 
 
 def extrapolation(answers: Sequence[Factors], shares: Sequence[float], limit: float) -> float:

@@ -35,7 +35,7 @@ from gossamer.codec.tile_values import TilePayload, add_products
 from gossamer.codec.tiles import Tile, TileKind, tiles_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.syncers.answers import memory_for_update, placement_of
-from gossamer.comm.syncers.extrapolation import extrapolation
+from gossamer.comm.syncers.extrapolation import extrapolation, limit_for_sweep
 from gossamer.comm.syncers.outer_step import Coefficients, OuterStep
 from gossamer.comm.syncers.relearning import Relearning
 from gossamer.comm.syncers.tile_ranks import (
@@ -407,7 +407,9 @@ def merge_answers(
     update_masks = [NOTHING] * len(sizes)
     no_momentum = Coefficients(outer.values.outer_learning_rate)
     with_momentum = outer.coefficients()
-    multiple_max = outer.extrapolation_max() if refines else 1.0
+    multiple_max = 1.0
+    if refines:
+        multiple_max = limit_for_sweep(outer.extrapolation_max(), codec.form.num_slices)
     outer.clear_if_stale(part.slices)
 
     def merge_tile(index: int, base: Tensor, step: Tensor, sent: Tensor) -> None:
