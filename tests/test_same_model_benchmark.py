@@ -85,6 +85,13 @@ def test_the_search_finds_the_time_to_a_loss(loss: float, seconds: float) -> Non
     assert found == pytest.approx(seconds, rel=0.03)
 
 
+def test_a_search_skips_missing_lengths_but_needs_one_that_suffices() -> None:
+    search = runpy.run_path(str(FOLDER / "time_to_loss.py"))["time_to_loss"]
+    scores = {1: {"loss": 3, "seconds": 100}, 4: {"loss": 1, "seconds": 400}}
+    assert search(scores.get, 2) == pytest.approx(200)
+    assert search(scores.get, 0.5) is None
+
+
 def texts_in(picture: Path) -> list[str]:
     return re.findall(r">([^<]+)</text>", picture.read_text("utf-8"))
 

@@ -8,16 +8,17 @@ command continues a sweep. The lines below a table name the cells that break eit
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import combinations
 
 from results import SEEDS
-from runs import DEFAULT, MEGABITS, Run
+from runs import DEFAULT, MEGABITS, Run, Score
 from slow_links import LINKS as SLOW_LINKS
 from table import OUTCOME, Cells, Figure, option_parser, outcome, parse_with, print_head, print_row
-from time_to_loss import time_to_loss
+from time_to_loss import LENGTHS, time_to_loss
 
 from tasks import QUICK, WIDE
 
@@ -38,12 +39,18 @@ def link_of(run: Run) -> str:
 
 def speed_to_loss(cells: Cells, run: Run) -> float | None:
     """Return one machine's time, divided by the time in which the sites reach its final loss."""
-    alone = cells.results.score(cells.alone(run))
-    if alone is None:
+    alone, half, sites = map(cells.results.score, (cells.alone(run), cells.alone(run, 0.5), run))
+    if alone is None or half is None or sites is None:
         return None
-    seconds = time_to_loss(
-        lambda epochs: cells.results.score(replace(run, epochs=epochs)), alone["loss"]
-    )
+    # Runs are not worth their time if they would be too short even at one machine's pace.
+    doublings = (sites["loss"] - alone["loss"]) / (half["loss"] - alone["loss"])
+    stored = replace(cells.results, trains=False)
+
+    def score_at(epochs: float) -> Score | None:
+        is_too_short = 0 < math.log2(epochs) < doublings and epochs < LENGTHS[-1]
+        return (stored if is_too_short else cells.results).score(replace(run, epochs=epochs))
+
+    seconds = time_to_loss(score_at, alone["loss"])
     return None if seconds is None else alone["steps"] * run.job.step_s / seconds
 
 
@@ -77,7 +84,7 @@ def print_sweep(cells: Cells, by_sites: list[list[Run]], to_loss: Figure) -> Non
 
 
 def main() -> None:
-    parser = option_parser(__doc__, ["bert_w128", "scratch_w256"])
+    parser = option_parser(__doc__, ["bert_w128", "scratch_w128"])
     parser.add_argument("--sites", type=int, nargs="+", default=SITES)
     parser.add_argument("--links", type=int, nargs="+", default=LINKS, help="in Mbit/s")
     parser.add_argument("--no-search", action="store_true", help="add no runs of other lengths")

@@ -17,7 +17,7 @@ def time_to_loss(
 ) -> float | None:
     """Return the seconds, interpolated between the two lengths whose losses enclose `loss`.
 
-    They are infinite if no length reaches it, and None if a score is missing.
+    They are infinite if no length reaches it, and None if the scores that could tell are missing.
 
     Args:
         score_at: returns the "loss" and the "seconds" of a run of this length.
@@ -29,6 +29,9 @@ def time_to_loss(
         if not 0 <= index < len(LENGTHS):
             return enough["seconds"] if enough else math.inf
         score = score_at(LENGTHS[index])
+        if score is None and too_short and index + 1 < len(LENGTHS):
+            index += 1  # a loss falls ever more slowly, so a wider interpolation errs upwards
+            continue
         if score is None:
             return None
         if score["loss"] <= loss:
