@@ -189,6 +189,24 @@ def test_a_sites_ranks_get_the_bits_of_one_process(ranks: int, refines: bool) ->
         assert merge(*(sharded(group, each, sizes) for each in vectors)) == merge(*vectors)
 
 
+@pytest.mark.parametrize("kind", ["a block", "a few"])
+def test_each_rank_applies_its_own_part_of_a_mask(kind: str) -> None:
+    """These masks name positions; one of zeros would read the same at any offset."""
+    frozen = FROZEN[kind].flatten()
+    start = START.flatten()
+    trained = start + normal(SQUARE.numel, 2) * ~frozen / 100
+    with shard_groups(3) as (group, *_):
+        anchor, weights = (sharded(group, each.clone()) for each in (start, trained))
+        answer = encode_answer(anchor, SQUARE, weights, FORM, {})
+        merged, _ = merged_weights(anchor, SQUARE, answer)
+        correction = gathered(advance_anchor(anchor, SQUARE, merged, answer))
+        has_moved = gathered(anchor) != start
+    assert not has_moved[frozen].any()
+    assert has_moved[~frozen].float().mean() > 0.5
+    # The update is the site's own answer, which its weights have already.
+    assert correction.abs().max() < 1e-6
+
+
 def test_ranks_that_hold_whole_tiles_get_the_bits_of_one_process() -> None:
     (part,) = equal_fragments(ParameterLayout.of(nn.ParameterList([START, CHANCE])), 1)
     vectors = normal(part.numel, 0), normal(part.numel, 1)
