@@ -104,6 +104,6 @@ def test_the_readme_has_the_picture_of_the_stored_runs(tmp_path: Path) -> None:
 
 
 def test_the_readme_has_the_planners_table() -> None:
-    table, _ = output_of(str(ROOT / "benchmarks" / "when_sites_pay.py")).split("\n\n")
+    table = output_of(str(ROOT / "benchmarks" / "when_sites_pay.py"))
     assert "200 Mbit/s" in table
     assert table in (ROOT / "README.md").read_text("utf-8")

@@ -314,6 +314,7 @@ $DOCS/how-to/language-models.md > my.toml
         launch my.toml --out runs/gpt2-cluster
     """,
     "plan": """
+        plan --parameters 8B --steps 1000 --step-time 4s --hosts 4 --gpus 8 --link 1Gbit/s
         plan --parameters 7B --site 8xH100 --site 8xA100 --link 1Gbit/s --tokens 140B
         $ awk '/^```toml/{p=1;next} /^```/{if(p)exit} p' $DOCS/how-to/plan.md > plan.toml
         plan --file plan.toml

@@ -29,10 +29,15 @@ if TYPE_CHECKING:
     from gossamer.commands.plan_network import Shares
     from gossamer.plan.decision import Decision, DroppedSite, Result
     from gossamer.plan.estimate import RunEstimate
+    from gossamer.plan.fewer_sites import FewerSites
     from gossamer.plan.question import Question
     from gossamer.plan.start import Start
     from gossamer.report.sweep_plot import Sweep
 
+# The command's parameters, by their names in Python.
+_OF_SHORT_PLAN = ("steps", "step_time", "hosts", "gpus")
+_OF_BOTH_PLANS = ("parameters", "lora", "fine_tuning", "links", "json")
+_SHORT_EXAMPLE = "--parameters 8B --steps 300 --step-time 4s --hosts gpu1,gpu2 --link 1Gbit/s"
 
 ParametersOption = Annotated[
     str | None,
@@ -41,6 +46,42 @@ ParametersOption = Annotated[
         help="Size of the model, such as 7B, or 30B-A3B with the active parameters of a mixture "
         "of experts; or a Hugging Face config.json.",
     ),
+]
+StepsOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N", min=1, max=10**9, help="Optimizer steps of your program on one machine."
+    ),
+]
+StepTimeOption = Annotated[
+    str | None,
+    typer.Option(metavar="TIME", help="Time of such a step with its accumulation, such as 4s."),
+]
+HostsOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="A,B|N", help="With --steps: the hosts as for `gossamer launch`, or their number."
+    ),
+]
+GpusOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N",
+        min=1,
+        max=10**6,
+        help="With --steps: GPUs of each host; default: a hostfile's slots, or 1.",
+    ),
+]
+KindOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--fine-tuning/--from-scratch", help="Whether the model is pretrained; default: plan both."
+    ),
+]
+PriceOption = Annotated[float | None, typer.Option(help="Price of one GPU for an hour.")]
+FeeOption = Annotated[float | None, typer.Option(help="Price of one GB that leaves a site.")]
+FailuresOption = Annotated[
+    float | None, typer.Option(help="Number of failures of one GPU in a year.")
 ]
 SiteOption = Annotated[
     list[str] | None,
@@ -77,7 +118,7 @@ TokensOption = Annotated[
 LoraOption = Annotated[
     int | None, typer.Option(metavar="RANK", help="Train only LoRA adapters of this rank.")
 ]
-StepsOption = Annotated[
+InnerStepsOption = Annotated[
     int | None,
     typer.Option(
         metavar="H", help="Number of inner steps in a round; default: the best for each method."
@@ -127,16 +168,19 @@ def plan(
     *,
     parameters: ParametersOption = None,
     lora: LoraOption = None,
-    sites: SiteOption = None,
+    fine_tuning: KindOption = None,
+    steps: StepsOption = None,
+    step_time: StepTimeOption = None,
+    hosts: HostsOption = None,
+    gpus: GpusOption = None,
     links: LinkOption = None,
+    sites: SiteOption = None,
     relay: RelayOption = None,
     tokens: TokensOption = None,
-    price: Annotated[float | None, typer.Option(help="Price of one GPU for an hour.")] = None,
-    fee: Annotated[float | None, typer.Option(help="Price of one GB that leaves a site.")] = None,
-    failures: Annotated[
-        float | None, typer.Option(help="Number of failures of one GPU in a year.")
-    ] = None,
-    inner_steps: StepsOption = None,
+    price: PriceOption = None,
+    fee: FeeOption = None,
+    failures: FailuresOption = None,
+    inner_steps: InnerStepsOption = None,
     methods: PlannedOption = None,
     show_all: AllOption = False,
     start: StartOption = None,
@@ -146,37 +190,36 @@ def plan(
     changes: SetOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Compare the time, cost and traffic of all methods for a run over several sites.
+    """Estimate how much sooner several sites reach one machine's loss; nothing is trained.
 
-    Nothing is trained: a few rounds of each method are simulated, and its published loss is turned
-    into extra tokens. The output recommends the method or the single site that reaches the same
-    loss first, with the best inner steps and codec, the machines it needs, and its commands.
+    With --steps, the answer is short: the time, a factor for your epochs, and the launch command.
+    With --tokens and --site, it compares all methods, with their settings, costs and machines.
 
     Examples:
+
+        gossamer plan --parameters 1B --steps 1000 --step-time 4s --hosts gpu1,gpu2 --link 1Gbit/s
 
         gossamer plan --parameters 7B --site 8xH100 --site 8xA100 --link 1Gbit/s --tokens 140B
 
         gossamer plan --file plan.toml --sweep network.bandwidth=50Mbit/s..10Gbit/s
     """
-    given = {
-        "parameters": parameters,
-        "lora": lora,
-        "sites": [_site(text) for text in sites or []] or None,
-        "network": links,
-        "relay": relay,
-        "tokens": tokens,
-        "price": price,
-        "fee": fee,
-        "failures": failures,
-        "inner_steps": inner_steps,
-    }
-    given = {key: value for key, value in given.items() if value is not None}
+    options = _given_options(context)
     if context.invoked_subcommand is not None:
-        if given or file or sweep or methods or changes or show_all or start:
+        if options.keys() - {"json", "svg"}:
             raise ConfigError(
                 f"options before {context.invoked_subcommand!r} would be ignored; put them after it"
             )
         return
+    given = _set_values(parameters=parameters, lora=lora, fine_tuning=fine_tuning, network=links)
+    if _asks_for_short_plan(options):
+        from gossamer.commands.plan_short import answer_shortly
+
+        assert steps is not None and step_time is not None and hosts is not None
+        answer_shortly(given, steps=steps, step_time=step_time, hosts=hosts, gpus=gpus, json=json)
+        return
+    given |= _set_values(sites=[_site(text) for text in sites or []] or None, relay=relay)
+    given |= _set_values(tokens=tokens, inner_steps=inner_steps)
+    given |= _set_values(price=price, fee=fee, failures=failures)
     check_ending("--svg", svg, ".svg")
     question = _question(given, file, changes or [])
     _check_methods(question, methods or [], start)
@@ -188,6 +231,38 @@ def plan(
     if svg is not None:
         raise ConfigError("--svg is the picture of a --sweep; give one")
     _answer(question, methods, start, show_all=show_all, json=json)
+
+
+def _set_values(**values: object) -> dict[str, Any]:
+    return {key: value for key, value in values.items() if value is not None}
+
+
+def _given_options(context: typer.Context) -> dict[str, str]:
+    """Return the options on the command line, by their names in Python."""
+    return {
+        option.name: option.opts[0]
+        for option in context.command.params
+        if option.name and context.params[option.name] not in (option.default, (), [])
+    }
+
+
+def _asks_for_short_plan(options: dict[str, str]) -> bool:
+    """Return whether the options are the short plan's. Raises `ConfigError` if they are amiss."""
+    short = [option for name, option in options.items() if name in _OF_SHORT_PLAN]
+    detailed = [
+        option for name, option in options.items() if name not in _OF_SHORT_PLAN + _OF_BOTH_PLANS
+    ]
+    if short and detailed:
+        raise ConfigError(
+            f"{short[0]} is for the short plan, and {detailed[0]} for the detailed one; give "
+            f"either --steps, --step-time and --hosts, or --tokens and --site"
+        )
+    if detailed:
+        return False
+    for needed in _SHORT_EXAMPLE.split()[::2]:
+        if needed not in options.values():
+            raise ConfigError(f"{needed} is missing; a plan needs, for example, {_SHORT_EXAMPLE}")
+    return True
 
 
 def _site(text: str) -> dict[str, str]:
@@ -279,15 +354,20 @@ def _answer(
         if e.method in chosen
     }
     preset = preset_estimate(question)
+    fewer = _fewer_sites(question, present.get(RECOMMENDED))
     if json:
         content = _as_json(
             question, estimates, refused, decision, left_out, shares=shares, preset=preset
         )
+        content["fewer_sites"] = fewer and fewer._asdict()
         print_json({**content, "advice": advice, "start": asdict(started[1]) if started else None})
         return
     print_note(plan_answer.assumptions(question, has_distance="distance" in shares))
     console = stdout_console()
-    for line in [*plan_answer.recommendation_lines(question, decision), ""]:
+    lines = plan_answer.recommendation_lines(question, decision)
+    if fewer and not (decision.stays_alone and len(fewer.sites) == 1):
+        lines.append(f"With the preset, {plan_answer.fewer_sites_line(fewer, question.num_sites)}")
+    for line in [*lines, ""]:
         console.print(line, soft_wrap=True)
     for table in plan_answer.tables(question, decision, estimates, preset, show_all=show_all):
         console.print(table)
@@ -299,6 +379,15 @@ def _answer(
     lines += ["", *plan_answer.needs_lines(question, shown)]
     for line in [*lines, *(["", *plan_answer.start_lines(*started)] if started else [])]:
         console.print(line, soft_wrap=True)
+
+
+def _fewer_sites(question: Question, preset: Result | None) -> FewerSites | None:
+    """Return the sites that may do as well as all, if the preset is among the planned methods."""
+    from gossamer.plan.fewer_sites import Subset, fewer_sites, subsets_of
+
+    if preset is None or isinstance(preset, str):
+        return None
+    return fewer_sites(Subset(question, preset), subsets_of(question), question.kind)
 
 
 def _started(
@@ -337,16 +426,13 @@ def _as_json(
 ) -> dict[str, Any]:
     def row(found: RunEstimate) -> dict[str, Any]:
         published = found.published.as_json() if found.published is not None else None
-        factors = found.token_factors
         return {
             **asdict(found),
             "published": published,
             "syncer_host_memory": found.syncer and found.syncer.memory,
-            "token_factors": factors,
-            "equal_loss_times_s": factors and factors.times(found.time_s),
-            "equal_loss_costs": None
-            if found.cost is None
-            else factors and factors.times(found.cost),
+            "token_factors": found.token_factors,
+            "equal_loss_times_s": found.equal_loss_times_s,
+            "equal_loss_costs": found.equal_loss_costs,
             "distance_share": shares.get("distance", {}).get(found.method, 0.0),
             "relay_share": shares.get("relay", {}).get(found.method, 0.0),
         }

@@ -8,16 +8,20 @@ from rich.table import Table
 
 from gossamer.comm.transfers import QUIET_S
 from gossamer.commands.plan_network import site_name
+from gossamer.measure.epoch_factor import FIT, KINDS, MergePattern, why_unknown
 from gossamer.methods import AUTO_PRESETS, PRESETS, RECOMMENDED
+from gossamer.mixing.slice_sizes import SLICE_CODEC
 from gossamer.plan.decision import ALONE, Change, Decision, DroppedSite, faster_without_loss
 from gossamer.plan.estimate import Alone, RunEstimate, estimate_or_reason, evidence_name
 from gossamer.plan.evidence import LIKE_DILOCO
+from gossamer.plan.fewer_sites import FewerSites
 from gossamer.plan.needs import SyncerNeeds
 from gossamer.plan.question import PlannedSite, Question
-from gossamer.plan.scaling import Range, token_factors
+from gossamer.plan.scaling import token_factors
 from gossamer.plan.start import Start
 from gossamer.report.tables import plain_table
 from gossamer.utils.cores import THREADS_MAX
+from gossamer.utils.ranges import Range, format_durations, format_factors, format_span
 from gossamer.utils.shell import printable
 from gossamer.utils.units import format_bytes, format_count, format_duration, write_rate
 
@@ -71,6 +75,8 @@ def _with_settings(found: RunEstimate) -> str:
     """Return "diloco with H = 30 and int8"."""
     if found.method == "data_parallel":
         return found.method
+    if found.averages_slices:
+        return f"{title_of(found.method)} (an all-reduce of slices with H = {found.inner_steps})"
     codec = {None: "", "fp32": " and no codec"}.get(found.codec, f" and {found.codec}")
     is_preset = found.method in AUTO_PRESETS
     name = PRESETS[found.method][0] if is_preset else found.method
@@ -82,41 +88,38 @@ def _with_settings(found: RunEstimate) -> str:
 
 def _extra(found: RunEstimate) -> str:
     """Return the sentence on the tokens that make up for a method's higher loss."""
-    if not found.loss_increase or found.token_factors is None:
+    factors = found.token_factors
+    if factors is None or factors.high == 1:
         return ""
+    included = f"The time includes training on {format_factors(factors)} times the tokens"
+    if found.fitted_pattern:
+        return f"{included}."
     return (
-        f"The time includes training on {_factors(found.token_factors)} times the tokens; at equal "
-        f"epochs the loss is an estimated {found.loss_increase:.2%} above data parallel's."
+        f"{included}; at equal epochs the loss is an estimated {found.loss_increase:.2%} above "
+        f"data parallel's."
     )
 
 
-def _span(low: str, high: str, between: str = " to ") -> str:
-    """Return "2 to 3 d" for "2 d" and "3 d", and one of them if they are equal."""
-    if low == high:
-        return low
-    number, _, unit = low.partition(" ")
-    has_same_unit = high.endswith(f" {unit}")
-    start = number if has_same_unit else low
-    return f"{start}{between}{high}"
-
-
-def _factors(factors: Range, between: str = " to ") -> str:
-    return _span(f"{factors.low:.2f}", f"{factors.high:.2f}", between)
-
-
-def _durations(times: Range, between: str = " to ") -> str:
-    low, high = ("never" if time_s == math.inf else format_duration(time_s) for time_s in times)
-    return _span(low, high, between)
-
-
 def _equal_loss_costs(found: RunEstimate) -> str:
-    factors = found.token_factors
-    assert factors is not None
-    durations = _durations(factors.times(found.time_s))
-    if found.cost is None:
+    assert found.equal_loss_times_s is not None
+    durations = format_durations(found.equal_loss_times_s)
+    if found.equal_loss_costs is None:
         return durations
-    low, high = (f"{cost:,.0f}" for cost in factors.times(found.cost))
-    return f"{durations} for {_span(low, high)}"
+    low, high = (f"{cost:,.0f}" for cost in found.equal_loss_costs)
+    return f"{durations} for {format_span(low, high)}"
+
+
+def fewer_sites_line(fewer: FewerSites, num_sites: int) -> str:
+    """Return the warning that fewer sites reach one machine's loss sooner, or as soon."""
+    time = format_durations(fewer.times_s)
+    is_sooner = fewer.outcome == "sooner"
+    claim = "would finish sooner than" if is_sooner else "may finish as soon as"
+    claim += f" all {num_sites}"
+    if len(fewer.sites) == 1:
+        return f"{fewer.sites[0]} alone {claim}: {time}."
+    names = ", ".join(dict.fromkeys(fewer.sites))
+    epochs = f"{format_factors(fewer.factors)} times the epochs"
+    return f"{len(fewer.sites)} sites ({names}) {claim}: {epochs}, {time}."
 
 
 def tables(
@@ -154,7 +157,12 @@ def tables(
     if shown != choices:
         remarks.append(f"{len(choices) - len(shown)} more with --all.")
     if any(row[4] == "?" for row in rows):
-        remarks.append("?: no published loss supports an estimate for this method and settings.")
+        remarks.append("?: no evidence supports an estimate for this method and settings.")
+    sliced = [e.method for e in estimates if e.averages_slices and e in shown]
+    if sliced:
+        remarks.append(f"{', '.join(sliced)}: an all-reduce of slices on these links.")
+    if preset.fitted_pattern:
+        remarks.append("Only the preset's tokens come from runs this short; the others' are rough.")
     if preset.merge_size < 1:
         steps = preset.merge_size * preset.effective_steps
         remarks.append(f"The preset merges low-rank factors, every {steps:,.0f} steps.")
@@ -198,16 +206,17 @@ def _choice_cells(found: RunEstimate | Alone) -> list[str]:
             name += " (preset)"
         if not found.fits:
             name += " (too large)"
-        cells = [name, str(found.inner_steps), found.codec or "own"]
+        codec = SLICE_CODEC if found.averages_slices else found.codec
+        cells = [name, str(found.inner_steps), codec or "own"]
         factors = found.token_factors
     cells.append(format_duration(found.time_s))
     if factors is None:
         return [*cells, "?", "?", "?"]
     if factors.high == math.inf:
         return [*cells, "-", "never", "-"]
-    money = "-" if found.cost is None else f"{found.cost * factors.high:,.0f}"
-    to_loss = _durations(factors.times(found.time_s), "-")
-    return [*cells, f"{_factors(factors, '-')}x", to_loss, money]
+    times = factors.times(found.time_s) if isinstance(found, Alone) else found.times_with(factors)
+    money = "-" if found.cost is None else f"{found.cost * times.high / found.time_s:,.0f}"
+    return [*cells, f"{format_factors(factors, '-')}x", format_durations(times, "-"), money]
 
 
 def _traffic_cells(found: RunEstimate) -> list[str]:
@@ -228,13 +237,14 @@ def detail_lines(
     """Return the doubts about the recommendation, and its alternatives."""
     best = decision.best
     lines = []
-    if best is not None and not decision.stays_alone:
+    if best is not None and not decision.stays_alone and not best.fitted_pattern:
         lines += _doubts(question, decision, best)
+    lines += [_fitted_evidence(question, e.fitted_pattern) for e in estimates if e.fitted_pattern]
     faster = faster_without_loss(decision, estimates)
     if faster:
         times = "; ".join(f"{e.method} {format_duration(e.time_s)}" for e in faster)
         lines.append(
-            f"Perhaps faster, but with losses published only for milder settings: "
+            f"Perhaps faster, but with losses known only for milder settings: "
             f"{times}, without extra tokens."
         )
     for found in left_out:
@@ -256,6 +266,17 @@ def detail_lines(
     ]
 
 
+def _fitted_evidence(question: Question, pattern: MergePattern) -> str:
+    """Return the line on the preset's extra tokens in a short run."""
+    if reason := why_unknown(pattern):
+        return f"The preset's extra tokens are unknown, as {reason}."
+    line = "Evidence: the preset's extra tokens are fitted to our runs of tiny models"
+    if question.kind:
+        return f"{line} ({question.kind})."
+    both = ", ".join(f"{kind} {format_factors(FIT.factors(pattern, kind))}" for kind in KINDS)
+    return f"{line}: {both}. The plan covers both; choose with --fine-tuning or --from-scratch."
+
+
 def _doubts(question: Question, decision: Decision, best: RunEstimate) -> list[str]:
     """Return the evidence for the recommended method, and why it may need more tokens."""
     lines = []
@@ -271,9 +292,9 @@ def _doubts(question: Question, decision: Decision, best: RunEstimate) -> list[s
         )
     increase = best.loss_increase or 0.0
     factors = token_factors(increase, question.model().num_active, question.tokens)
-    times = factors.times(best.time_s)
+    times = best.times_with(factors)
     if times.high > _NOTICEABLE * best.equal_loss_time_s:
-        need = f"the run takes {_durations(times)}"
+        need = f"the run takes {format_durations(times)}"
         if times.high == math.inf:
             need = "more tokens may never make up for it"
         if any(site.fits and site.time_s < times.high for site in decision.sites):
@@ -281,7 +302,8 @@ def _doubts(question: Question, decision: Decision, best: RunEstimate) -> list[s
         lines.append(
             f"At worst, if the loss is still {increase:.1%} higher at your size and tokens, {need}."
         )
-    if question.is_partly_frozen or question.tokens < question.model().num_parameters:
+    has_few_tokens = question.tokens < question.model().num_parameters
+    if question.fine_tuning or question.is_partly_frozen or has_few_tokens:
         lines.append(
             "The published losses are from pretraining: try a short fine-tuning run first."
         )
@@ -401,9 +423,10 @@ def _syncer_lines(question: Question, shown: RunEstimate, syncer: SyncerNeeds) -
     ]
     limit = _limit_of_merges(shown, syncer)
     if shown.merge_size < 1:
+        caveat = "" if shown.fitted_pattern else " The extra tokens are for dense merges."
         lines.append(
             f"A dense merge would take {shown.effective_steps:,.0f} steps, so merges send low-rank "
-            f"factors, which can use {THREADS_MAX} cores. The extra tokens are for dense merges."
+            f"factors, which can use {THREADS_MAX} cores.{caveat}"
         )
     elif limit:
         lines.append(

@@ -39,6 +39,7 @@ class Workload(BaseModel):
             site takes all of the program's steps, with more than its share of the batch.
         can_divide: `train.global_batch=keep` would divide that batch.
         batch_divisor: see `StepPlan`.
+        shared_steps: each planned site's steps, if the sites divide one program's work; else 0.
     """
 
     model_config = ConfigDict(frozen=True, allow_inf_nan=False)
@@ -53,6 +54,7 @@ class Workload(BaseModel):
     surplus: Annotated[float, Field(gt=0)] = 1
     can_divide: bool = False
     batch_divisor: Annotated[float, Field(ge=1)] = 1
+    shared_steps: _Amount = 0
     setup: Setup = Setup()
 
     def with_setup(self, setup: Setup) -> Workload:

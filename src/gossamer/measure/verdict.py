@@ -96,10 +96,15 @@ class Verdict(BaseModel):
         return f"between {format_duration(least_s)} and {format_duration(most_s)}"
 
     def _caveat_line(self) -> str:
-        amount = f"equal {self.unit}"
         if self.alone_share < 1:
             amount = f"{self.alone_share:.0%} of the {self.unit}"
-        return f"note: the time alone is for {amount}, not an equal model; compare held-out losses"
+            return (
+                f"note: the time alone is for {amount}, not an equal model; compare held-out losses"
+            )
+        return (
+            f"note: equal {self.unit} are not an equal model; one site alone usually ends at a "
+            f"lower loss"
+        )
 
 
 def _bill(time_s: float, machine_hours: float) -> str:

@@ -75,7 +75,12 @@ def best_of(question: Question, estimates: Sequence[RunEstimate]) -> RunEstimate
 
     The shortest run with its extra tokens wins. Of equally fast ones the preset `recommended` is
     preferred, and then its method with other settings.
+
+    Published losses say little about a short run. So where the preset's estimate comes from runs of
+    that length, only data parallel training competes with it.
     """
+    if any(e.fitted_pattern and e.is_accepted(question) for e in estimates):
+        estimates = [e for e in estimates if e.fitted_pattern or e.loss_increase == 0]
     accepted = [
         e
         for e in estimates
@@ -115,7 +120,7 @@ def _time_of(best: RunEstimate | None) -> float:
 
 
 def faster_without_loss(decision: Decision, estimates: Sequence[RunEstimate]) -> list[RunEstimate]:
-    """Return the three fastest methods that are left out only as no loss covers so many sites."""
+    """Return the three fastest methods that are left out only as their loss is unknown."""
     times = [found.time_s for found in decision.sites if found.fits]
     limit = min([*times, _time_of(decision.best)]) / _AS_FAST
     found = [
@@ -124,7 +129,7 @@ def faster_without_loss(decision: Decision, estimates: Sequence[RunEstimate]) ->
         if e.time_s < limit
         and e.fits
         and loss_multiple(evidence_name(e.method))
-        and e.loss_increase is None
+        and e.token_factors is None
     ]
     return sorted(found, key=lambda e: e.time_s)[:3]
 

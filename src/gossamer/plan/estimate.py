@@ -16,9 +16,9 @@ from statistics import fmean, harmonic_mean
 from typing import Any
 
 from gossamer.codec import PLAIN
-from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState
 from gossamer.errors import ConfigError
+from gossamer.measure.epoch_factor import Kind, MergePattern, epoch_factors, is_long
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, RECOMMENDED, build_method, find_method
 from gossamer.methods.base import Method
@@ -43,7 +43,6 @@ from gossamer.plan.needs import (
 )
 from gossamer.plan.question import PlannedSite, Question
 from gossamer.plan.rank_costs import METHOD_PAUSE_FACTORS, StateBytes, exchange_s
-from gossamer.plan.scaling import Range
 from gossamer.plan.syncer import merge_cycle, num_fragments, resolved, wanted_interval
 from gossamer.plan.transfers import WeightTransfers, weight_transfers
 from gossamer.runtime.bottlenecks import PERIODS
@@ -56,6 +55,7 @@ from gossamer.sim.network.settings import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.settings import Training
 from gossamer.training.step_plan import StepPlan
+from gossamer.utils.ranges import Range
 
 _ROUNDS = 2  # the second one is like all later ones
 _MORE_ROUNDS = 12  # where the steps of a round adapt to the links, or partners change
@@ -146,6 +146,9 @@ class RunEstimate:
         merge_size: below 1, partial merges of this size come more often than `effective_steps`.
             No published loss covers them, so `loss_increase` is that of dense ones.
         transfers: of whole weights. `time_s` includes the delivery, and `num_bytes` their bytes.
+        merge_pattern: that of the default's frequent merges; None for any other run.
+        kind: the question's.
+        averages_slices: an all-reduce of slices replaces the preset's gossip on these links.
     """
 
     method: str
@@ -174,19 +177,52 @@ class RunEstimate:
     round_factor: int = 1
     merge_size: float = 1.0
     transfers: WeightTransfers = field(default_factory=WeightTransfers)
+    merge_pattern: MergePattern | None = None
+    kind: Kind | None = None
+    averages_slices: bool = False
+
+    @property
+    def fitted_pattern(self) -> MergePattern | None:
+        """Return the pattern if the extra tokens come from our runs, not from published ones."""
+        if self.merge_pattern is None or is_long(self.merge_pattern.steps):
+            return None
+        return self.merge_pattern
 
     @property
     def token_factors(self) -> Range | None:
         """Return the factor on the tokens for data parallel's loss; None: there is no evidence."""
+        if self.fitted_pattern:
+            return epoch_factors(self.fitted_pattern, self.kind)
         return None if self.loss_increase is None else extra_token_factors(self.loss_increase)
 
     @property
-    def equal_loss_time_s(self) -> float:
-        """Return the time to data parallel's loss by the less favourable fit; infinite: unknown."""
+    def ending_s(self) -> float:
+        """Return the part of `time_s` after the last step, which more tokens do not lengthen."""
+        return self.end_s + self.transfers.delivery_s
+
+    def times_with(self, factors: Range) -> Range:
+        """Return the duration with so many times the tokens."""
+        return factors.times(self.time_s - self.ending_s).plus(self.ending_s)
+
+    @property
+    def equal_loss_times_s(self) -> Range | None:
+        """Return the time to data parallel's loss; None: there is no evidence."""
         factors = self.token_factors
-        if factors is None:
-            return math.inf
-        return factors.high * self.time_s
+        return None if factors is None else self.times_with(factors)
+
+    @property
+    def equal_loss_time_s(self) -> float:
+        """Return the upper end of that time; infinite: unknown."""
+        times = self.equal_loss_times_s
+        return math.inf if times is None else times.high
+
+    @property
+    def equal_loss_costs(self) -> Range | None:
+        """Return the price of that time; None without evidence or prices."""
+        times = self.equal_loss_times_s
+        if times is None or self.cost is None:
+            return None
+        return times.times(self.cost / self.time_s)
 
     def is_accepted(self, question: Question) -> bool:
         """Return whether the loss is within the question's `extra_loss`."""
@@ -322,8 +358,7 @@ def estimate(
     with_codecs = planned_method(question, name)
     of_slices = _slices_cost(question, built, network)
     if merges_fragments(built):
-        encoding = resolved(question, with_codecs).encoding(MethodState())
-        cost = _learners_cost(question, built, network, encoding)
+        cost = _learners_cost(question, built, network, with_codecs)
     else:
         cost = of_slices or _round_cost(question, built, network)
     sizes = replica_bytes(question, built)
@@ -374,6 +409,22 @@ def estimate(
         round_factor=built.inner_steps // question.inner_steps,
         merge_size=cost.merge_size,
         transfers=transfers,
+        merge_pattern=_merge_pattern(question, built, cost),
+        kind=question.kind,
+        averages_slices=of_slices is not None,
+    )
+
+
+def _merge_pattern(question: Question, method: Method, cost: RoundCost) -> MergePattern | None:
+    if not resolved(question, method).merges_often(question.num_sites):
+        return None
+    wanted = wanted_interval(question, method, cost.time_s / method.inner_steps)
+    possible = cost.merge_size * cost.rounds_per_merge * method.inner_steps
+    return MergePattern(
+        sites=question.num_sites,
+        steps=question.num_steps,
+        interval=max(wanted, possible),
+        size=cost.merge_size,
     )
 
 
@@ -514,11 +565,12 @@ def _traffic_price(
 
 
 def _learners_cost(
-    question: Question, method: Method, network: Network, encoding: Encoding
+    question: Question, method: Method, network: Network, with_codecs: Method
 ) -> RoundCost:
     """Return a round of learners that never wait: the links decide how often they are merged."""
     step_s = harmonic_mean(question.step_times())
     time_s = method.inner_steps * step_s
+    encoding = resolved(question, with_codecs).encoding(MethodState())
     cycle = merge_cycle(question, method, network, time_s, encoding)
     wanted = wanted_interval(question, method, step_s) / method.inner_steps
     rounds_per_merge = max(wanted, cycle.time_s / time_s)
@@ -544,13 +596,13 @@ def _slices_cost(question: Question, method: Method, network: Network) -> RoundC
     if not isinstance(method, FittedGossip) or method.merge_every != "auto" or sites == 1:
         return None
     training_s = method.inner_steps * max(question.step_times())
-    average_s, _ = _all_reduce(question, network, question.payload_dtype)
+    average_s, _ = all_reduce_cost(question, network, question.payload_dtype)
     vector_s = average_s / slice_sizes.all_reduce_vectors(sites)
     if not slice_sizes.is_too_slow(method.own_exchanges(sites), vector_s, training_s):
         return None
-    model_s, model_bytes = _all_reduce(question, network, slice_sizes.SLICE_CODEC)
+    model_s, model_bytes = all_reduce_cost(question, network, slice_sizes.SLICE_CODEC)
     share = slice_sizes.fitting_share(model_s=model_s, training_s=training_s)
-    end_s, end_bytes = _all_reduce(question, network, slice_sizes.FINAL_CODEC)
+    end_s, end_bytes = all_reduce_cost(question, network, slice_sizes.FINAL_CODEC)
     return RoundCost(
         time_s=max(training_s, share * model_s),
         train_s=method.inner_steps * fmean(question.step_times()),
@@ -594,7 +646,9 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
     if num_rounds <= 2 * _ROUNDS and method.num_syncers == 0:
         time_s, num_bytes = _steady_round(result, num_rounds)
     tokens_a_step = question.step_tokens / question.num_sites
-    end_s, end_bytes = (0, 0) if method.workers_agree else _all_reduce(question, network, "fp32")
+    end_s, end_bytes = (
+        (0, 0) if method.workers_agree else all_reduce_cost(question, network, "fp32")
+    )
     return RoundCost(
         time_s=time_s,
         train_s=summary["train_time_s"] / num_rounds,
@@ -620,7 +674,9 @@ def _fits_steps_to_time(method: Method) -> bool:
     return getattr(method, "local_steps", None) == "by_time"
 
 
-def _all_reduce(question: Question, network: Network, codec: PayloadDtype) -> tuple[float, float]:
+def all_reduce_cost(
+    question: Question, network: Network, codec: PayloadDtype
+) -> tuple[float, float]:
     """Return the seconds and a site's bytes of an all-reduce of the weights."""
     sites = question.num_sites
     paths = SimPaths(network, sites + 1)

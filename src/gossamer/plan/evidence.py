@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from gossamer.plan.scaling import Range, token_factors
+from gossamer.plan.scaling import token_factors
+from gossamer.utils.ranges import Range
 from gossamer.utils.units import format_count
 
 INNER_STEPS_MAX = 1500

@@ -14,6 +14,7 @@ from pydantic import AfterValidator, Field, model_validator
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX
 from gossamer.comm.syncers.codec_costs import costs_with
 from gossamer.errors import ConfigError, nearest
+from gossamer.measure.epoch_factor import Kind
 from gossamer.membership.settings import Interval
 from gossamer.mixing.costs import MergeCosts
 from gossamer.mixing.interval import merge_cost_s
@@ -32,6 +33,7 @@ from gossamer.plan.links import (
     without,
 )
 from gossamer.plan.model import PlannedModel, lora_count, planned_model
+from gossamer.runtime.default_syncers import SITES_MIN
 from gossamer.settings import Settings
 from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype, Timing
 from gossamer.sim.network.settings import Network, PairLink, RelayLink
@@ -167,6 +169,11 @@ class Question(Settings):
     trainable: Count | None = Field(
         None, ge=1, description="number of parameters that are trained, if the others are frozen"
     )
+    fine_tuning: bool | None = Field(
+        None,
+        description="whether the model is pretrained, and so needs fewer extra tokens; if unset: "
+        "true with `lora`, and else the estimates cover both",
+    )
     frozen_dtype: PayloadDtype = Field(
         "bf16", description='number format of frozen parameters; "int4" for QLoRA'
     )
@@ -281,6 +288,13 @@ class Question(Settings):
         return self.num_trained < self.model().num_parameters
 
     @property
+    def kind(self) -> Kind | None:
+        """Return whether the run fine-tunes or trains from scratch; None if that is not given."""
+        if self.fine_tuning is None:
+            return "fine-tuning" if self.lora else None
+        return "fine-tuning" if self.fine_tuning else "from scratch"
+
+    @property
     def frozen_bytes(self) -> float:
         """Return the size of the parameters that are not trained."""
         frozen: float = self.model().num_parameters
@@ -325,6 +339,11 @@ class Question(Settings):
         network = self.links()
         relayed = (i for pair in network.relayed_pairs() for i in pair)
         return {*(network.outbound_only or ()), *relayed}
+
+    @property
+    def spreads_by_default(self) -> bool:
+        """Return whether a run on these sites has a syncer at each, unless told otherwise."""
+        return self.num_sites >= SITES_MIN and not self.closed_sites()
 
     def coordinator_site(self, num_syncers: int) -> int | None:
         """Return the relay's site, or the open one with the fastest link; None: another machine."""
@@ -398,10 +417,15 @@ class Question(Settings):
             return None
         if self.network.relay is not None and self.network.relay.worker == site:
             return None
-        others = (*self.sites[:site], *self.sites[site + 1 :])
-        return self.sites[site], self.changed(
-            {"sites": others, "network": without(self.network, site)}
-        )
+        return self.sites[site], self.without_sites([site])
+
+    def without_sites(self, indices: Collection[int]) -> Question:
+        """Return the question for the other sites, among which is the relay's."""
+        network = self.network
+        for index in sorted(indices, reverse=True):
+            network = without(network, index)
+        others = [site for index, site in enumerate(self.sites) if index not in indices]
+        return self.changed({"sites": others, "network": network})
 
     def shares(self) -> list[float]:
         """Return the share of each site in the tokens of an inner step."""

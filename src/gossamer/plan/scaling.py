@@ -8,18 +8,8 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import NamedTuple
 
-
-class Range(NamedTuple):
-    """The lowest and the highest estimate of a quantity; infinite: out of reach."""
-
-    low: float
-    high: float
-
-    def times(self, factor: float) -> Range:
-        """Return the range with both ends multiplied."""
-        return Range(self.low * factor, self.high * factor)
+from gossamer.utils.ranges import Range
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,6 @@ from gossamer.plan.estimate import (
 )
 from gossamer.plan.evidence import INNER_STEPS_MAX
 from gossamer.plan.question import Question
-from gossamer.runtime.default_syncers import SITES_MIN
 from gossamer.runtime.remedies import EACH_STEP
 from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype
 
@@ -45,6 +44,8 @@ def may_beat(question: Question, method: str, limit_s: float) -> bool:
     """Return whether a method could reach the loss in this time, without simulating it."""
     if name_of(method) in EACH_STEP:
         return name_of(method) == "data_parallel"  # no other has evidence of its loss
+    if name_of(method) == RECOMMENDED:  # published losses are no bound for it
+        return True
     powers = range(INNER_STEPS_MAX.bit_length())
     return any(least_time_s(question, method, 2**power) < limit_s for power in powers)
 
@@ -68,9 +69,10 @@ def _with_best_syncers(question: Question, method: str, limit_s: float) -> RunEs
         with suppress(ConfigError):  # the model has too few tensors
             spread = _searched(question.changed({"spread_syncers": True}), method, limit_s)
             # The plan departs from what `prepare` does by itself only for a clear gain.
-            is_default = question.num_sites >= SITES_MIN and not question.closed_sites()
-            margin = 1 / _SPREAD_GAIN if is_default else _SPREAD_GAIN
-            is_better = margin * spread.equal_loss_time_s < found.equal_loss_time_s
+            if question.spreads_by_default:
+                is_better = spread.equal_loss_time_s <= _SPREAD_GAIN * found.equal_loss_time_s
+            else:
+                is_better = _SPREAD_GAIN * spread.equal_loss_time_s < found.equal_loss_time_s
             if spread.is_accepted(question) and (is_better or not found.is_accepted(question)):
                 return spread
     return found

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
+from gossamer.cluster.coordinator.epoch_forecast import EpochForecast
 from gossamer.cluster.coordinator.history import Row
 from gossamer.cluster.coordinator.learning_rates import RateComparison
 from gossamer.cluster.coordinator.same_batches import SameBatches
@@ -57,6 +58,7 @@ class Adviser:
         self._balance = BalanceWatch(method, num_workers)
         self._untold = method if getattr(method, "merge_every", None) == "auto" else None
         self._first_reports: dict[int, Report] = {}
+        self._forecast = EpochForecast()
         self._same_batches = SameBatches()
         self._learning_rates = RateComparison()
         self._sums: dict[int, RoundSums] = {}
@@ -72,6 +74,7 @@ class Adviser:
     def note(self, report: Report, generation: int = 0) -> None:
         """Keep the measurements of a report, and compare its learning rates."""
         self._sums[report.worker] = report.sums
+        self._forecast.note(report.worker, report.effort)
         if self._watch is not None:
             self._watch.arithmetic[report.worker] = report.arithmetic
         self._size = report.size or self._size
@@ -108,6 +111,11 @@ class Adviser:
             merge_size=_merge_size(report),
         )
         notify("expected_traffic", line, severity="info")
+
+    def tell_epochs(self, method: Method | None, records: Sequence[MemberRecord]) -> None:
+        """Say what one machine's loss will take, when that is measured; see `EpochForecast`."""
+        if method is not None:
+            self._forecast.tell(method, _running(records))
 
     def compare(self, early: EarlyLosses) -> None:
         """Warn if a worker's first losses are those of another."""

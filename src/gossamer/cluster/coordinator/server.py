@@ -616,6 +616,8 @@ class Coordinator:
             self._complete_rounds()
             self.notices.flush_if_due()
             self._adviser.look(self.membership.seats)
+            if not self.data_weights:  # no one machine could train on the sites' own data
+                self._adviser.tell_epochs(self.settings.method, self.membership.seats)
             self._troubles.look(self.membership, self._note_with_expiry(), self._clock.now())
             if note := self._notes.due(self._note, self._clock.now()):
                 self._emit("waiting", {"message": note})

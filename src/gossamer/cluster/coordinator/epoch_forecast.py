@@ -1,0 +1,87 @@
+"""A run's forecast of the epochs and the time that one machine's loss will take."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+
+from gossamer.comm.syncers.message_size import fitting_size
+from gossamer.measure.costs import Tally, Workload
+from gossamer.measure.epoch_factor import FIT, KINDS, MergePattern, why_unknown
+from gossamer.membership.protocol import Effort
+from gossamer.methods.base import Method
+from gossamer.notices import notify
+from gossamer.utils.ranges import Range, format_durations, format_factors
+from gossamer.utils.units import format_duration
+
+_STEPS_LEAST = 50  # of each site; the first ones are slow, and their merges measure the links
+_RUN_STEPS_LEAST = 75  # a shorter run is all but over by then
+_BATCH_GROWTH_MAX = 1.5  # as when three sites divide an accumulation of four
+
+
+class EpochForecast:
+    """Tells the forecast once the links are measured, and again if the run gets more sites."""
+
+    def __init__(self) -> None:
+        self._efforts: dict[int, Effort | None] = {}
+        self._told_sites = 1
+
+    def note(self, worker: int, effort: Effort | None) -> None:
+        """Keep a worker's newest figures."""
+        self._efforts[worker] = effort
+
+    def tell(self, method: Method, running: Sequence[int]) -> None:
+        """Give the forecast if it is due; `method` has the run's rounds."""
+        if len(running) <= self._told_sites or not method.merges_often(len(running)):
+            return
+        tallies = []
+        for effort in map(self._efforts.get, running):
+            if effort is None or effort.workload is None:
+                return
+            work = effort.workload
+            if work.shared_steps < _RUN_STEPS_LEAST or not _is_measured(effort.tally, work):
+                return
+            tallies.append(effort.tally)
+        self._told_sites = len(running)
+        notify("expected_epochs", _forecast(work, tallies, method.inner_steps), severity="info")
+
+
+def _is_measured(tally: Tally, work: Workload) -> bool:
+    has_steps = tally.examples >= _STEPS_LEAST * work.step_examples
+    return has_steps and tally.speed > 0 and tally.merges > 0
+
+
+def _measured_pattern(tallies: Sequence[Tally], steps: float, inner_steps: int) -> MergePattern:
+    """Return the merges that the sites have had so far."""
+    total = sum(tallies, Tally())
+    size = 1.0
+    if total.shortfall_sum:
+        size = fitting_size(total.sized_merges / total.shortfall_sum)
+    interval = inner_steps * fmean(tally.merged_rounds / tally.merges for tally in tallies)
+    return MergePattern(sites=len(tallies), steps=steps, interval=interval, size=size)
+
+
+def _forecast(work: Workload, tallies: Sequence[Tally], inner_steps: int) -> str:
+    pattern = _measured_pattern(tallies, work.shared_steps, inner_steps)
+    batch_growth = pattern.sites / work.batch_divisor
+    reason = why_unknown(pattern)
+    if batch_growth > _BATCH_GROWTH_MAX:
+        reason = f"the sites together have {batch_growth:.2g} times the program's batch"
+    if reason:
+        return f"one machine's loss may take more epochs; how many is unknown, as {reason}"
+    speeds = [tally.speed for tally in tallies]
+    training_s = work.planned / sum(speeds)
+    last_merge_s = pattern.interval / pattern.size * training_s / pattern.steps
+    # At worst a larger batch gains nothing, and the run has to make up for its fewer steps.
+    step_ratio = max(1.0, batch_growth / work.surplus)
+    parts = []
+    for kind in KINDS:
+        low, high = FIT.factors(pattern, kind)
+        factors = Range(low, step_ratio * high)
+        times = factors.times(training_s).plus(last_merge_s)
+        parts.append(f"{kind} {format_factors(factors)} times as many ({format_durations(times)})")
+    alone_s = work.planned / work.surplus / max(speeds)
+    return (
+        f"one machine would take up to {format_duration(alone_s)} for this program's steps. Its "
+        f"loss probably takes these sites more epochs: {', '.join(parts)}. The run adds none"
+    )

@@ -1,0 +1,163 @@
+"""The input and the answer of the short form of `gossamer plan`."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any
+
+import typer
+
+from gossamer.commands.options import print_json
+from gossamer.commands.plan_answer import fewer_sites_line
+from gossamer.errors import ConfigError
+from gossamer.launch.ssh.host_list import parse_hosts
+from gossamer.measure.epoch_factor import is_long, why_unknown
+from gossamer.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
+from gossamer.plan.question import Question
+from gossamer.utils.checks import prefixed
+from gossamer.utils.limits import PLANNED_SITES_MAX
+from gossamer.utils.ranges import format_durations, format_factors
+from gossamer.utils.shell import printable
+from gossamer.utils.units import (
+    format_bytes,
+    format_count,
+    format_duration,
+    parse_duration,
+    units_needed,
+)
+
+
+def answer_shortly(
+    values: Mapping[str, Any],
+    *,
+    steps: int,
+    step_time: str,
+    hosts: str,
+    gpus: int | None,
+    json: bool,
+) -> None:
+    """Print the short plan for the model and links in `values`. Raises `ConfigError`."""
+    with prefixed("--step-time", ValueError), units_needed():
+        step_s = parse_duration(step_time)
+    if step_s <= 0:
+        raise ConfigError(f"--step-time: a time above 0 expected, such as 4s; got {step_time!r}")
+    if hosts.isdecimal():
+        _check_count(int(hosts))
+        hosts = f"gpu[1-{int(hosts)}]"
+    parsed = parse_hosts(hosts)
+    _check_count(len(parsed))
+    gpus = gpus or min(host.slots or 1 for host in parsed)
+    names = [host.name for host in parsed]
+    question = question_by_steps(values, steps=steps, step_s=step_s, hosts=names, gpus=gpus)
+    plan = short_plan(question)
+    command = _launch_command(hosts, gpus)
+    if json:
+        print_json({**_as_json(plan), "hosts": names, "command": command})
+        return
+    for line in [*_lines(question, plan), f"    {command}"]:
+        typer.echo(printable(line))
+
+
+def _check_count(count: int) -> None:
+    if not 2 <= count <= PLANNED_SITES_MAX:
+        raise ConfigError(
+            f"--hosts: 2 to {PLANNED_SITES_MAX} hosts can be planned, as in gpu1,gpu2; got {count}"
+        )
+
+
+def _launch_command(hosts: str, gpus: int) -> str:
+    program = "python"
+    if gpus > 1:
+        program = f"torchrun --standalone --nproc-per-node {gpus}"
+    options = f"--hosts {shlex.quote(hosts)} --tunnel --set train.global_batch=keep --attach"
+    return f"gossamer launch {options} -- {program} train.py"
+
+
+def _lines(question: Question, plan: ShortPlan) -> list[str]:
+    run = plan.run
+    gpus = question.sites[0].num_gpus
+    each = "1 GPU" if gpus == 1 else f"{gpus} GPUs"
+    lines = [
+        f"One machine takes {format_duration(plan.alone_s)}. {question.num_sites} hosts with "
+        f"{each} each take {format_duration(run.time_s)}, usually to a higher loss.",
+        _needs_line(question, plan),
+        "To reach one machine's loss:",
+    ]
+    for same in plan.same_loss:
+        lines.append(f"  {same.kind}: {_same_loss_text(plan, same)}")
+        if same.fewer:
+            lines.append(f"    {fewer_sites_line(same.fewer, question.num_sites)}")
+    lines.append(f"  plain DDP: the same epochs, {_ddp_text(plan)}")
+    return [*lines, _evidence_line(question, plan), _start_line(question, plan)]
+
+
+def _needs_line(question: Question, plan: ShortPlan) -> str:
+    run = plan.run
+    assert run.syncer is not None
+    memory = run.rank_host_memory[0] * question.sites[0].num_gpus + run.syncer.memory
+    return (
+        f"For {format_count(question.num_trained)} trained parameters a host sends about "
+        f"{format_bytes(run.num_bytes)}, and needs up to {format_bytes(memory)} more RAM."
+    )
+
+
+def _same_loss_text(plan: ShortPlan, same: SameLoss) -> str:
+    if same.factors is None or same.times_s is None:
+        assert plan.run.merge_pattern is not None
+        return f"unknown, as {why_unknown(plan.run.merge_pattern)}"
+    if same.factors.high == math.inf:
+        return "perhaps no number of epochs is enough"
+    speed_up = plan.alone_s / same.times_s.middle
+    return (
+        f"{format_factors(same.factors)} times the epochs, {format_durations(same.times_s)} "
+        f"(about {speed_up:.1f} times one machine's speed)"
+    )
+
+
+def _ddp_text(plan: ShortPlan) -> str:
+    times_s = [same.times_s.middle if same.times_s else plan.run.time_s for same in plan.same_loss]
+    text = format_duration(plan.ddp_s)
+    if plan.ddp_s <= min(plan.alone_s, *times_s):
+        text += "; prefer it, unless hosts may fail or differ in speed"
+    return text
+
+
+def _evidence_line(question: Question, plan: ShortPlan) -> str:
+    if not any(same.factors for same in plan.same_loss):
+        run = plan.run
+        break_even = (plan.alone_s - run.ending_s) / (run.time_s - run.ending_s)
+        if break_even <= 1:
+            return "The hosts save no time even without more epochs."
+        return f"The hosts save time if they need under {break_even:.1f} times the epochs."
+    source = "our runs of tiny models"
+    if is_long(question.num_steps):
+        source = "published pretraining runs"
+    return f"The factors are rough: they come from {source}. Times leave out the start."
+
+
+def _start_line(question: Question, plan: ShortPlan) -> str:
+    factors = [
+        f"{same.factors.middle:.1f} ({same.kind})"
+        for same in plan.same_loss
+        if same.factors and same.factors.high < math.inf
+    ]
+    lengthen = f"multiply your epochs by {' or '.join(factors)}, and " if factors else ""
+    return f"To use all {question.num_sites} hosts, {lengthen}run your Trainer:"
+
+
+def _as_json(plan: ShortPlan) -> dict[str, Any]:
+    pattern = plan.run.merge_pattern
+    return {
+        "schema_version": 1,
+        "alone_s": plan.alone_s,
+        "ddp_s": plan.ddp_s,
+        "time_s": plan.run.time_s,
+        "merge_pattern": pattern and asdict(pattern),
+        "same_loss": [
+            {**same._asdict(), "fewer": same.fewer and same.fewer._asdict()}
+            for same in plan.same_loss
+        ],
+    }

@@ -1,0 +1,95 @@
+"""The short plan: the default method on equal hosts, for a program's steps and their time."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import permutations
+from typing import Any, NamedTuple
+
+from gossamer.measure.epoch_factor import KINDS, Kind, is_long
+from gossamer.plan.estimate import RunEstimate, all_reduce_cost, alone
+from gossamer.plan.fewer_sites import FewerSites, Subset, default_run, fewer_sites, subsets_of
+from gossamer.plan.question import Question, build_question
+from gossamer.sim.network.paths import SimPaths
+from gossamer.utils.ranges import Range
+
+# With a measured step, tokens and GPUs cancel out; and the program is known to fit a host.
+_STEP_TOKENS = 2**40
+_ANY_GPU = {"flops": 1e15, "memory": 1e18}
+# A plan takes the first site with the coordinator's address, as `launch` takes the first host.
+_ANY_ADDRESS = "host"
+
+
+class SameLoss(NamedTuple):
+    """What one machine's loss takes for one kind of training; the ranges are None if unknown."""
+
+    kind: Kind
+    factors: Range | None = None
+    times_s: Range | None = None
+    fewer: FewerSites | None = None
+
+
+class ShortPlan(NamedTuple):
+    """The times of a program alone, with DDP, and with the default method.
+
+    Args:
+        run: with the program's own epochs.
+        same_loss: for the question's kind of training, or else for both.
+    """
+
+    alone_s: float
+    ddp_s: float
+    run: RunEstimate
+    same_loss: list[SameLoss]
+
+
+def question_by_steps(
+    values: Mapping[str, Any], *, steps: int, step_s: float, hosts: Sequence[str], gpus: int
+) -> Question:
+    """Return the question for hosts that divide a program's batch. Raises `ConfigError`.
+
+    Args:
+        values: the model and the links, as for `build_question`.
+        step_s: the time of an optimizer step on one host alone.
+    """
+    site = {"gpus": f"{gpus}xGPU", "host": _ANY_ADDRESS, **_ANY_GPU}
+    derived = {
+        "sites": [{"name": host, **site} for host in hosts],
+        "coordinator_host": _ANY_ADDRESS,
+        "step_time": step_s / len(hosts),
+        "step_tokens": _STEP_TOKENS,
+        "tokens": steps * _STEP_TOKENS,
+    }
+    return build_question({**values, **derived})
+
+
+def short_plan(question: Question) -> ShortPlan:
+    """Return the plan for a `question_by_steps`."""
+    whole = Subset(question, default_run(question))
+    subsets = subsets_of(question)
+
+    def same_loss(kind: Kind) -> SameLoss:
+        if kind == "fine-tuning" and is_long(question.num_steps):  # published runs are pretraining
+            return SameLoss(kind)
+        run = replace(whole.run, kind=kind)
+        fewer = fewer_sites(whole, subsets, kind)
+        return SameLoss(kind, run.token_factors, run.equal_loss_times_s, fewer)
+
+    return ShortPlan(
+        alone_s=alone(question, question.sites[0]).time_s,
+        ddp_s=_ddp_s(question),
+        run=whole.run,
+        same_loss=[same_loss(kind) for kind in KINDS if question.kind in (kind, None)],
+    )
+
+
+def _ddp_s(question: Question) -> float:
+    """Return the time of DDP, with a ring all-reduce of 16-bit gradients after each step."""
+    sites = question.num_sites
+    network = question.links()
+    transfer_s, _ = all_reduce_cost(question, network, "bf16")
+    paths = SimPaths(network, sites + 1)
+    latency_s = max(paths[pair].latency_ns for pair in permutations(range(sites), 2)) / 1e9
+    step_s = max(question.step_times()) + transfer_s + 2 * (sites - 1) * latency_s
+    return question.num_steps * step_s

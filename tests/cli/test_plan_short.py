@@ -1,0 +1,94 @@
+"""`gossamer plan` for short runs: from steps and their time, and with fewer sites."""
+
+from __future__ import annotations
+
+import shlex
+from typing import Any
+
+import pytest
+
+from gossamer.measure.epoch_factor import Fit
+from harnesses.written_commands import understand
+
+JOB = ("plan", "--parameters=8B", "--steps=300", "--step-time=4s", "--gpus=8")
+HEADLINE = (*JOB, "--hosts=a,b,c,root@d:22", "--link=1Gbit/s")
+DETAILED = ("plan", "--parameters=8B", "--tokens=300M", "--set=step_tokens=1M", "--link=1Gbit/s")
+DETAILED += (*["--site=8xH100"] * 4, "--set=step_time=1s", "--method=recommended")
+
+
+@pytest.fixture(autouse=True)
+def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("plan", "plan_network"):
+        monkeypatch.setattr(f"gossamer.commands.{module}.cores_to_fork_on", lambda: 1)
+
+
+def test_the_answer_is_short_and_ends_with_the_launch(gossamer: Any) -> None:
+    *lines, advice, command = gossamer(*HEADLINE).out.splitlines()
+    assert len(lines) <= 9 and lines[0].startswith("One machine takes 20.0 min.")
+    assert "(fine-tuning) or" in advice and "(from scratch)" in advice
+    words = shlex.split(command)
+    assert words[:4] == ["gossamer", "launch", "--hosts", "a,b,c,root@d:22"]
+    understand(words[1:])
+
+
+def test_both_plans_agree_with_the_measured_headline_job(gossamer: Any) -> None:
+    """Four simulated sites take 372 s for `bert_w128`, and about 1.2 times the epochs."""
+    short = gossamer(*HEADLINE, "--fine-tuning", "--json").json
+    (same,) = short["same_loss"]
+    assert short["time_s"] == pytest.approx(372, rel=0.1)
+    assert same["factors"][0] < 1.2 < same["factors"][1]
+    assert short["ddp_s"] == pytest.approx(300 * (1 + 2 * 3 / 4 * 16 * 8), rel=0.01)
+    detailed = gossamer(*DETAILED, "--method=decoupled_diloco", "--fine-tuning", "--json").json
+    assert detailed["recommended"] == "recommended" and not detailed["stays_alone"]
+    assert detailed["preset"]["equal_loss_times_s"] == pytest.approx(same["times_s"])
+
+
+@pytest.mark.parametrize(("excess", "outcome"), [(0.05, None), (0.8, "unclear"), (2, "sooner")])
+def test_fewer_sites_are_named_unless_all_are_clearly_sooner(
+    gossamer: Any, monkeypatch: pytest.MonkeyPatch, excess: float, outcome: str | None
+) -> None:
+    only_with_four = Fit(excess, excess, by_sites=9, by_interval=0, by_steps=0, by_size=0)
+    monkeypatch.setattr("gossamer.measure.epoch_factor.FIT", only_with_four)
+    links = [f"--link={rate}Gbit/s" for rate in (1, 2, 1, 2)]
+    fewer = gossamer(*JOB, "--hosts=4", *links, "--json").json["same_loss"][0]["fewer"]
+    assert (fewer and fewer["outcome"]) == outcome
+    assert fewer is None or fewer["sites"] == ["gpu2", "gpu4"]
+    assert ("With the preset, 2 sites" in gossamer(*DETAILED).out) == bool(outcome)
+
+
+def test_an_unknown_factor_is_not_advised(gossamer: Any) -> None:
+    out = gossamer(*JOB, "--hosts=2", "--link=1Mbit/s").out
+    assert out.count("unknown, as no measured run") == 2 and "multiply" not in out
+    assert "gpu1 alone would finish sooner" in out
+
+
+def test_published_runs_speak_only_for_long_pretraining(gossamer: Any) -> None:
+    out = gossamer(*HEADLINE, "--steps=100000").out
+    assert "fine-tuning: unknown" in out and "published pretraining runs" in out
+    assert "from scratch: 1." in out
+
+
+def test_ddp_is_advised_only_on_links_that_carry_it(gossamer: Any) -> None:
+    assert "prefer it" in gossamer(*JOB, "--hosts=4", "--lora=16", "--link=400Gbit/s").out
+    assert "prefer it" not in gossamer(*HEADLINE).out
+
+
+@pytest.mark.extended
+def test_a_gossip_preset_is_named_as_what_it_becomes(gossamer: Any) -> None:
+    out = gossamer(*DETAILED, "--method=gasloc-auto").out
+    assert "gasloc-auto: an all-reduce of slices" in out
+
+
+@pytest.mark.parametrize(
+    ("asked", "words"),
+    [
+        (JOB, "--hosts is missing"),
+        ((*HEADLINE, "--price=0"), "--price for the detailed one"),
+        ((*HEADLINE, "--hosts=a"), "2 to 256 hosts"),
+        ((*HEADLINE, "--step-time=0s"), "--step-time"),
+        ((*HEADLINE, "--step-time=soon"), "--step-time"),
+    ],
+)
+def test_mistakes_are_named(gossamer: Any, asked: tuple[str, ...], words: str) -> None:
+    outcome = gossamer(*asked)
+    assert outcome.code == 2 and words in outcome.err

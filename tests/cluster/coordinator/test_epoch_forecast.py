@@ -1,0 +1,93 @@
+"""A run's forecast of its epochs, against figures that follow from its sites' reports."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import gossamer as gm
+from gossamer.cluster.coordinator import epoch_forecast
+from gossamer.measure.costs import Tally, Workload
+from gossamer.measure.epoch_factor import Fit
+from gossamer.membership.protocol import Effort
+from gossamer.methods.auto_outer import resolve_outer
+from harnesses.joining import coordinator_and_syncers
+
+DEFAULT = gm.build_method("recommended", {})
+RUNNING = resolve_outer(DEFAULT.with_batch_divisor(4), 4, 3)
+
+
+@pytest.fixture
+def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    lines: list[str] = []
+    monkeypatch.setattr(epoch_forecast, "notify", lambda _, text, **__: lines.append(text))
+    monkeypatch.setattr(epoch_forecast, "FIT", Fit(0.25, 0.5, 1, 1, 1, by_size=0.25))
+    return lines
+
+
+def report(steps: int = 60, method: gm.Method = RUNNING, **changes: Any) -> None:
+    """Of four sites with 300 steps of a second, which merge a fifth every 12 steps."""
+    work = {"planned": 9600, "step_examples": 8, "batch_divisor": 4, "shared_steps": 300}
+    merges = {"merges": 10, "merged_rounds": 1, "sized_merges": 10, "shortfall_sum": 50}
+    effort = Effort(
+        process="a", time_s=steps, useful_s=steps, settled_s=0, rounds=0, round_s=0,
+        tally=Tally(examples=8 * steps, examples_s=steps, **merges),
+        workload=Workload(unit="examples", **work | changes),
+    )  # fmt: skip
+    forecast = epoch_forecast.EpochForecast()
+    for worker in [*range(4)] * 2:
+        forecast.note(worker, effort)
+        forecast.tell(method, range(4))
+
+
+def test_both_kinds_are_told_once_with_their_times(told: list[str]) -> None:
+    report()
+    (line,) = told
+    assert "up to 20.0 min" in line
+    assert "fine-tuning 1.20 to 1.88 times as many (7.0 to 10.4 min)" in line
+    assert "from scratch 1.60 to 2.50 times as many (9.0 to 13.5 min)" in line
+
+
+def test_early_steps_own_data_and_other_methods_get_no_forecast(told: list[str]) -> None:
+    report(steps=20)
+    report(shared_steps=0)
+    report(method=gm.DiLoCo())
+    assert told == []
+
+
+def test_a_larger_batch_widens_the_range_until_it_is_unknown(told: list[str]) -> None:
+    report(batch_divisor=3)
+    report(batch_divisor=1)
+    wider, unknown = told
+    assert "fine-tuning 1.20 to 2.50" in wider
+    assert "unknown, as the sites together have 4 times the program's batch" in unknown
+
+
+@pytest.mark.extended
+def test_a_run_of_programs_tells_it_while_they_train(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_told = threading.Event()
+    monkeypatch.setattr(epoch_forecast, "notify", lambda *_, **__: is_told.set())
+
+    def loop(worker: int) -> None:
+        model = torch.nn.Linear(1, 1)
+        with gm.join(address, model=model, worker=worker, folder=tmp_path) as run:
+            loader = run.prepare(DataLoader(torch.arange(8000), 2))
+            for _ in (batch for _ in run.epochs(1) for batch in loader):
+                run.step(1.0 + worker)
+                if is_told.wait(0.02):
+                    run.end_early()
+
+    with (
+        coordinator_and_syncers(tmp_path, DEFAULT, workers=2, rounds=None) as address,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        list(threads.map(loop, range(2)))
+    assert is_told.is_set()
