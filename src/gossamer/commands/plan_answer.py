@@ -482,7 +482,7 @@ def _changed(question: Question, change: Change) -> str:
     if change.method is None:
         return f"With {links}, no method can be recommended."
     best = "one site alone" if change.method == ALONE else title_of(change.method)
-    return f"With {links}, the best choice is {best}: up to {format_duration(change.time_s)}."
+    return f"With {links}, the best known choice is {best}: up to {format_duration(change.time_s)}."
 
 
 def assumptions(question: Question, *, has_distance: bool) -> str:

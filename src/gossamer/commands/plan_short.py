@@ -14,8 +14,9 @@ from gossamer.commands.options import print_json
 from gossamer.commands.plan_answer import fewer_sites_line
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host_list import parse_hosts
-from gossamer.measure.epoch_factor import is_long, why_unknown
+from gossamer.measure.epoch_factor import why_unknown
 from gossamer.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
+from gossamer.plan.evidence import is_long
 from gossamer.plan.question import Question
 from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import PLANNED_SITES_MAX

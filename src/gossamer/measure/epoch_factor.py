@@ -80,26 +80,21 @@ class Extent(NamedTuple):
 
 
 FIT = Fit(
-    fine_tuning=0.33,
-    from_scratch=0.68,
-    by_sites=0.68,
-    by_interval=1.76,
+    fine_tuning=0.31,
+    from_scratch=0.65,
+    by_sites=0.65,
+    by_interval=1.73,
     by_steps=-0.8,
-    by_size=0.08,
+    by_size=0.09,
 )
 MEASURED = Extent(sites_most=8, steps_least=150, steps_most=600, interval_most=18, size_least=0.039)
-
-
-def is_long(steps: float) -> bool:
-    """Return whether a run has more steps than the measured ones speak for."""
-    return steps > _REACH * MEASURED.steps_most
 
 
 def why_unknown(pattern: MergePattern) -> str | None:
     """Return what puts a run outside the evidence; None if nothing does."""
     if pattern.sites > MEASURED.sites_most:
         return f"no measured run has over {MEASURED.sites_most} sites"
-    if is_long(pattern.steps):
+    if pattern.steps > _REACH * MEASURED.steps_most:
         return f"no measured run has over {MEASURED.steps_most:,} steps"
     if pattern.steps < MEASURED.steps_least / _REACH:
         return f"no measured run has under {MEASURED.steps_least} steps"

@@ -7,8 +7,9 @@ from dataclasses import replace
 from itertools import permutations
 from typing import Any, NamedTuple
 
-from gossamer.measure.epoch_factor import KINDS, Kind, is_long
+from gossamer.measure.epoch_factor import KINDS, Kind
 from gossamer.plan.estimate import RunEstimate, all_reduce_cost, alone
+from gossamer.plan.evidence import is_long
 from gossamer.plan.fewer_sites import FewerSites, Subset, default_run, fewer_sites, subsets_of
 from gossamer.plan.question import Question, build_question
 from gossamer.sim.network.paths import SimPaths

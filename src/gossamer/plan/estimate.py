@@ -18,7 +18,7 @@ from typing import Any
 from gossamer.codec import PLAIN
 from gossamer.comm.context import MethodState
 from gossamer.errors import ConfigError
-from gossamer.measure.epoch_factor import Kind, MergePattern, epoch_factors, is_long
+from gossamer.measure.epoch_factor import Kind, MergePattern, epoch_factors
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, RECOMMENDED, build_method, find_method
 from gossamer.methods.base import Method
@@ -28,6 +28,7 @@ from gossamer.plan.evidence import (
     INT4_INCREASE,
     Published,
     extra_token_factors,
+    is_long,
     loss_increase,
     nearest_published,
 )

@@ -29,6 +29,7 @@ LIKE_DILOCO = {
 """The evidence for methods that are planned with DiLoCo's loss, as their papers compare none."""
 
 _PUBLISHED_STEPS = 10e9 / (512 * 1024)  # of the runs behind the power law
+_SHORT_STEPS_MAX = 4800  # about a quarter of that
 # In a run with enough rounds, still fewer inner steps are not assumed to lower the loss.
 _INNER_STEPS_MIN, _ROUNDS_ENOUGH = 15, 100
 _ABOUT = 1.5  # a published run with 8 workers speaks for 12
@@ -139,6 +140,11 @@ PUBLISHED: tuple[Published, ...] = (
 """The published runs, by method."""
 
 METHODS_WITH_LOSSES = ("data_parallel", *dict.fromkeys(found.method for found in PUBLISHED))
+
+
+def is_long(num_steps: float) -> bool:
+    """Return whether a run is long enough for the published ones to speak for the default."""
+    return num_steps > _SHORT_STEPS_MAX
 
 
 def _diloco_increase(workers: int, inner_steps: float) -> float:
