@@ -32,11 +32,11 @@ def test_the_answer_is_short_and_ends_with_the_launch(gossamer: Any) -> None:
 
 
 def test_both_plans_agree_with_the_measured_headline_job(gossamer: Any) -> None:
-    """Four simulated sites take 372 s for `bert_w128`, and about 1.2 times the epochs."""
+    """Four simulated sites take 372 s for `bert_w128`, and about 1.3 times the epochs."""
     short = gossamer(*HEADLINE, "--fine-tuning", "--json").json
     (same,) = short["same_loss"]
     assert short["time_s"] == pytest.approx(372, rel=0.1)
-    assert same["factors"][0] < 1.2 < same["factors"][1]
+    assert same["factors"][0] < 1.3 < same["factors"][1]
     assert short["ddp_s"] == pytest.approx(300 * (1 + 2 * 3 / 4 * 16 * 8), rel=0.01)
     detailed = gossamer(*DETAILED, "--method=decoupled_diloco", "--fine-tuning", "--json").json
     assert detailed["recommended"] == "recommended" and not detailed["stays_alone"]
@@ -47,7 +47,7 @@ def test_both_plans_agree_with_the_measured_headline_job(gossamer: Any) -> None:
 def test_fewer_sites_are_named_unless_all_are_clearly_sooner(
     gossamer: Any, monkeypatch: pytest.MonkeyPatch, excess: float, outcome: str | None
 ) -> None:
-    only_with_four = Fit(excess, excess, by_sites=9, by_interval=0, by_steps=0, by_size=0)
+    only_with_four = Fit(excess, excess, by_sites=9, by_interval=0, by_size=0)
     monkeypatch.setattr("gossamer.measure.epoch_factor.FIT", only_with_four)
     links = [f"--link={rate}Gbit/s" for rate in (1, 2, 1, 2)]
     fewer = gossamer(*JOB, "--hosts=4", *links, "--json").json["same_loss"][0]["fewer"]

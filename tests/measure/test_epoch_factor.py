@@ -13,10 +13,10 @@ USUAL = MergePattern(sites=4, steps=300, interval=12, size=1)
 
 
 def test_the_factor_follows_its_formula() -> None:
-    fit = Fit(0.1, 0.3, by_sites=1, by_interval=2, by_steps=-0.5, by_size=0.25)
+    fit = Fit(0.1, 0.3, by_sites=1, by_interval=2, by_size=0.25)
     pattern = MergePattern(sites=7, steps=1200, interval=36, size=0.2)
     assert fit.factor(USUAL, "fine-tuning") == pytest.approx(1.1)
-    assert fit.factor(pattern, "from scratch") == pytest.approx(1 + 0.3 * 2 * 9 / 2 * 2)
+    assert fit.factor(pattern, "from scratch") == pytest.approx(1 + 0.3 * 2 * 9 * 2)
 
 
 @pytest.mark.parametrize("change", [{"sites": 8}, {"interval": 24}, {"size": 0.1}])

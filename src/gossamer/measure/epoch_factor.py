@@ -2,6 +2,7 @@
 
 Plans and runs share this model. It is fitted to simulated runs of tiny models on equal sites that
 divide the program's batch. `benchmarks/same_model/epochs.py fit` prints `FIT` and `MEASURED`.
+A run's length is no part of it, as 600 and 2,400 steps have needed about the same factor.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ class Fit(NamedTuple):
     """The model's parameters.
 
     Args:
-        fine_tuning, from_scratch: the factor less 1, for four sites with 300 steps and a dense
-            merge every 12.
-        by_sites, by_interval, by_steps: the exponents with which that excess changes.
+        fine_tuning, from_scratch: the factor less 1, for four sites with a dense merge every 12
+            steps.
+        by_sites, by_interval: the exponents with which that excess changes.
         by_size: its relative growth with each further partial merge that a dense one is cut into.
     """
 
@@ -50,7 +51,6 @@ class Fit(NamedTuple):
     from_scratch: float
     by_sites: float
     by_interval: float
-    by_steps: float
     by_size: float
 
     def factor(self, pattern: MergePattern, kind: Kind) -> float:
@@ -58,7 +58,6 @@ class Fit(NamedTuple):
         excess = self.fine_tuning if kind == "fine-tuning" else self.from_scratch
         excess *= math.pow((pattern.sites - 1) / 3, self.by_sites)
         excess *= math.pow(pattern.interval / 12, self.by_interval)
-        excess *= math.pow(pattern.steps / 300, self.by_steps)
         excess *= 1 + self.by_size * (1 / pattern.size - 1)
         return 1 + excess
 
@@ -79,15 +78,10 @@ class Extent(NamedTuple):
     size_least: float
 
 
-FIT = Fit(
-    fine_tuning=0.31,
-    from_scratch=0.65,
-    by_sites=0.65,
-    by_interval=1.73,
-    by_steps=-0.8,
-    by_size=0.09,
+FIT = Fit(fine_tuning=0.38, from_scratch=0.34, by_sites=0.53, by_interval=0.94, by_size=0.12)
+MEASURED = Extent(
+    sites_most=8, steps_least=150, steps_most=2400, interval_most=18, size_least=0.039
 )
-MEASURED = Extent(sites_most=8, steps_least=150, steps_most=600, interval_most=18, size_least=0.039)
 
 
 def why_unknown(pattern: MergePattern) -> str | None:

@@ -27,7 +27,7 @@ RUNNING = resolve_outer(DEFAULT.with_batch_divisor(4), 4, 3)
 def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     lines: list[str] = []
     monkeypatch.setattr(epoch_forecast, "notify", lambda _, text, **__: lines.append(text))
-    monkeypatch.setattr(epoch_forecast, "FIT", Fit(0.25, 0.5, 1, 1, 1, by_size=0.25))
+    monkeypatch.setattr(epoch_forecast, "FIT", Fit(0.25, 0.5, 1, 1, by_size=0.25))
     return lines
 
 
