@@ -55,6 +55,7 @@ def test_a_spread_syncer_has_no_link_to_set() -> None:
     ("method", "words"),
     [
         (SPREAD, "each site about 300 MB"),
+        (SPREAD.model_copy(update={"syncers": 8}), "each site about 300 MB"),  # four are spare
         (DecoupledDiLoCo(inner_steps=10), "each site about 200 MB, and the syncer 800 MB"),
     ],
 )

@@ -248,7 +248,7 @@ class BottleneckWatch:
         if not loads:
             return {}
         pair = max(loads, key=loads.__getitem__)
-        due_bytes = up if across else up * method.num_syncers
+        due_bytes = up if across else up * remedies.syncers_in_use(method, self._num_workers)
         symptom = self._symptom_of_load(loads[pair], rounds, due_bytes)
         if symptom is None:
             return {}

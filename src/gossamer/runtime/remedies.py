@@ -107,9 +107,14 @@ def for_exchanges(method: Method, size: ModelSize, exchange: RoundSeconds) -> st
     return _sentence(_choices(method, size, excess))
 
 
+def syncers_in_use(method: Method, num_workers: int) -> int:
+    """Return the number of syncers without the spare ones, which wait for added sites."""
+    return min(method.num_syncers, num_workers) if method.moves_fragments else method.num_syncers
+
+
 def cycle_bytes(method: Method, size: ModelSize, num_workers: int) -> tuple[float, float, float]:
     """Return a round's bytes on one path: learner to syncer, back, and between two syncers."""
-    syncers = method.num_syncers
+    syncers = syncers_in_use(method, num_workers)
     up = size.num_bytes * _share(size, method.codec_in_use)
     down = size.num_bytes * _share(size, _codec_down(method))
     if _is_across(method):
@@ -133,7 +138,7 @@ def traffic_line(
         start_bytes: what the syncers have fetched from the sites before the first merge.
         merge_size: the bytes of a merge, as a share of a dense one's.
     """
-    syncers = method.num_syncers
+    syncers = syncers_in_use(method, num_workers)
     dense_merges = merge_size * num_rounds * method.inner_steps / interval
     up, down, across = (dense_merges * part for part in cycle_bytes(method, size, num_workers))
     up += start_bytes / num_workers / syncers
