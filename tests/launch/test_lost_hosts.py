@@ -277,11 +277,18 @@ def test_a_lost_hosts_syncer_restarts_nobody_and_goes_to_its_successor(hosts: Fo
     assert read_site_file(hosts.run_on("d") / "site-1/site-1.json").syncers == (1,)
 
 
+def test_a_host_that_joins_two_with_spread_syncers_gets_one(hosts: FolderHosts) -> None:
+    launch(hosts, "a,b", "--spread-syncers")
+    assert resume("--hosts=a,b,c") == 0
+    (file,) = hosts.run_on("c").glob("site-*/site-*.json")
+    assert read_site_file(file).syncers == (2,)
+
+
 def test_a_lost_spread_syncer_of_an_older_run_moves_to_the_coordinator(hosts: FolderHosts) -> None:
     def syncers(host: str, name: str) -> tuple[int, ...]:
         return read_site_file(hosts.run_on(host) / name / f"{name}.json").syncers
 
-    launch(hosts, "a,b", "--spread-syncers")
+    launch(hosts, "a,b", "--spread-syncers", "--set=method.syncers=2")
     HostsRecord.update(RUN, {"moves_fragments": False})
     assert (syncers("a", "coordinator"), syncers("b", "site-1")) == ((), (1,))
     hosts.hide("b")  # where the syncer runs on

@@ -264,6 +264,12 @@ def test_spread_syncers_are_at_the_planned_sites_and_share_their_rate(gossamer: 
     assert "40Mbit/s" in worker.variables(None).values() and "--rate=40Mbit/s" in syncer.words
 
 
+def test_further_places_of_a_shared_file_get_spread_syncers_too(gossamer: Any) -> None:
+    gossamer(*NEW, "--workers=2:5", "--spread-syncers")
+    places = read_site_file(Path("run/site.json")).places
+    assert [tuple(own) for own in places.values()] == [(0,), (1,), (2,), (3,), ()]
+
+
 def test_three_sites_share_the_merging_unasked_and_so_does_an_added_one(gossamer: Any) -> None:
     gossamer(*APART, "--method=recommended")
     planned = {"coordinator": (0,), "site-0": (), "site-1": (1,), "site-2": (2,)}

@@ -139,7 +139,7 @@ class Start:
             bucket=record.bucket,
             spreads_syncers="spread_syncers" in self._given,
             vacant_sites=[site for site in record.vacant_sites if site < record.needed_syncers],
-            is_one_machine=len({host.name for host in record.hosts}) == 1,
+            num_hosts=len({host.name for host in record.hosts}),
         )
         if prepared.is_new:
             record.moves_fragments = prepared.moves_fragments

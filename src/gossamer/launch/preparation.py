@@ -45,7 +45,7 @@ from gossamer.recipe.loading import (
 )
 from gossamer.recipe.runtime_support import of_the_coordinator
 from gossamer.recipe.validation import prepare
-from gossamer.runtime.default_syncers import default_syncers, may_spread
+from gossamer.runtime.default_syncers import default_syncers, may_spread, with_spares
 from gossamer.utils.checkpoint_folders import FolderLock
 from gossamer.utils.files import HOSTS_JSON
 from gossamer.utils.urls import without_secrets
@@ -101,7 +101,7 @@ def prepare_run(
     spreads_syncers: bool = False,
     is_for_new_run: bool = False,
     vacant_sites: Collection[int] = (),
-    is_one_machine: bool | None = None,
+    num_hosts: int | None = None,
 ) -> Preparation:
     """Prepare a run, or change the one in `folder` and renew its certificates.
 
@@ -113,7 +113,7 @@ def prepare_run(
         spreads_syncers: see `_with_spread_syncers`.
         is_for_new_run: allow settings with which the run so far could not continue.
         vacant_sites: sites without a machine, whose spread syncers run beside the coordinator.
-        is_one_machine: None: if the coordinator has a loopback address.
+        num_hosts: the machines of a run over SSH.
 
     Raises `ConfigError`, before anything is written.
     """
@@ -126,9 +126,8 @@ def prepare_run(
     if spreads_syncers and is_for_new_run:
         settings = settings.model_copy(update={"default_syncers": 0})
     if spreads_syncers and not settings.default_syncers:
-        settings = _with_spread_syncers(settings)
-    if is_one_machine is None:
-        is_one_machine = is_loopback(split_address(coordinator)[0])
+        settings = _with_spread_syncers(folder, settings, is_over_ssh=bool(num_hosts))
+    is_one_machine = num_hosts == 1 if num_hosts else is_loopback(split_address(coordinator)[0])
     if kept is None and not is_one_machine and not settings.is_shared:
         settings = _with_default_syncers(folder, settings)
     elif settings.default_syncers and not may_spread(_as_given(settings).method):
@@ -294,16 +293,32 @@ def _check_supported(recipe: Recipe, settings: PreparedSettings, *, has_site_syn
         )
 
 
-def _with_spread_syncers(settings: PreparedSettings) -> PreparedSettings:
-    """Return the settings with a syncer at each site, or at the first `syncers` if that is set."""
+def _with_spread_syncers(
+    folder: Path, settings: PreparedSettings, *, is_over_ssh: bool
+) -> PreparedSettings:
+    """Return the settings with a syncer at each site, or at the first `syncers` if that is set.
+
+    Numbered site files get no spare syncers, which would change the names of added sites' files.
+    """
     recipe, _ = _resolved(settings)
     method = recipe.method
     if not hasattr(method, "syncers_at"):
         raise ConfigError(
             f"--spread-syncers: needs decoupled_diloco, the default method; got {method.name}"
         )
-    count = method.num_syncers if "syncers" in method.model_fields_set else recipe.train.workers
+    count = recipe.train.workers
+    if "syncers" in method.model_fields_set:
+        count = method.num_syncers
+    elif may_spread(method) and (is_over_ssh or settings.is_shared):
+        seats = with_spares(count)
+        count = min(seats, recipe.cluster.max_workers or seats)
+        if not (folder / COORDINATOR_FILE).exists():  # which may be written again
+            count = _issued_syncers(folder) or count
     return _changed(settings, {}, [f"method.syncers={count}", "method.syncers_at=sites"])
+
+
+def _issued_syncers(folder: Path) -> int:
+    return len(list(folder.glob("certs/syncer-*-key.pem")))
 
 
 def _as_given(settings: PreparedSettings) -> Recipe:
@@ -318,7 +333,7 @@ def _with_default_syncers(folder: Path, settings: PreparedSettings) -> PreparedS
     count = default_syncers(recipe.method, recipe.train.workers)
     is_written_again = any(folder.glob("site-*.json"))  # only the coordinator's file was removed
     if is_written_again and may_spread(recipe.method):
-        issued = len(list(folder.glob("certs/syncer-*-key.pem")))
+        issued = _issued_syncers(folder)
         count = issued if issued > 1 else 0
     return settings.model_copy(update={"default_syncers": count})
 

@@ -24,8 +24,13 @@ def with_spread_syncers(method: Method, count: int) -> Method:
     return method.model_copy(update={"syncers": count, "syncers_at": "sites"})
 
 
+def with_spares(num_sites: int) -> int:
+    """Return the number of syncers for so many planned sites, and for some that are added."""
+    return min(_SEATS_PER_SITE * num_sites, SYNCERS_MAX)
+
+
 def default_syncers(method: Method, num_sites: int) -> int:
     """Return the spread syncers of a new run on several machines; 0: the method's own stay."""
     if num_sites < SITES_MIN or not may_spread(method):
         return 0
-    return min(_SEATS_PER_SITE * num_sites, SYNCERS_MAX)
+    return with_spares(num_sites)

@@ -71,7 +71,10 @@ async def fetch_settings(
 
 def with_syncers_of(settings: RunSettings, method: Method) -> Method:
     """Return a program's own method with the run's syncers, which its user may never have set."""
-    if settings.sharing_syncers and may_spread(method):
+    lacks_spares = (
+        method.moves_fragments and method.num_syncers == settings.workers < settings.sharing_syncers
+    )
+    if lacks_spares or (settings.sharing_syncers and may_spread(method)):
         return with_spread_syncers(method, settings.sharing_syncers)
     return method
 
