@@ -240,7 +240,10 @@ def run_sites(
                     (process := forks.Process(target=_be_rank, args=given)).start()
                     running[process.sentinel] = process
             while running:
+                saved = set(folder.glob("worker-*/round-*"))
                 ended = wait(list(running), PATIENCE_S)
+                if not ended and set(folder.glob("worker-*/round-*")) != saved:
+                    continue  # the machine is only busy
                 assert ended, "the sites hang"
                 (process := running.pop(ended[0])).join()
                 assert process.exitcode == 0

@@ -176,11 +176,13 @@ def test_sharded_sites_and_two_syncers_merge_by_factors(tmp_path: Path, monkeypa
     merges = Mock(wraps=partial_merge.merge_answers)
     monkeypatch.setattr(partial_merge, "merge_answers", merges)
     monkeypatch.setattr(MessageSizes, "_dense_s", lambda *_: 1e4)
-    # A site asks for exact weights if its own differ from the syncer's by a bit.
-    monkeypatch.setattr(downlink, "ExactUpdate", None)
+    replies = Mock(wraps=downlink.ExactUpdate)
+    monkeypatch.setattr(downlink, "ExactUpdate", replies)
     plans = [Plan(), PLANS["3-fp32"], PLANS["2-bf16"]]
     errors = run_sites(tmp_path, build_method("recommended", {"syncers": 2}), plans, fit_identity)
     assert {call.args[0].index for call in merges.call_args_list} == {0, 1}
+    # A site may ask again for a late update, but needs a snapshot if its weights differ by a bit.
+    assert all(call.kwargs["replay"] for call in replies.call_args_list)
     fsdp, zero_3, zero_2 = map(load_file, sorted(tmp_path.glob("worker-*/model/model.safetensors")))
     assert distance(fsdp, zero_3) == 0
     assert distance({name: exact.bfloat16() for name, exact in fsdp.items()}, zero_2) == 0
