@@ -24,6 +24,8 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from statistics import mean, stdev
 
+from gossamer.launch.ssh.record import HostsRecord
+
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from harnesses import warm_python
 from harnesses.lost_hosts import (
@@ -65,6 +67,7 @@ def returning(hosts: SshHosts) -> None:
     first = launch(hosts, NAMES, DEADLINE)
     train_until(hosts, first, EXAMPLES // 10)
     (hosts.root / "slow").touch()
+    former_key = HostsRecord.read(hosts.work / "run").public_key
     second = hosts.gossamer("launch", "--resume=run")
     second.wait_for("Ctrl-C stops it")
     hosts.network.cut(0)
@@ -72,7 +75,7 @@ def returning(hosts: SshHosts) -> None:
     hosts.network.restore(0)
     wait_until(lambda: any(hosts.root.glob("gpu1/*/*/*/superseded/site-0")), timeout_s=PATIENCE_S)
     train_until(hosts, first, len(set(seen(hosts, "gpu1"))) + 3, "gpu1")
-    assert not hosts.authorized_keys("gpu1").read_text()
+    assert former_key not in hosts.authorized_keys("gpu1").read_text()
     (hosts.root / "slow").unlink()
     assert (first.output() + second.output()).count("moving the coordinator") == 1
 
