@@ -101,6 +101,10 @@ class Run:
             self.membership.tick(self.now_s)
         return Counter(view_of(self.membership).owners)
 
+    def notices(self) -> list[str]:
+        events = self.membership.take_events()
+        return [fields["message"] for _, fields in events if "message" in fields]
+
     def lose(self, *peers: int) -> None:
         for peer in peers:
             self.membership.remove(peer, "crash", "killed", self.now_s)
@@ -149,6 +153,30 @@ def test_the_first_of_closed_syncers_merges_all_until_the_paths_improve() -> Non
         assert run.train(30) == shares
 
 
+def closed_to_the_last_site() -> Run:
+    run = Run().begin()
+    run.pairs = [PairRate(source=4, destination=2, bytes_per_s=None, path="relayed")]
+    assert run.train(30) == {3: 3, 5: 3}
+    assert "syncer 1 0% (reached through the relay)" in run.notices()[0]
+    return run
+
+
+def test_a_syncer_is_open_again_once_the_site_that_needed_the_relay_is_retired() -> None:
+    run = closed_to_the_last_site()
+    run.lose(2, 5)
+    assert run.train(30) == {3: 6}
+    assert run.train(600) == {3: 3, 4: 3}
+
+
+def test_a_syncer_is_open_again_once_a_restarted_site_has_needed_no_relay() -> None:
+    run = closed_to_the_last_site()
+    run.lose(2)
+    run.pairs = []
+    run.join(2, 2)
+    assert run.train(5)[4] == 0
+    assert run.train(30)[4] == 2
+
+
 def test_a_slow_link_loses_its_share_if_that_lasts_and_gets_it_back() -> None:
     def pairs(rate: float) -> list[PairRate]:
         rates = {(a, b): rate if 2 in (a, b) else 1.0 for a in range(3) for b in range(3)}
@@ -158,17 +186,17 @@ def test_a_slow_link_loses_its_share_if_that_lasts_and_gets_it_back() -> None:
         ]
 
     run = Run().begin()
-    for rate, seconds, share in (0.2, 20, 2), (0.2, 20, 0), (0.5, 20, 0), (0.9, 2, 2):
+    for rate, seconds, share in (0.7, 40, 2), (0.5, 20, 2), (0.5, 20, 0), (0.7, 20, 0), (0.9, 2, 2):
         run.pairs = pairs(rate)
         assert run.train(seconds)[5] == share
+    assert run.notices()[0].endswith("syncer 1 50%, syncer 2 0% (slow link)")
 
 
 def test_too_little_memory_is_said_once() -> None:
     run = Run().begin()
     run.room = 1
     run.train(3)
-    texts = [fields.get("message", "") for _, fields in run.membership.take_events()]
-    assert sum("memory for 3 of the model's 6 fragments" in text for text in texts) == 1
+    assert sum("memory for 3 of the model's 6 fragments" in text for text in run.notices()) == 1
 
 
 @pytest.mark.parametrize("is_whole", [True, False])

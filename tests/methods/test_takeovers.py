@@ -128,6 +128,14 @@ def test_an_added_site_takes_a_share_and_a_slow_one_has_none(merges: Merges) -> 
     assert {own[-1][1] for own in merges.values()} == {0, 2, 3}
 
 
+@pytest.mark.parametrize(("closed", "owners"), [([0, 1, 2], {0}), ([0, 1], {2}), ([1], {0, 1, 2})])
+def test_sites_that_need_the_relay_merge_nothing_except_the_first_of_all(
+    merges: Merges, closed: list[int], owners: set[int]
+) -> None:
+    run(gm.Faults(), links={"outbound_only": closed}, rounds=1, numerics="none")
+    assert {owner for own in merges.values() for _, owner in own} == owners
+
+
 def test_a_planned_move_merges_no_token_twice(merges: Merges) -> None:
     for start in 20, 26, 32:  # so that one finds an update under way
         result = run(gm.Faults(joins=[JoinAt(start=start)]), 4, rounds=3, numerics="none")

@@ -7,28 +7,58 @@ from collections import Counter
 from collections.abc import Sequence
 
 from gossamer.membership.records import MemberRecord, workers_of
-from gossamer.membership.shares import SLOW_BELOW, Candidate, reassigned, relative_rates, repeated
+from gossamer.membership.shares import (
+    SLOW_BELOW,
+    Candidate,
+    reassigned,
+    relative_rates,
+    repeated,
+    with_one_open,
+)
 from gossamer.membership.spec import RunSpec
 
 _SLOW_AFTER_S = 30.0  # for so long a measured rate remembers a disturbance
-_RECOVERED_ABOVE = 0.7  # more than `SLOW_BELOW`, as a link without a share measures faster
+_RECOVERED_ABOVE = 0.75  # more than `SLOW_BELOW`, as a link without a share measures faster
 
 
 def _running(records: Sequence[MemberRecord], role: str) -> list[MemberRecord]:
     return [record for record in records if (record.role, record.phase) == (role, "running")]
 
 
-def watch_links(records: Sequence[MemberRecord], now_s: float) -> None:
+def _knows_paths(worker: MemberRecord, plan: RunSpec, now_s: float) -> bool:
+    """Return whether a worker has trained long enough for all paths to and from its site."""
+    return now_s >= worker.first_step_s + plan.link_check_s
+
+
+def watch_links(records: Sequence[MemberRecord], plan: RunSpec, now_s: float) -> None:
     """Note in the syncers' records which of them are closed, or have a slow link."""
+    _watch_paths(records, plan, now_s)
+    _watch_rates(records, now_s)
+
+
+def _watch_paths(records: Sequence[MemberRecord], plan: RunSpec, now_s: float) -> None:
+    """Update `relayed_for`. A worker's word outlasts its restart, or shares would go to and fro."""
+    syncers = _running(records, "syncer")
+    for worker in workers_of(records):
+        is_running = worker.phase == "running"
+        paths = {pair.source: pair.path for pair in worker.pairs} if is_running else {}
+        # A report omits direct paths without payload, such as those to syncers without a share.
+        omits_only_direct = (
+            is_running and _knows_paths(worker, plan, now_s) and not worker.pairs_left_out
+        )
+        for syncer in syncers:
+            if paths.get(syncer.worker) == "relayed":
+                syncer.relayed_for |= {worker.worker}
+            elif syncer.worker in paths or omits_only_direct or worker.retired:
+                syncer.relayed_for -= {worker.worker}
+
+
+def _watch_rates(records: Sequence[MemberRecord], now_s: float) -> None:
     rates: dict[tuple[str, str], float] = {}
     running = {record.worker: record for record in records if record.phase == "running"}
     for destination in running.values():
         for pair in (pair for pair in destination.pairs if pair.source in running):
             source = running[pair.source]
-            if source.role == "syncer" and pair.path == "relayed":
-                source.relayed_for |= {destination.worker}
-            elif destination.worker in source.relayed_for:  # as when an SSH tunnel is back
-                source.relayed_for -= {destination.worker}
             if pair.bytes_per_s and source.network != destination.network:
                 ends = source.network, destination.network
                 rates[ends] = max(pair.bytes_per_s, rates.get(ends, 0))
@@ -93,8 +123,7 @@ def revised_owners(
     def candidate(syncer: MemberRecord) -> Candidate:
         running = _running(_workers_beside(records, syncer), "worker")
         workers = [worker for worker in running if worker.rounds_completed < plan.num_rounds]
-        # By then the workers have found their paths to it.
-        is_proven = any(now_s >= worker.first_step_s + plan.link_check_s for worker in workers)
+        is_proven = any(_knows_paths(worker, plan, now_s) for worker in workers)
         return Candidate(
             syncer.worker,
             has_worker=bool(workers),
@@ -109,22 +138,41 @@ def revised_owners(
     awaited = []
     if all(syncer.is_closed for syncer in candidates):  # they could never hand the fragments back
         awaited = [owner for owner in set(owners) if not _workers_beside(records, records[owner])]
-        if syncers and syncers[0].worker == plan.num_workers:  # it runs beside the relay
-            candidates[0] = candidates[0]._replace(is_closed=False)
     table = repeated(owners, _num_fragments(syncers) or len(owners))
-    return reassigned(table, candidates, awaited)
+    return reassigned(table, with_one_open(candidates, plan.num_workers), awaited)
+
+
+def _handicap(syncer: MemberRecord, num_fragments: int, now_s: float) -> str:
+    """Return what keeps a syncer with so many fragments from getting more; empty if nothing."""
+    if syncer.relayed_for:
+        return "reached through the relay"
+    if now_s >= syncer.slow_from_s:
+        return "slow link"
+    if syncer.saving.room is not None and syncer.saving.room <= num_fragments:
+        return "little memory"
+    return ""
 
 
 def describe_moves(
-    before: Sequence[int], after: Sequence[int], records: Sequence[MemberRecord], plan: RunSpec
+    before: Sequence[int],
+    after: Sequence[int],
+    records: Sequence[MemberRecord],
+    plan: RunSpec,
+    now_s: float,
 ) -> str:
-    """Return a line with the new shares; empty if no fragment has moved."""
+    """Return a line with the new shares, and why some are small; empty if no fragment has moved."""
     if repeated(before, len(after)) == tuple(after):
         return ""
-    shares = [
-        f"{records[owner].machine or plan.name_of(owner)} {count / len(after):.0%}"
-        for owner, count in sorted(Counter(after).items())
-    ]
+    counts = Counter(after)
+    shares = []
+    for syncer in records[plan.num_workers : plan.num_planned]:
+        count = counts[syncer.worker]
+        share = f"{syncer.machine or plan.name_of(syncer.worker)} {count / len(after):.0%}"
+        handicap = _handicap(syncer, count, now_s)
+        if handicap and syncer.phase == "running" and count < max(counts.values()):
+            shares.append(f"{share} ({handicap})")
+        elif count:
+            shares.append(share)
     return f"the merging is now shared as follows: {', '.join(shares)}"
 
 

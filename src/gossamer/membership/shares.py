@@ -15,8 +15,11 @@ from typing import NamedTuple, TypeVar
 
 Site = TypeVar("Site")
 
-SLOW_BELOW = 0.4
-"""A link's share of the median rate below which its own worker's messages are enough for it."""
+SLOW_BELOW = 0.6
+"""A link's share of the median rate below which its own worker's messages are enough for it.
+
+Somewhat faster links would gain too, but equal ones measure up to a quarter apart.
+"""
 
 
 class Candidate(NamedTuple):
@@ -59,6 +62,16 @@ def relative_rates(rates: Mapping[tuple[Site, Site], float]) -> dict[Site, float
     links = {site: min(up[site], down[site]) for site in up if site in down}
     usual = median_high(links.values() or [1.0])
     return {site: rate / usual for site, rate in links.items()}
+
+
+def with_one_open(candidates: Sequence[Candidate], first: int) -> list[Candidate]:
+    """Return the candidates, of which the run's `first` syncer counts as open if all are closed.
+
+    It usually runs beside the relay, whose link would carry the other syncers' messages twice.
+    """
+    if not all(syncer.is_closed for syncer in candidates):
+        return list(candidates)
+    return [syncer._replace(is_closed=syncer.peer != first) for syncer in candidates]
 
 
 def reassigned(

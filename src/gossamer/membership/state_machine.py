@@ -504,7 +504,7 @@ class Membership:
         self._ping_suspects(now_s)
         self._publish_busy(now_s)
         if self.owners and self.plan.moves_fragments:
-            ownership.watch_links(self.seats, now_s)
+            ownership.watch_links(self.seats, self.plan, now_s)
         has_contact = now_s - self._last_contact_s <= self.plan.deadline_s / 2
         self.overdue = {}
         for record in self.seats:
@@ -993,7 +993,7 @@ class Membership:
             syncer.retired = syncer.phase == "lost" and syncer.worker not in self.owners
         if self.owners != before:
             self.revision += 1
-        moves = ownership.describe_moves(before, self.owners, self.seats, plan)
+        moves = ownership.describe_moves(before, self.owners, self.seats, plan, now_s)
         if moves and not self.is_stopping:
             self._events.append(NoticeRecord("fragments_moved", moves, "info").event())
         shortage = ownership.describe_shortage(self.owners, self.seats)

@@ -20,7 +20,7 @@ _STARTS = {
     "lent": "resumes after round {round}, from a newer state than its own (syncers or bucket)",
     "donor": "joins after round {round} and catches up with {donor}",
     "rollback": "goes back to its checkpoint of round {round}",
-    "learners": "has no checkpoint of the run, and starts again from the workers' weights",
+    "learners": "has no checkpoint of the run, and starts from the workers' weights",
     "wait": "waits for its turn",
     "over": "came after the last round",
 }

@@ -5,9 +5,18 @@ A real coordinator measures the links, and takes seconds to notice a crash. Here
 
 from __future__ import annotations
 
+from collections.abc import Container
 from itertools import permutations
 
-from gossamer.membership.shares import SLOW_BELOW, Candidate, reassigned, relative_rates, repeated
+from gossamer.membership.records import workers_of
+from gossamer.membership.shares import (
+    SLOW_BELOW,
+    Candidate,
+    reassigned,
+    relative_rates,
+    repeated,
+    with_one_open,
+)
 from gossamer.sim.run_state import RunState
 
 _TIMED_BYTES = 1 << 30
@@ -23,33 +32,42 @@ class SimOwners:
         self._rates = relative_rates(
             {p: 1 / run.network.moving_ns(*p, _TIMED_BYTES) for p in pairs}
         )
-        self._closed = {site for pair in run.settings.network.relayed_pairs() for site in pair}
+        self._relayed = run.settings.network.relayed_pairs()
         if self._sites and not run.owners:
             founders = [s for s, site in self._sites.items() if site < run.num_workers]
             num_fragments = len(run.method.lent_fragments(run.engine.layout))
-            candidates = list(map(self._with_link, founders))
+            closed = self._closed_sites(range(run.num_workers))
+            candidates = [self._with_link(syncer, closed) for syncer in founders]
+            candidates = with_one_open(candidates, run.num_workers)
             run.owners = reassigned(repeated(founders, num_fragments), candidates)
             run.membership.owners = run.owners
 
-    def _with_link(self, syncer: int) -> Candidate:
+    def _closed_sites(self, workers: Container[int]) -> set[int]:
+        """Return the sites that need the relay for another of these workers."""
+        pairs = (pair for pair in self._relayed if all(site in workers for site in pair))
+        return {site for pair in pairs for site in pair}
+
+    def _with_link(self, syncer: int, closed: Container[int]) -> Candidate:
         site = self._sites[syncer]
         is_slow = self._rates.get(site, 1.0) < SLOW_BELOW
-        return Candidate(syncer, is_closed=site in self._closed, is_slow=is_slow)
+        return Candidate(syncer, is_closed=site in closed, is_slow=is_slow)
 
     def _candidates(self) -> list[Candidate]:
         run = self._run
         now_ns = run.loop.time_ns()
         phases = {record.worker: record.phase for record in run.membership.seats}
         is_ending = run.membership.log.newest_started + 1 >= run.num_rounds
+        workers = workers_of(run.membership.seats)
+        closed = self._closed_sites({record.worker for record in workers if not record.retired})
         candidates = []
         for syncer, site in self._sites.items():
             has_worker = phases.get(site) == "running"
             is_evicted = not has_worker and run.plan.in_reach_at(site, now_ns) > now_ns
             if site in phases and not is_evicted and syncer not in run.syncer_absences:
                 takes_more = has_worker and not is_ending
-                link = self._with_link(syncer)
+                link = self._with_link(syncer, closed)
                 candidates.append(link._replace(has_worker=has_worker, takes_more=takes_more))
-        return candidates
+        return with_one_open(candidates, run.num_workers)
 
     def revise(self) -> bool:
         """Move fragments if a syncer or a site has come or gone; return whether any has moved."""

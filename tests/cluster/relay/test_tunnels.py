@@ -82,6 +82,10 @@ def test_only_pairs_of_which_neither_side_can_be_dialled_are_relayed(
             ]
             await sites.stop_relay()  # which the others do not need
             await asyncio.gather(exchange(ends[:2]), exchange(ends[::2]))
+            ends[1].set_peer(2, sites.listening[2])  # as if it had returned with an open port
+            for _ in range(2):
+                await arrives(ends[1], ends[2], SMALL)
+            assert paths(ends)[1, 2] == "direct"
 
     run(main())
 

@@ -107,6 +107,8 @@ class Route:
     def path(self) -> PathKind:
         """Return how the peer is reached; the worst way, if its ports or the ranks differ."""
         own = "direct" if self._tunnels is None else self._tunnels.kind_of(self.name)
+        if own == "relayed" and self._was_dialled and not self.has_detour:
+            own = "direct"  # the relay led to an earlier process, and this one has needed no search
         return worst_path([own, self.ranks_path])
 
     @property
