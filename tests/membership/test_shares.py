@@ -122,6 +122,14 @@ def test_a_returning_site_borrows_from_the_others_and_merges_again_once_it_train
     assert run.train(30) == {3: 2, 4: 2, 5: 2}
 
 
+def test_a_joiner_borrows_from_a_syncer_that_has_a_learners_remainder() -> None:
+    run = Run().begin()
+    run.train(1)
+    run.membership.seats[5].saving = Saving(learner_round=1)
+    run.join(7, 3)
+    assert run.membership.seats[7].donor == 5
+
+
 def test_an_added_site_takes_a_share() -> None:
     run = Run().begin()
     run.join(6, 3)

@@ -19,7 +19,12 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.cluster.coordinator.run_settings import fetch_settings, method_of, settings_to_share
+from gossamer.cluster.coordinator.run_settings import (
+    fetch_settings,
+    method_of,
+    settings_to_share,
+    with_syncers_of,
+)
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.settings import CoordinatorSettings
@@ -273,3 +278,10 @@ def test_a_torchrun_site_and_a_syncer_need_only_the_address(tmp_path: Path) -> N
             for rank in (first, second):
                 assert rank.communicate(timeout=PATIENCE_S)[0].endswith("async_diloco 7 8\n")
             assert syncer.wait(PATIENCE_S) == 0
+
+
+def test_a_program_that_names_a_syncer_for_each_site_gets_the_spare_ones(tmp_path: Path) -> None:
+    run = received(planned(tmp_path, "decoupled_diloco:syncers=4,syncers_at=sites"))
+    for named, used in (2, 4), (3, 3):
+        method = gm.DecoupledDiLoCo(syncers=named, syncers_at="sites")
+        assert with_syncers_of(run, method).num_syncers == used

@@ -389,7 +389,8 @@ def choose_lender(
     beside = [records[syncer] for worker, syncer in plan.beside if worker == joiner.worker]
     syncers = beside or _merging(records, plan, owners)
     borrows = joiner.saving.borrows and not plan.settings.needs_donor
-    if not (borrows and syncers) or syncers[0].worker == joiner.refused_donor:
+    has_failed = any(syncer.worker == joiner.refused_donor for syncer in syncers)
+    if not (borrows and syncers) or has_failed:
         return None
     if not all(map(_is_at_hand, syncers)):
         return None
@@ -405,7 +406,10 @@ def choose_lender(
     first = max(map(next_round, workers_of(records)))
     if first >= plan.num_rounds:
         return None
-    return syncers[0].worker, first
+    # A syncer without a checkpoint, as after a move of the first host, is late to get a remainder.
+    with_remainder = [syncer for syncer in syncers if syncer.saving.learner_round]
+    lender = with_remainder[0] if owners and with_remainder else syncers[0]
+    return lender.worker, first
 
 
 def choose_donor(
