@@ -1,7 +1,7 @@
 """A run between real processes on shaped links; as a script, this file is the program of a site.
 
 Each site is a network namespace, so this needs root. Its link carries as many bits for each value
-and step as that of the run's job. The coordinator and the syncer share the first site's link.
+and step as that of the run's job. The coordinator shares the first site's link.
 """
 
 from __future__ import annotations
@@ -53,7 +53,6 @@ def site_commands(
     folder: Path,
     *,
     settings: str = "",
-    attaches: bool = False,
 ) -> list[tuple[int, list[str]]]:
     """Prepare a run with these further options, and return its commands with their hosts."""
     address = f"{hosts.address(0)}:{PORT}"
@@ -65,8 +64,7 @@ def site_commands(
         check=True,
     )
     start = [*GOSSAMER, "start"]
-    site = [*start, "--attach"] if attaches else start
-    sites = [(n, [*site, f"files/site-{n}.json", "--", *line]) for n, line in enumerate(programs)]
+    sites = [(n, [*start, f"files/site-{n}.json", "--", *line]) for n, line in enumerate(programs)]
     return [(0, [*start, "files/coordinator.json"]), *sites]
 
 

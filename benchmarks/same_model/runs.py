@@ -19,6 +19,10 @@ DEFAULT = "default"
 GROW = "grow"  # the default, with the program's whole batch at each site
 FORMER = "0.9.0"  # the default, with the rules of that release
 MEGABITS = " Mbit/s"
+DISTURBED = "slow site and restarts"
+KILLS = {1: 1 / 3, 2: 2 / 3}  # in that case: the share of the run after which a site is killed
+AWAY_S = 30  # of a site that restarts
+SLOW_SPEED = 0.5
 BF16_BYTES = 2
 REAL_STEP_S = 1.0  # for a whole batch, so that real sites which share cores are equally fast
 
@@ -37,7 +41,7 @@ class Run:
             others have the links of A, or end as in "on F". "constant" has a constant learning
             rate, and in "slow site" one site has half the speed. A "killed site" or "killed syncer"
             ends at 70 % of the run; the syncer returns. In "own data" each site has other classes.
-            A "restarted site" is away for 30 s in the middle of the run.
+            A "restarted site" is away for 30 s in the middle of the run; see also `DISTURBED`.
             In "whole batch" each site takes the program's batch.
             "real" runs between processes, whose links carry as many bits for each value and step,
             and "true size" simulates those. "200 Mbit/s" is the task's job on such links.
@@ -73,10 +77,11 @@ class Run:
     @property
     def job(self) -> Job:
         """The job as which the run is timed."""
-        if self.case.endswith(MEGABITS):
-            bits_per_s = 1e6 * float(self.case.removesuffix(MEGABITS))
+        links = self.case.split(" on ")[-1]
+        if links.endswith(MEGABITS):
+            bits_per_s = 1e6 * float(links.removesuffix(MEGABITS))
             return replace(JOBS[TASKS[self.task].job], sites=self.sites, bits_per_s=bits_per_s)
-        name = TASKS[self.task].job if self.case == "job" else self.case.split(" on ")[-1]
+        name = TASKS[self.task].job if self.case == "job" else links
         return replace(JOBS.get(name, JOBS["A"]), sites=self.sites)
 
     @property

@@ -11,7 +11,18 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from runs import DEFAULT, FORMER, GROW, REAL_STEP_S, Run, Score
+from runs import (
+    AWAY_S,
+    DEFAULT,
+    DISTURBED,
+    FORMER,
+    GROW,
+    KILLS,
+    REAL_STEP_S,
+    SLOW_SPEED,
+    Run,
+    Score,
+)
 from torch import Tensor, nn
 
 import gossamer as gm
@@ -85,7 +96,8 @@ def _links_and_timing(run: Run) -> tuple[gm.Network, gm.Timing]:
         return network, gm.Timing(step_time=REAL_STEP_S)
     job = run.job
     further_s = (run.batch_divisor - 1) * job.optimizer_s
-    speeds = (1.0,) * (run.sites - 1) + (0.5,) if run.condition == "slow site" else None
+    has_slow_site = run.condition in ("slow site", DISTURBED)
+    speeds = (1.0,) * (run.sites - 1) + (SLOW_SPEED,) if has_slow_site else None
     return job.network(), replace(job, step_s=job.step_s + further_s).timing(speeds)
 
 
@@ -95,7 +107,11 @@ def _faults(run: Run) -> gm.Faults:
     midway = 0.5 * run_s
     crashes = {
         "killed site": [CrashAt(worker=run.sites - 1, start=start)],
-        "restarted site": [CrashAt(worker=run.sites - 1, start=midway, return_after=30)],
+        "restarted site": [CrashAt(worker=run.sites - 1, start=midway, return_after=AWAY_S)],
+        DISTURBED: [
+            CrashAt(worker=site, start=share * run_s, return_after=AWAY_S)
+            for site, share in KILLS.items()
+        ],
         "killed syncer": [CrashAt(worker=run.sites, start=start, return_after=RESTART_S)],
     }
     return gm.Faults(crashes=crashes.get(run.condition, []))

@@ -241,4 +241,3 @@ GANS = GanTask(
     job="C",
 )
 TASKS = SMALL | USUAL | WIDE | QUICK | VOCABULARY | {"gans": GANS}
-TWO_MACHINES = _language("queries", 2, 1920)(batch_size=8, learning_rate=5e-5, job="A")

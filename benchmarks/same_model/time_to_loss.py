@@ -13,7 +13,7 @@ LENGTHS = (0.5, 0.75, 1, 1.5, 2, 3, 4, 6, 8)
 
 
 def time_to_loss(
-    score_at: Callable[[float], Mapping[str, float] | None], loss: float
+    score_at: Callable[[float], Mapping[str, float] | None], loss: float, first: float = 1
 ) -> float | None:
     """Return the seconds, interpolated between the two lengths whose losses enclose `loss`.
 
@@ -21,10 +21,11 @@ def time_to_loss(
 
     Args:
         score_at: returns the "loss" and the "seconds" of a run of this length.
+        first: the one of `LENGTHS` with which the search begins.
     """
     too_short = None
     enough = None
-    index = LENGTHS.index(1)
+    index = LENGTHS.index(first)
     while too_short is None or enough is None:
         if not 0 <= index < len(LENGTHS):
             return enough["seconds"] if enough else math.inf

@@ -1,6 +1,6 @@
-"""The race on a convex task: the rounds that Local MixVR and accelerated minibatch SGD need.
+"""The rounds that Local MixVR and accelerated minibatch SGD need between real processes.
 
-    python benchmarks/race/convex.py runs/convex
+    python benchmarks/papers/mixvr_real.py runs/convex
 
 Four sites share a fixed budget of N samples, so more rounds are shorter ones. The target is the
 excess loss 0.1 |w*| sigma / sqrt(N), as in `benchmarks/papers/mixvr_fit.py`. For 1, 2, 4, ...
@@ -22,8 +22,8 @@ from statistics import mean
 from typing import Any
 
 import torch
-from convex_site import BATCH_SIZE, Trial, make_task
-from sites import sites_on
+from mixvr_site import BATCH_SIZE, Trial, make_task
+from real_sites import sites_on
 
 import gossamer as gm
 from gossamer.errors import NonFiniteError, RunFailed
@@ -102,9 +102,9 @@ def real(trial: Trial, folder: Path) -> float:
     """Return a trial's excess loss between real processes, at the worst site."""
     settings = ",".join(f"{key}={value}" for key, value in trial.settings.items())
     flags = ["--method", f"{trial.method}:{settings}", "--workers", str(SITES)]
-    program = [str(Path(__file__).resolve().with_name("convex_site.py")), json.dumps(asdict(trial))]
+    program = [str(Path(__file__).resolve().with_name("mixvr_site.py")), json.dumps(asdict(trial))]
     with sites_on([MBIT] * SITES, folder) as sites:
-        sites.start_servers([*flags, "--rounds", str(rounds_of(trial))])
+        sites.start_coordinator([*flags, "--rounds", str(rounds_of(trial))])
         for index in range(SITES):
             sites.start_site(index, program)
         sites.wait()

@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,16 +28,11 @@ class Sites:
     stack: ExitStack
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
-    def start_servers(self, flags: Sequence[str], num_syncers: int = 0) -> None:
-        """Start the coordinator with the run's flags, and syncer i at site i, on its link."""
+    def start_coordinator(self, flags: Sequence[str]) -> None:
+        """Start the coordinator with the run's flags."""
         flags = [*flags, "--certs", "certs"]
         command = ["-m", "gossamer", "coordinator", *flags, "--listen", COORDINATOR]
         self._start("coordinator", self.hosts.hub, command)
-        for index in range(num_syncers):
-            host, address = self.hosts.inside(index), self.hosts.address(index)
-            command = ["-m", "gossamer", "syncer", *flags, "--join", COORDINATOR, "--out", "run"]
-            command += ["--index", str(index), "--listen", f"{address}:7702"]
-            self._start(f"syncer-{index}", host, command)
 
     def start_site(self, index: int, program: Sequence[str]) -> None:
         """Start a Python program whose `gm.join` needs no address, index or certificates."""
@@ -52,15 +47,9 @@ class Sites:
             GOSSAMER_FOLDER="run",
         )
 
-    def kill_site(self, index: int) -> None:
-        """End a site's program with SIGKILL."""
-        process = self.processes.pop(f"site-{index}")
-        process.kill()
-        process.wait()
-
-    def wait(self, until: Callable[[], bool] = lambda: False) -> None:
-        """Wait until a condition holds or all processes have ended; raise if one has failed."""
-        while not until():
+    def wait(self) -> None:
+        """Wait until all processes have ended; raise if one has failed."""
+        while True:
             codes = {name: process.poll() for name, process in self.processes.items()}
             for name, code in codes.items():
                 if code:
@@ -87,7 +76,7 @@ class Sites:
 def sites_on(mbits: Sequence[float], folder: Path) -> Iterator[Sites]:
     """Yield a site for each rate, with certificates. The coordinator's link has their sum."""
     folder.mkdir(parents=True)
-    issue(folder / "certs", len(mbits), num_syncers=len(mbits))
+    issue(folder / "certs", len(mbits))
     network = distant_hosts(
         len(mbits), mbit=[*mbits, sum(mbits)], round_trip_s=ROUND_TRIP_S, mtu=MTU
     )

@@ -1,4 +1,4 @@
-"""One site of the race on a convex task: a user's loop with `run.step(closure)`.
+"""One site of `mixvr_real.py`: a user's loop with `run.step(closure)`.
 
 Its argument is a `Trial` as JSON. It writes its last excess loss to excess-WORKER.txt.
 """

@@ -1,0 +1,81 @@
+"""The race's kinds of measurements, each stored by just what it depends on."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+import gossamer_sites
+import rival_timing
+from heats import Heat
+from results import Results
+from rival_training import Replica, score_in_one_process
+from rivals import DENSE_STEPS, DILOCO, FP16, POWER_SGD, Lane, Rival, Shapes, Times
+from runs import Run, Score
+from store import LOSSES, REAL, SIMULATIONS, TIMES, Missing, Store
+
+from tasks import TASKS
+
+TIMED_RATE = 1 / 8  # so short a run has no warm-up
+
+
+@dataclass(frozen=True)
+class Measurements:
+    """Stored or new results. Each method raises `Missing` for one that is neither.
+
+    Attributes:
+        same_model: the file with one machine's runs and the simulated ones.
+        torchft: the interpreter that has torchft.
+    """
+
+    store: Store
+    same_model: Path
+    torchft: str | None = None
+
+    def score(self, run: Run) -> Score:
+        """Return the score of one machine, or of simulated sites."""
+        parts = {SIMULATIONS} if run.sites > 1 else {SIMULATIONS, LOSSES}
+        score = Results(self.same_model, not parts.isdisjoint(self.store.parts)).score(run)
+        if score is None:
+            raise Missing
+        return score
+
+    def shapes(self, task: str) -> Shapes:
+        """Return the shapes of the trained tensors; stored, so that a table needs no model."""
+
+        def measure() -> Shapes:
+            return [list(tensor.shape) for tensor in Replica(TASKS[task], 0).trained]
+
+        return self.store.get(LOSSES, {"shapes": task}, measure)
+
+    def rival_score(self, heat: Heat, rival: Rival, epochs: float, seed: int) -> Score:
+        run = heat.alone(epochs, seed)
+        if rival.system == FP16:
+            return self.score(run)
+        key = {"task": run.task, "rate": run.rate, "epochs": run.epochs, "seed": seed}
+        key |= {"system": rival.system, "settings": rival.describe()}
+        task = run.program.scaled(rate=rival.rate)
+        return self.store.get(LOSSES, key, lambda: score_in_one_process(task, rival, seed))
+
+    def times(self, lane: Lane, *, are_real: bool) -> Times:
+        """Return a rival's real or calculated times. PowerSGD starts with steps of plain DDP."""
+        times = self._real_times(lane) if are_real else lane.calculated()
+        if lane.rival.system != POWER_SGD:
+            return times
+        dense = self.times(replace(lane, rival=Rival(FP16), by_rank=False), are_real=are_real)
+        return times._replace(ends_s=DENSE_STEPS * max(0, dense.step_s - times.step_s))
+
+    def _real_times(self, lane: Lane) -> Times:
+        heat = Heat(lane.heat.task, lane.heat.condition, TIMED_RATE)
+        rival = replace(lane.rival, rate=1.0)
+        key = {"task": heat.task, "condition": heat.condition}
+        key |= {"system": rival.system, "size": rival.size, "by_rank": lane.by_rank}
+        python = self.torchft if rival.system == DILOCO else sys.executable
+        short = replace(lane, heat=heat, rival=rival)
+        result = self.store.get(TIMES, key, lambda: rival_timing.measure(short, python))
+        return Times(*(result[name] for name in Times._fields))
+
+    def real_score(self, heat: Heat, epochs: float, seed: int) -> Score:
+        key = asdict(heat) | {"epochs": epochs, "seed": seed}
+        return self.store.get(REAL, key, lambda: gossamer_sites.launch(heat, epochs, seed))

@@ -1,0 +1,106 @@
+"""The race's rivals are the systems that they stand for, and its search finds the fastest run."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from harnesses.written_commands import ROOT
+
+FOLDERS = [str(ROOT / "benchmarks" / name) for name in ("race", "same_model")]
+# In a process of its own, as the benchmark's modules have common names.
+START = f"""
+import sys
+sys.path[:0] = {FOLDERS!r}
+from dataclasses import replace
+from math import isclose
+from pathlib import Path
+from heats import Heat
+from rivals import DILOCO, FP16, POWER_SGD, Lane, Rival
+"""
+TINY_TASK = """
+import os, tasks
+from rival_training import score_in_one_process, use_one_core
+use_one_core()
+task = tasks._characters("plays", 8, 1, 64)(batch_size=8, learning_rate=0.05, job="C")
+"""
+REAL_RANKS = """
+from rival_sites import Course
+from rival_timing import run_sites
+os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+rival = Rival(POWER_SGD, 1)
+course = Course(task, rival, Path.cwd(), ["127.0.0.1"] * 4, [0] * 4, kill_step=4)
+losses = [site["loss"] for site in run_sites(course, lambda site: None, 0)]
+expected = score_in_one_process(task, rival, 0)["loss"]
+assert all(isclose(loss, expected, abs_tol=2e-4) for loss in losses), (losses, expected)
+assert not isclose(expected, score_in_one_process(task, Rival(FP16), 0)["loss"], abs_tol=5e-3)
+"""
+AVERAGED_SGD = """
+import runs
+task = tasks.TASKS["tiny"] = replace(task, optimizer_type=tasks.SGD, learning_rate=0.5)
+expected = runs.train_data_parallel(runs.Run("tiny"))["loss"]
+for interval in 1, 12:
+    loss = score_in_one_process(task, Rival(DILOCO, interval, outer=(1, 0)), 0)["loss"]
+    assert isclose(loss, expected, abs_tol=2e-4) == (interval == 1), (interval, loss, expected)
+"""
+SEARCH = """
+from entrants import Field
+from measurements import Measurements
+from standings import BY_RANK, rows_of
+from store import Store
+
+class Known(Measurements):
+    def score(self, run):
+        return {"loss": 1, "accuracy": 0.5, "steps": 300}
+
+    def shapes(self, task):
+        return [(128, 128)]
+
+    def rival_score(self, heat, rival, epochs, seed):
+        needed = {1: 8, 2: 6, 4: 4, 8: 3}.get(rival.size, 1.5) + abs(rival.rate - 2)
+        return {"loss": needed / epochs, "accuracy": 0.5}
+
+field = Field(Known(Store(Path("none")), Path("none")), Heat("bert_w128", "1Gbit/s"))
+(row,) = rows_of(field, BY_RANK, [0, 1])
+assert row[1:6] == ["rank 16, rate x 2", "calculated", "2", "1.50", "50.0"], row
+# A ring sends 1.5 times 16 bits for each value. The sides of the 8B's matrices sum to 2.886M.
+step_s = 2 / 3 * 1.075 + 24 * 16 * 2.886e6 / 1e9
+start_s = 2 * (2 / 3 * 1.075 + 24 * 8.03 - step_s)
+for cell, weight in zip(row[6:], (1, 1 / 3, 0), strict=True):
+    assert isclose(float(cell), 1200 / (450 * step_s + weight * start_s), abs_tol=0.01), row
+"""
+
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("warm_python")]
+
+
+def output_of(folder: Path, *arguments: str) -> str:
+    command = [sys.executable, *arguments]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_the_search_finds_the_best_settings_and_their_speed(tmp_path: Path) -> None:
+    output_of(tmp_path, "-c", START + SEARCH)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the race needs Linux")
+def test_powersgd_in_one_process_has_the_loss_of_four_restarted_ranks(tmp_path: Path) -> None:
+    output_of(tmp_path, "-c", START + TINY_TASK + REAL_RANKS)
+
+
+def test_diloco_that_averages_each_step_of_sgd_is_data_parallel(tmp_path: Path) -> None:
+    output_of(tmp_path, "-c", START + TINY_TASK + AVERAGED_SGD)
+
+
+def test_stored_runs_give_a_table_and_a_picture(tmp_path: Path) -> None:
+    options = "--show --jobs full --conditions 1Gbit/s --systems alone powersgd-by-rank diloco"
+    table = output_of(tmp_path, f"{FOLDERS[0]}/race.py", *options.split(), "--picture", "race.svg")
+    picture = (tmp_path / "race.svg").read_text("utf-8")
+    assert "20 min" in picture  # 300 steps of 4 s
+    for name in "one machine", "PowerSGD, link by rank", "DiLoCo":
+        assert name in table
+        assert name in picture
