@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import numpy as np
 from results import RESULTS, SEEDS, Results
-from runs import DEFAULT, FORMER, MEGABITS, Run
+from runs import DEFAULT, MEGABITS, Run
 from sweep import LINKS, SITES, link_of, on_link
 from table import print_head, print_row
 from time_to_loss import time_to_loss
@@ -156,21 +156,13 @@ def fit_to(cells: Sequence[Cell]) -> Fit:
     return Fit(*(round(float(value), 2) for value in values))
 
 
-def length_cells(path: Path) -> list[Cell]:
-    """Return runs of two lengths. They have an older release's rules, and so are not fitted."""
-    runs = [
-        Run(task, 4, FORMER, case=job) for job in "CF" for task in ("scratch_w256", "long_w128")
-    ]
-    return list(filter(None, (cell_of(Results(path), run) for run in runs)))
-
-
-def print_fit(cells: Sequence[Cell], by_length: Sequence[Cell]) -> None:
+def print_fit(cells: Sequence[Cell]) -> None:
     reached = [cell for cell in cells if math.isfinite(cell.factor)]
     patterns = [cell.plan.run.merge_pattern for cell in reached]
     extent = Extent(
         sites_most=max(pattern.sites for pattern in patterns),
         steps_least=min(cell.steps for cell in reached),
-        steps_most=max(cell.steps for cell in [*reached, *by_length]),
+        steps_most=max(cell.steps for cell in reached),
         interval_most=round(max(pattern.interval for pattern in patterns)),
         size_least=round(min(pattern.size for pattern in patterns), 3),
     )
@@ -179,8 +171,6 @@ def print_fit(cells: Sequence[Cell], by_length: Sequence[Cell]) -> None:
     inside = sum(cell.lies_in(fit.factors(*cell.inputs)) for cell in cells)
     num_searched = sum(cell.seconds is not None for cell in cells)
     print(f"{inside} of {len(cells)} factors lie in their range; {num_searched} are searched.")
-    for cell in by_length:
-        print(f"{cell.steps} steps at {link_of(cell.run)}, with {FORMER}: ~{cell.factor:.2f}")
 
 
 def advice_of(cell: Cell) -> str:
@@ -247,7 +237,7 @@ def main() -> None:
     if not cells:
         parser.error(f"{options.results} has no runs to fit; make them with sweep.py")
     if options.part == "fit":
-        print_fit(cells, length_cells(options.results))
+        print_fit(cells)
     else:
         print_cells(cells)
 
