@@ -17,6 +17,7 @@ from gossamer.cluster.storage.mirror import SiteMirror
 from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
 from gossamer.cluster.storage.selection import Selection, Which, select_models
 from gossamer.errors import CheckpointError
+from gossamer.utils.checkpoint_folders import STATE, read_sealed, seal
 
 STOPPED = Path(__file__).parents[2] / "releases/stored/1e1035d4/stopped"
 
@@ -48,6 +49,15 @@ def test_the_best_round_comes_from_the_first_sound_site(source: int, tmp_path: P
     assert torch.equal(read_average([file])[0], load_file(stored[source])["parameters"])
     selection = select_models(tmp_path / "best", which="best")
     assert (selection.paths, selection.left_out) == ({source: file}, {})
+
+
+def test_replicas_that_fit_their_own_data_come_from_all_sites(tmp_path: Path) -> None:
+    run = shutil.copytree(STOPPED, tmp_path / "run")
+    for path in select_models(run, which="best").paths.values():
+        label = read_sealed(path.parent)
+        (path.parent / STATE).unlink()
+        seal(path.parent, label | {"data_weights": [0.5, 0.5]})
+    assert fetch(BestMirror, run, tmp_path / "best", "best").paths.keys() == {0, 1}
 
 
 @pytest.mark.parametrize(("number", "has_unmerged_steps"), [(1, True), (3, False)])

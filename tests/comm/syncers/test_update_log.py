@@ -140,6 +140,13 @@ def test_the_log_is_bounded_and_a_longer_absence_gets_a_snapshot(site, syncer) -
     assert site.fetch_from(syncer) == [SNAPSHOT]
 
 
+def test_a_reply_with_many_updates_keeps_the_log_within_its_bound(site, syncer) -> None:
+    fitting = SNAPSHOT // UPDATE
+    site.merge(range(fitting))
+    assert site.fetch_from(syncer.merge(range(fitting + 9))) == [9 * UPDATE]
+    assert sum(LogEntry.named(path.name).num_bytes for path in site.paths()) <= 2 * SNAPSHOT
+
+
 def test_small_updates_do_not_lengthen_a_replay_without_bound(site: Peer) -> None:
     log = site.files.log
     content = torch.zeros(1, dtype=torch.uint8)
