@@ -6,9 +6,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from gossamer.codec.factors import Factors
 from gossamer.codec.partial import PartialCodec, PartialFormat, with_masks
 from gossamer.codec.tiles import tiles_of
 from gossamer.comm.checks import checksum_of_runs
+from gossamer.comm.syncers.extrapolation import extrapolation
 from gossamer.comm.syncers.message_size import budget_for
 from gossamer.comm.syncers.outer_step import IntervalOuterStep, MergeKind, Occasion
 from gossamer.comm.syncers.partial_merge import (
@@ -164,6 +166,14 @@ def test_values_that_have_changed_once_need_no_mask() -> None:
         assert (len(answer) > len(former)) == has_mask
 
 
+def test_a_mask_shrinks_with_its_payload_when_the_link_slows_down() -> None:
+    frozen = FROZEN["parts of some rows"]  # these take 800 random bytes
+    changes = [normal(SIDE * SIDE, seed).view(SIDE, SIDE) * ~frozen / 100 for seed in (2, 3)]
+    # `after_merges` limits each payload's size.
+    for weights in after_merges(START, changes, [PartialFormat(32, 3), PartialFormat(32, 100)]):
+        assert torch.equal(weights[frozen], START[frozen])
+
+
 @pytest.mark.parametrize("masks", [[b"abc"], [b"abcde" + bytes([255] * 9)], [b"", b"abcde"]])
 def test_a_damaged_mask_is_refused(masks: list[bytes]) -> None:
     payload = encode_answer(START.flatten(), SQUARE, CHANCE.flatten(), FORM, None)
@@ -275,6 +285,17 @@ def test_the_mean_of_answers_that_disagree_is_lengthened(
 @pytest.mark.parametrize(("num_slices", "multiple"), [(2, 1), (5, 1.214), (8, 1 / 0.7)])
 def test_the_lengthening_fades_towards_a_dense_merge(num_slices: int, multiple: float) -> None:
     assert_lengthened((0, 1, 2, 3), Occasion(steps=100), multiple, num_slices=num_slices)
+
+
+def test_the_lengthening_weighs_each_answer_by_its_share() -> None:
+    lengths = 1, 1, 1, 3
+    shares = [0.3, 0.3, 0.3, 0.1]
+    answers = [
+        Factors(length * torch.eye(4)[[row]], torch.ones(1, 5))
+        for row, length in enumerate(lengths)
+    ]
+    # The answers are orthogonal: the mean of their squares is 1.8, and their mean's square 0.36.
+    assert extrapolation(answers, shares, limit=10) == pytest.approx(1.8 / (2 * 0.36))
 
 
 def assert_lengthened(
