@@ -18,14 +18,18 @@ from fsspec import AbstractFileSystem, register_implementation
 from fsspec.implementations.memory import MemoryFileSystem
 
 import gossamer as gm
-from gossamer.cluster.storage import remote
+from gossamer.cluster.storage import downloads, remote
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.mirror import BucketMirror
 from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.comm import transfers
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
 from gossamer.membership.lineage import Retention
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import complete, partial_of, read_sealed, seal
 from gossamer.utils.files import refuse_url
+from gossamer.utils.units import format_bytes
 from harnesses.checkpoints import save as save_rounds
 from harnesses.joining import coordinator
 from harnesses.notices import Notices
@@ -342,16 +346,51 @@ def test_a_url_that_does_not_answer_is_told_of(
 ) -> None:
     found = Event()
     copy = copy_of(tmp_path / "here", f"file://{tmp_path}/there")
-    monkeypatch.setattr(remote, "WARN_EVERY_S", 0.01)
+    monkeypatch.setattr(downloads, "WARN_EVERY_S", 0.01)
     monkeypatch.setattr(copy, "_fetch", lambda _: found.wait(20))
 
     def warn(code: str, text: str) -> None:
         notify(code, text)
         found.set()
 
-    monkeypatch.setattr("gossamer.cluster.storage.remote.notify", warn)
+    monkeypatch.setattr(downloads, "notify", warn)
     copy.bring_back(is_needed=True)
     assert "still reading file://" in notices.problems[0]
+
+
+@pytest.mark.parametrize("way", ["newest", "older", "mirror"])
+def test_a_long_download_states_its_purpose_size_and_time(
+    notices: Notices, way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checkpoint = tmp_path / "there" / "round-000001"
+    checkpoint.mkdir(parents=True)
+    (checkpoint / "weights").write_bytes(bytes(4_000_000))
+    seal(checkpoint, {"version": 1})
+    get = UrlStore.get
+
+    def slow_get(store: UrlStore, name: str, path: Path) -> None:
+        get(store, name, path)
+        if path.name == "weights":
+            path.write_bytes(bytes(1_000_000))
+            wait_until(lambda: any(map(progress.search, notices.texts("transfer_progress"))))
+            get(store, name, path)
+
+    monkeypatch.setattr(UrlStore, "get", slow_get)
+    for name in ("QUIET_S", "_LOOK_EVERY_S", "_PAUSE_LEAST_S"):
+        monkeypatch.setattr(transfers, name, 0.01)
+    url = checkpoint.parent.as_uri()
+    sizes = f"{format_bytes(1e6)} of {format_bytes(4e6)}"
+    progress = re.compile(f"is fetching round-000001.* from {url}: {sizes}, about .* left")
+    here = tmp_path / "here"
+    if way == "newest":
+        copy_of(here, url).bring_back(is_needed=True)
+    elif way == "older":
+        copy_of(here, url).fetch(checkpoint.name)
+    else:
+        BucketMirror(here, url).get(f"{checkpoint.name}/weights")
+    assert (notices.codes[0], notices.codes[-1]) == ("transfer", "transfer_ended")
+    assert not notices.problems
+    assert (here / checkpoint.name / "weights").stat().st_size == 4_000_000
 
 
 @pytest.mark.parametrize(

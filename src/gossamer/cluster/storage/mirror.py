@@ -14,7 +14,7 @@ import uuid
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 from pydantic import TypeAdapter, ValidationError
 
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
+from gossamer.cluster.storage.downloads import Downloads
 from gossamer.cluster.storage.model_files import BLOCK_BYTES, FileRequest
 from gossamer.cluster.storage.selection import (
     SavedModel,
@@ -34,7 +35,7 @@ from gossamer.cluster.storage.selection import (
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.comm.transfers import Observer, Transfers
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.notices import notify
+from gossamer.notices import channel_initializer, notify
 from gossamer.utils.checkpoint_folders import STATE, complete, read_sealed, remove, seal
 from gossamer.utils.run_files import PROGRAM_MODEL, TEMPLATE, WORKER_GLOB, worker_name
 from gossamer.utils.units import format_bytes
@@ -143,6 +144,7 @@ class BucketMirror(Mirror):
     def __init__(self, folder: Path, url: str) -> None:
         super().__init__(folder)
         self._store = UrlStore(url)
+        self._downloads = Downloads(self._store)
 
     def _list(self) -> list[str]:
         # Only `names` tells an empty URL from one that cannot be read.
@@ -152,16 +154,13 @@ class BucketMirror(Mirror):
         return names
 
     def get(self, name: str) -> None:
-        self._attempt(lambda: self._store.get(name, self.folder / name))
+        self._attempt(lambda: self._downloads.get(name, {name: self.folder / name}))
 
     def _attempt(self, work: Callable[[], T]) -> T:
         results: list[T] = []
-        thread = ThreadPoolExecutor(1)  # whose future holds the error, of whichever library
-        done = thread.submit(self._store.attempt, lambda: results.append(work()))
-        thread.shutdown(wait=False)
-        while not wait([done], timeout=30).done:
-            notify("download_slow", f"still reading {self._store.shown}", severity="info")
-        error = done.exception()
+        thread = ThreadPoolExecutor(1, initializer=channel_initializer())
+        error = self._downloads.attempt(thread, lambda: results.append(work()))
+        thread.shutdown()
         if isinstance(error, ConfigError):
             raise error
         if error is not None:

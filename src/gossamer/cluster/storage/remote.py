@@ -15,13 +15,14 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS, abandoned_name
 from gossamer.cluster.storage.checkpoint import VERSIONS, SyncerCheckpoints
+from gossamer.cluster.storage.downloads import WARN_EVERY_S, Downloads
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError
@@ -39,12 +40,10 @@ from gossamer.utils.checkpoint_folders import (
     remove,
     seal,
 )
-from gossamer.utils.heartbeat import beat
 from gossamer.utils.metrics_file import METRICS
 from gossamer.utils.run_files import BEST_RECORD, SUMMARY
 from gossamer.utils.urls import COPIED_TO, HIDDEN, split_query, without_secrets
 
-WARN_EVERY_S = 30.0  # between warnings while a process waits for its copies
 LAST_PAUSES_S = (2.0, 10.0)  # before further attempts at the last copy, which has the results
 
 
@@ -114,6 +113,7 @@ class UrlCopy:
         self.claim = claim
         self._has_other_files = other_files
         self._store = UrlStore(home.url)
+        self._downloads = Downloads(self._store)
         self.url = self._store.shown
         self.retention = Retention(2)
         self.rate: float | None = None  # of the uplink in bytes per second, if it is given
@@ -402,13 +402,7 @@ class UrlCopy:
         Raises `CheckpointError` if the URL cannot be read although `is_needed`, and `ConfigError`
         if its bucket does not exist, is another run's, or has a checkpoint of an unknown version.
         """
-        fetched = self._thread.submit(self._store.attempt, lambda: self._fetch(damaged))
-        while not wait([fetched], timeout=WARN_EVERY_S).done:
-            notify(
-                "download_slow",
-                f"still reading {self.url}; this process joins the run when that is done",
-            )
-        error = fetched.exception()
+        error = self._downloads.attempt(self._thread, lambda: self._fetch(damaged))
         if error is None:
             return
         if isinstance(error, ConfigError):
@@ -433,11 +427,7 @@ class UrlCopy:
                 self._unusable.add(name)
                 self._forget(name)
 
-        fetched = self._thread.submit(self._store.attempt, work)
-        while not wait([fetched], timeout=WARN_EVERY_S).done:
-            beat()
-            notify("download_slow", f"still reading {name} from {self.url}")
-        error = fetched.exception()
+        error = self._downloads.attempt(self._thread, work)
         if error is not None:
             raise CheckpointError(f"cannot read {self.url} ({self._store.describe(error)})")
 
@@ -463,9 +453,8 @@ class UrlCopy:
         remove(temporary)
         try:
             files = self._store.names(name)
-            for file in files:
-                if file != without:
-                    self._store.get(f"{name}/{file}", temporary / file)
+            wanted = {f"{name}/{file}": temporary / file for file in files if file != without}
+            self._downloads.get(name, wanted)
             document = read_sealed(temporary, without=without)
             if without in files:
                 (temporary / STATE).unlink()

@@ -117,6 +117,10 @@ class UrlStore:
         """Return the content of a small file."""
         return bytes(self._system.cat_file(f"{self._root}/{name}"))
 
+    def size(self, name: str) -> int:
+        """Return the bytes of a file; 0 if its server does not tell."""
+        return int(self._system.size(f"{self._root}/{name}") or 0)
+
     def get(self, name: str, path: Path) -> None:
         """Copy a file to this machine."""
         path.parent.mkdir(parents=True, exist_ok=True)
