@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 
+from gossamer.commands.plan_answer import needs_lines
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import PAPER_SUBSET, build_method
@@ -380,3 +381,21 @@ def test_whole_weights_count_where_they_leave_a_machine() -> None:
     kept, delivered = (estimate(asked, "diloco") for asked in (beside, apart))
     assert delivered.time_s - kept.time_s == pytest.approx(model_s)
     assert 3 * (delivered.num_bytes - kept.num_bytes) == pytest.approx(4 * beside.num_trained)
+
+
+@pytest.mark.parametrize(
+    ("rate", "measured_s"), [("1Gbit/s", (277, 274)), ("200Mbit/s", (392, 526))]
+)
+def test_a_best_model_and_an_ema_take_about_their_benchmarked_times(
+    rate: str, measured_s: tuple[int, int]
+) -> None:
+    """The times are those of `benchmarks/same_model/restarts.py events`."""
+    transfers = estimate(question(parameters="8B", network=rate), "diloco").transfers
+    assert (transfers.best_model_s, transfers.ema_s) == pytest.approx(measured_s, rel=0.2)
+
+
+@pytest.mark.parametrize(("rate", "is_shown"), [("50Mbit/s", True), ("10Gbit/s", False)])
+def test_a_plan_names_a_long_transfer_at_the_end(rate: str, is_shown: bool) -> None:
+    asked = question(network=rate)
+    lines = needs_lines(asked, estimate(asked, "diloco"))
+    assert any("EMA" in line for line in lines) == is_shown

@@ -371,6 +371,12 @@ def _transfer_lines(shown: RunEstimate) -> list[str]:
             f"The syncer's first weights take {format_duration(transfers.syncer_s)} of its link "
             f"while the sites train; on a site's machine they would take none."
         )
+    if max(transfers.best_model_s, transfers.ema_s) > QUIET_S:
+        lines.append(
+            f"End: a best model that only one site has would take about "
+            f"{format_duration(transfers.best_model_s)} more, and an EMA "
+            f"{format_duration(transfers.ema_s)}."
+        )
     if transfers.delivery_s > QUIET_S:
         lines.append(
             f"Delivery: {format_duration(transfers.delivery_s)} of the time are for sending the "

@@ -1,4 +1,4 @@
-"""The transfers of whole weights that a run has once: at its start, and to deliver its model."""
+"""The transfers of whole weights that a run has once: at its start, and at its end."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from gossamer.codec.registry import codec_of
+from gossamer.comm.final_tensors import DIFFERENCE_CODEC
 from gossamer.methods.base import Method
 from gossamer.plan.question import Question
 from gossamer.sim.compute import BYTES_PER_VALUE
@@ -14,27 +16,34 @@ from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
 
 _FIRST_SITE = 0  # its first weights count, and its final model is delivered
+# One core's time for each parameter of a best model or an EMA, with its copies and its disk; as in
+# `benchmarks/same_model/start_and_end.py`.
+_DIFFERENCE_S = 34e-9
 
 
 @dataclass(frozen=True, slots=True)
 class WeightTransfers:
-    """The seconds and bytes of a run's uncompressed weights; 0 where they stay on a machine.
+    """The seconds and bytes of a run's whole weights; 0 where they stay on a machine.
 
     Args:
         syncer_s: for a syncer's first weights, while the sites train.
         delivery_s: for the final model, to the coordinator.
         num_bytes: of these two.
         unseeded_s: the wait before the first step if the sites build different weights.
+        best_model_s: the wait after the last step for a best model that only one site has.
+        ema_s: likewise for the mean of the sites' EMAs.
     """
 
     syncer_s: float = 0.0
     delivery_s: float = 0.0
     num_bytes: float = 0.0
     unseeded_s: float = 0.0
+    best_model_s: float = 0.0
+    ema_s: float = 0.0
 
 
 def weight_transfers(question: Question, method: Method, network: Network) -> WeightTransfers:
-    """Return a run's transfers of the trained parameters in fp32."""
+    """Return a run's transfers of the trained parameters."""
     own_machine = question.num_sites
     paths = SimPaths(network, own_machine + 1)
     model_bytes = BYTES_PER_VALUE["fp32"] * question.num_trained
@@ -58,4 +67,21 @@ def weight_transfers(question: Question, method: Method, network: Network) -> We
         delivery_s=seconds_to(coordinators),
         num_bytes=model_bytes * len(syncers + coordinators),
         unseeded_s=seconds_to(range(1, question.num_sites)),
+        best_model_s=_difference_s(question, paths, copies=1),
+        ema_s=_difference_s(question, paths, copies=2 * (1 - 1 / question.num_sites)),
     )
+
+
+def _difference_s(question: Question, paths: SimPaths, *, copies: float) -> float:
+    """Return the time to share a difference from the final model; see `comm.final_tensors`.
+
+    Args:
+        copies: of the encoded difference, that a site's link carries.
+    """
+    others = range(1, question.num_sites)
+    if not others:
+        return 0.0
+    rate = min(min(paths[_FIRST_SITE, peer].rate, paths[peer, _FIRST_SITE].rate) for peer in others)
+    num_bytes = copies * codec_of(DIFFERENCE_CODEC).num_bytes(question.num_trained)
+    link_s = num_bytes * RATE_PER_BYTE_PER_S / rate
+    return max(link_s, _DIFFERENCE_S * question.num_trained)  # they work at the same time
