@@ -280,8 +280,13 @@ def test_a_torchrun_site_and_a_syncer_need_only_the_address(tmp_path: Path) -> N
             assert syncer.wait(PATIENCE_S) == 0
 
 
-def test_a_program_that_names_a_syncer_for_each_site_gets_the_spare_ones(tmp_path: Path) -> None:
-    run = received(planned(tmp_path, "decoupled_diloco:syncers=4,syncers_at=sites"))
-    for named, used in (2, 4), (3, 3):
+@pytest.mark.parametrize(("workers", "seats"), [(4, 8), (3, 8), (5, 8), (4, 6)])
+def test_a_program_that_names_a_syncer_for_each_site_gets_the_spare_ones(
+    tmp_path: Path, workers: int, seats: int
+) -> None:
+    """The run began with four workers; six seats are those of `cluster.max_workers = 6`."""
+    spread = f"decoupled_diloco:syncers={seats},syncers_at=sites"
+    run = received(planned(tmp_path, spread, workers=workers))
+    for named, used in (4, seats), (2, 2), (9, 9):
         method = gm.DecoupledDiLoCo(syncers=named, syncers_at="sites")
         assert with_syncers_of(run, method).num_syncers == used

@@ -15,7 +15,7 @@ from gossamer.membership.protocol import RunSettings
 from gossamer.methods import FORMER_METHODS, METHODS
 from gossamer.methods.base import Method
 from gossamer.migrations.releases import NEWEST, Release
-from gossamer.runtime.default_syncers import may_spread, with_spread_syncers
+from gossamer.runtime.default_syncers import may_spread, with_spares, with_spread_syncers
 
 _BUILT_IN = METHODS | FORMER_METHODS
 
@@ -71,9 +71,9 @@ async def fetch_settings(
 
 def with_syncers_of(settings: RunSettings, method: Method) -> Method:
     """Return a program's own method with the run's syncers, which its user may never have set."""
-    lacks_spares = (
-        method.moves_fragments and method.num_syncers == settings.workers < settings.sharing_syncers
-    )
+    named = method.num_syncers
+    # A range, as `cluster.max_workers` may have limited the spare ones.
+    lacks_spares = method.moves_fragments and named < settings.sharing_syncers <= with_spares(named)
     if lacks_spares or (settings.sharing_syncers and may_spread(method)):
         return with_spread_syncers(method, settings.sharing_syncers)
     return method
