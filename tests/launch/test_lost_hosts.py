@@ -300,6 +300,17 @@ def test_a_lost_spread_syncer_of_an_older_run_moves_to_the_coordinator(hosts: Fo
     assert starts(hosts, "b", "superseded/site-1")
 
 
+def test_an_older_run_keeps_its_fixed_shares_if_its_file_is_written_again(
+    hosts: FolderHosts,
+) -> None:
+    spread = ("--spread-syncers", "--set=method.syncers=2")
+    launch(hosts, "a,b", *spread)
+    HostsRecord.update(RUN, {"moves_fragments": False, "was_stopped": True})
+    (RUN / "coordinator.json").unlink()
+    assert resume(*spread) == 0
+    assert HostsRecord.read(RUN).spread_sites == [0, 1]
+
+
 def test_a_site_that_has_missed_a_restart_is_ended_before_it_joins(hosts: FolderHosts) -> None:
     launch(hosts, "a,b")
     hosts.hide("b")

@@ -141,7 +141,7 @@ class Start:
             vacant_sites=[site for site in record.vacant_sites if site < record.needed_syncers],
             num_hosts=len({host.name for host in record.hosts}),
         )
-        if prepared.is_new:
+        if not former:  # a resume keeps it, also if the coordinator's file is written again
             record.moves_fragments = prepared.moves_fragments
         record.remote = record.remote or f"{_project_of(record)}/{prepared.written[0].run}"
         record.deadline_s = prepared.deadline_s
