@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import runpy
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 import gossamer as gm
+from gossamer.comm import manifest
+from gossamer.comm.segments import TABLE
 from gossamer.comm.syncers.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.comm.transfers import WEIGHTS_BYTES
+from gossamer.membership.settings import FoundingSettings
 from gossamer.metrics import OVERWRITTEN_STEPS
-from gossamer.sim.faults.settings import CrashAt, Outage
+from gossamer.runtime.syncer_link import SyncerLink
+from gossamer.sim.faults.settings import CoordinatorRestart, CrashAt, Outage
+from gossamer.sim.simulate import simulate
 from gossamer.sim.update_store import SimUpdateStore
 from gossamer.tasks.toy import TinyMLP
 from harnesses.decoupled_runs import QUIET, total
 from harnesses.log_cases import checking_bits, run_log_case
 from harnesses.stops import assert_same, interrupted
 from harnesses.tiers import by_tier
+from harnesses.written_commands import ROOT
 
 pytestmark = pytest.mark.extended
 
@@ -39,6 +47,31 @@ def run(*crashes: CrashAt, outages: tuple[Outage, ...] = (), **more: Any) -> Any
         "faults": gm.Faults(crashes=crashes, outages=outages),
     }
     return gm.simulate(measure=QUIET, **given | more)
+
+
+class WithBuffer(TinyMLP):
+    """A model of 2.4 MB with a constant buffer."""
+
+    def __init__(self, buffer_bytes: int) -> None:
+        super().__init__(512, 1024, 72)
+        self._buffer_bytes = buffer_bytes
+
+    def build(self) -> torch.nn.Module:
+        model = super().build()
+        model.register_buffer("constant", torch.full((self._buffer_bytes // 4,), 0.1))
+        return model
+
+
+def run_with_buffer(buffer_bytes: int, *crashes: CrashAt, **more: Any) -> Any:
+    """Run on links for which a megabyte takes 20 s."""
+    return run(
+        *crashes,
+        task=WithBuffer(buffer_bytes),
+        training=gm.Training(),
+        timing=gm.Timing(step_time=1.0),
+        network=gm.Network(bandwidth=5e4),
+        **more,
+    )
 
 
 def assert_cheap(result: Any, missed_s: float) -> None:
@@ -75,6 +108,36 @@ def test_a_site_that_lacks_a_killed_syncers_last_update_keeps_its_steps() -> Non
     assert total(result, OVERWRITTEN_STEPS) == 0
 
 
+def test_no_step_is_too_old_after_a_move_off_the_lost_syncers_host() -> None:
+    """The last of three hosts is lost with syncer and coordinator, and the others train on."""
+    with_signal = runpy.run_path(str(ROOT / "benchmarks/same_model/stops.py"))["with_signal"]
+    lost_s = 30
+
+    def moved(stopped_s: float) -> Any:
+        away_s = stopped_s + 30 - lost_s
+        crashes = [
+            CrashAt(worker=2, start=lost_s, return_after=None),
+            CrashAt(worker=3, start=lost_s, return_after=away_s, loses_disk=True),
+            *(CrashAt(worker=site, start=stopped_s, return_after=30) for site in (0, 1)),
+        ]
+        coordinator = CoordinatorRestart(start=lost_s, duration=away_s, loses_store=True)
+        return simulate(
+            method=gm.build_method("recommended", {"fragments": 2, "syncers_at": "sites"}),
+            task=TinyMLP(128, 128, 72),
+            workers=3,
+            rounds=10,
+            timing=gm.Timing(step_time=1.0, parameters=10**9, ranks=8),
+            network=gm.Network(bandwidth=5 * LINK_BYTES_PER_S, deadline=120),
+            founding=FoundingSettings(retire_after=1.0),
+            faults=gm.Faults(crashes=crashes, coordinator_restarts=[coordinator]),
+            measure=QUIET,
+        )
+
+    result = with_signal(moved, [0, 1], lost_s + 194)
+    assert result.workers == (0, 1)
+    assert total(result, OVERWRITTEN_STEPS) == 0
+
+
 def test_a_site_without_a_log_starts_from_its_checkpoint(monkeypatch) -> None:
     monkeypatch.setattr(SimUpdateStore, "entries", lambda store: [])
     late = CrashAt(worker=1, start=125, return_after=5)
@@ -86,6 +149,35 @@ def test_the_end_does_not_wait_for_a_site_that_fetches_a_snapshot(monkeypatch) -
     result = run(RESTART, training=gm.Training())
     assert result.workers == (0,)
     assert result.summary["time_s"] < 7 * 30 + 41
+
+
+@pytest.mark.parametrize("buffer_bytes", [600_000, 1_200_000])
+def test_slow_or_large_buffers_do_not_make_a_site_copy_the_whole_model(buffer_bytes: int) -> None:
+    crash = CrashAt(worker=1, start=35, return_after=10)
+    result = run_with_buffer(buffer_bytes, crash, checkpoint_every=100, rounds=5)
+    assert result.workers == (0, 1)
+    assert "join" not in result.ledger.by_kind()
+    assert total(result, FETCHED_SNAPSHOTS) == 0
+    assert result.ledger.by_kind()["metadata"] <= 2 * buffer_bytes  # before and after the weights
+
+
+def test_the_end_does_not_wait_for_a_site_that_copies_a_donor(monkeypatch) -> None:
+    async def refuse(*_: object) -> None:
+        return None
+
+    monkeypatch.setattr(SyncerLink, "fetch_current", refuse)
+    monkeypatch.setattr(manifest, "PART_VALUES", 512)
+    result = run(RESTART, training=gm.Training())
+    assert result.workers == (0,)
+    assert result.summary["time_s"] < 7 * 30 + 3 * 41  # the donor's state takes 2,000 s
+
+
+def test_constant_buffers_stay_out_of_the_mean_that_leaves_a_stale_site_out() -> None:
+    outage = Outage(worker=1, start=15, duration=95)
+    result = run_with_buffer(1_200_000, outages=(outage,), rounds=4)
+    assert total(result, OVERWRITTEN_STEPS) > 0
+    assert result.ledger.by_kind()[TABLE] < 100_000
+    assert (result.averaged["constant"] == torch.tensor(0.1)).all()
 
 
 def test_a_resumed_simulation_has_its_logs(tmp_path: Path) -> None:

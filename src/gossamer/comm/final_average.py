@@ -33,6 +33,7 @@ from gossamer.sharding import gathered
 from gossamer.training.layout import gather, length_of, scatter
 
 KIND, BUFFERS = "final", "final_buffers"
+_AVERAGING_BUFFERS = "averaging the final buffers"
 _CHECKSUMS = 2**31 - 1  # a prime, below which a mean in float64 keeps integers exact
 
 
@@ -74,18 +75,10 @@ async def average_replicas(
         group = FinalGroup(with_letters(ctx), round_, steps)
         await average_ema(group)
         round_ = group.round_
-    await synchronise_buffers(ctx, round_, round_.members.workers)
-    # A failed link leaves buffers apart there. Otherwise the averages below change no bit.
-    if not buffer_marks.compares_buffers(replica):
-        await _average_buffers(ctx, round_, replica.buffers, replica.counters, steps)
-        return workers
-    marks = await ctx.compute(buffer_marks.marks_of, replica)
-    round_ = await all_reduce_until_complete(ctx, round_, TABLE, marks, step=next(steps))
-    of_floats, of_counters = buffer_marks.differing(replica, marks, len(round_.members.workers))
-    floats, counters = gather(replica.buffers, of_floats), gather(replica.counters, of_counters)
-    await _average_buffers(ctx, round_, floats, counters, steps)
-    scatter(replica.buffers, of_floats, floats)
-    scatter(replica.counters, of_counters, counters)
+    with announced(ctx, _AVERAGING_BUFFERS, replica.buffers.nbytes + replica.counters.nbytes):
+        await synchronise_buffers(ctx, round_, round_.members.workers)
+        # A failed link leaves buffers apart there. Otherwise this changes no bit.
+        await _average_buffers(ctx, round_, steps)
     return workers
 
 
@@ -110,9 +103,23 @@ def _weight_of(ctx: Context, workers: Container[int], members: Sequence[int]) ->
     return sum(w for member, w in zip(members, weights, strict=True) if member in workers)
 
 
-async def _average_buffers(
-    ctx: Context, round_: Round, floats: Tensor, counters: Tensor, steps: Iterator[int]
-) -> None:
+async def _differing_buffers(
+    ctx: Context, round_: Round, steps: Iterator[int]
+) -> tuple[Round, buffer_marks.Selection]:
+    """Return the round with the members that are left, and the buffers in which they may differ."""
+    replica = ctx.replica
+    if not buffer_marks.compares_buffers(replica):
+        return round_, ((slice(0, len(replica.buffers)),), (slice(0, len(replica.counters)),))
+    marks = await ctx.compute(buffer_marks.marks_of, replica)
+    round_ = await all_reduce_until_complete(ctx, round_, TABLE, marks, step=next(steps))
+    return round_, buffer_marks.differing(replica, marks, len(round_.members.workers))
+
+
+async def _average_buffers(ctx: Context, round_: Round, steps: Iterator[int]) -> None:
+    replica = ctx.replica
+    round_, (of_floats, of_counters) = await _differing_buffers(ctx, round_, steps)
+    floats = gather(replica.buffers, of_floats)
+    counters = gather(replica.counters, of_counters)
     if floats.numel():
         round_ = await all_reduce_until_complete(ctx, round_, BUFFERS, floats, step=next(steps))
     if counters.numel() and not counters.is_meta:
@@ -120,6 +127,21 @@ async def _average_buffers(
         mean = own.clone()
         await all_reduce_until_complete(ctx, round_, BUFFERS, mean, step=next(steps))
         counters.copy_(torch.where(mean == own, counters, mean.round().long()))
+    scatter(replica.buffers, of_floats, floats)
+    scatter(replica.counters, of_counters, counters)
+
+
+async def _mean_of_fresh_buffers(
+    ctx: Context, round_: Round, weights: Sequence[float], steps: Iterator[int]
+) -> tuple[Round, Sequence[slice], Tensor]:
+    """Return the float buffers that differ, and their mean with a weight for each member."""
+    factor = len(weights) * weights[round_.members.workers.index(ctx.worker)] / sum(weights)
+    round_, (slices, _) = await _differing_buffers(ctx, round_, steps)
+    mean = gather(ctx.replica.buffers, slices).double() * factor  # keeps constants
+    if mean.numel():
+        with announced(ctx, _AVERAGING_BUFFERS, mean.nbytes):
+            round_ = await all_reduce_until_complete(ctx, round_, TABLE, mean, step=next(steps))
+    return round_, slices, mean.to(ctx.replica.buffers.dtype)
 
 
 async def _share_global_weights(
@@ -180,15 +202,14 @@ async def _agree_on_final_model(
         round_, means = await _average_fragments(
             ctx, round_, anchored, weights, unsettled, steps=steps
         )
-        index = members.index(ctx.worker)
-        buffers = replica.buffers
-        if buffers.numel() and not all(weights.buffers):  # else their mean follows
-            factor = len(members) * weights.buffers[index] / sum(weights.buffers)
-            buffers = buffers.double() * factor  # keeps constants
-            round_ = await all_reduce_until_complete(ctx, round_, TABLE, buffers, step=next(steps))
-        if round_.members.workers == members:
+        if round_.members.workers != members:
+            continue
+        if not replica.buffers.numel() or all(weights.buffers):  # their plain mean follows
             break
-    await ctx.compute(replica.buffers.copy_, buffers)
+        round_, slices, buffers = await _mean_of_fresh_buffers(ctx, round_, weights.buffers, steps)
+        if round_.members.workers == members:
+            await ctx.compute(scatter, replica.buffers, slices, buffers)
+            break
     await ctx.compute(replica.parameters.copy_, anchored.anchor)
     for p, mean in means.items():
         await ctx.compute(scatter, replica.parameters, fragments[p], mean)

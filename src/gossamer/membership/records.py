@@ -372,8 +372,8 @@ def awaits_syncer(
 def has_nothing_to_add(
     records: Sequence[MemberRecord], joiner: MemberRecord, plan: RunSpec
 ) -> bool:
-    """Return whether all others have done their rounds while a joiner fetches from a syncer."""
-    if joiner.donor is None or records[joiner.donor].role != "syncer":
+    """Return whether all others have done their rounds while a borrower fetches its state."""
+    if joiner.donor is None or not joiner.saving.borrows:
         return False
     running = [record for record in workers_of(records) if record.phase == "running"]
     return all(record.rounds_completed >= plan.num_rounds for record in running)

@@ -62,7 +62,7 @@ class Donor:
         self._reassign = reassign
         self._passed = -1  # the newest boundary at which joiners were served
         self._served: set[Entry] = set()  # membership tests only
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks: dict[asyncio.Task[None], Entry] = {}
 
     def begin(self) -> None:
         """Start over, as the worker enters the run, perhaps at an earlier round than before."""
@@ -94,7 +94,10 @@ class Donor:
         self.on_view(newest())
 
     def on_view(self, view: View) -> None:
-        """Decline the donations in a newer view whose boundary has already passed."""
+        """End the donations that a newer view has withdrawn, and decline those that are late."""
+        for task, entry in self._tasks.items():
+            if entry not in view.entries:
+                task.cancel()
         for entry in self._asked(view):
             if entry.round <= self._passed:
                 reason = f"worker {self._worker} had passed round {entry.round} already"
@@ -121,7 +124,8 @@ class Donor:
         """Start work in the background, as the coordinator or the joiner may be out of reach."""
         self._served.add(entry)
         task = asyncio.create_task(work, name=f"donor of worker {entry.worker}")
-        self._tasks = [t for t in self._tasks if not t.done()] + [task]
+        self._tasks = {other: served for other, served in self._tasks.items() if not other.done()}
+        self._tasks[task] = entry
 
     async def _donate(self, ctx: Context, entry: Entry, donation: Donation) -> None:
         try:

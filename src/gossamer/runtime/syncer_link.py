@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -25,7 +25,7 @@ from gossamer.comm.syncers.recovery import GlobalWeights
 from gossamer.comm.syncers.shards import in_charge
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.syncers.syncer import SyncerState
-from gossamer.comm.transfers import QUIET_S
+from gossamer.comm.transfers import QUIET_S, announced
 from gossamer.errors import PeerLost, TimedOut
 from gossamer.membership.protocol import Entry, View
 from gossamer.methods.base import Method
@@ -40,7 +40,7 @@ from gossamer.runtime.remainder import (
 )
 from gossamer.training.replica import Replica
 
-_SMALL_BYTES = 1 << 20  # a larger remainder is sent by one learner, in rounds that are saved
+_SMALL_BYTES = 1 << 20  # a larger remainder is sent by one learner, to be saved or for a joiner
 _LOOK_EVERY_S = 0.5
 _DEADLINES_AWAITED = 5  # after the last round no remainder comes any more
 _TAKING = "taking the syncers' state"
@@ -95,6 +95,7 @@ class SyncerLink:
     load_anchor: Callable[[Replica], Tensor | None] = lambda replica: None
     former_state: LearnerState | None = None
     _versions: Tensor | None = None  # of the weights in the replica, between attempts to join
+    _served: set[Entry] = field(default_factory=set)  # joiners; membership tests only
 
     def tell(self, ctx: WorkerContext, message: Message) -> None:
         """Send a message to all syncers."""
@@ -106,17 +107,37 @@ class SyncerLink:
         self, ctx: WorkerContext, state: MethodState, entry: Entry, *, is_saved: bool
     ) -> None:
         """Give the syncers what they lack of a learner's state at a boundary."""
-        replica = ctx.replica
-        is_first = self.view().running_workers()[:1] == (ctx.worker,)
-        may_send = is_first or self.method.starts_from_syncers(ctx.num_workers)
-        most = math.inf if is_first and is_saved else _SMALL_BYTES
-        is_small = self._remainder_size(ctx) <= most
-        if may_send and is_small and self.method.lent_fragments(replica.layout):
-            build = partial(remainder_of, has_ema=self._sends_ema(ctx))
-            content = await self.in_thread("copying buffers", build, replica, state)
-            self.remainder_bytes, rounds = content.numel(), state.rounds_completed
-            step, origin = step_at(ctx.now()), (ctx.worker, entry.generation, entry.incarnation)
-            self.tell(ctx, Remainder(step=step, payload=content, version=rounds, origin=origin))
+        syncers = self._take_recipients(ctx, is_saved=is_saved)
+        if not syncers or not self.method.lent_fragments(ctx.replica.layout):
+            return
+        build = partial(remainder_of, has_ema=self._sends_ema(ctx))
+        content = await self.in_thread("copying buffers", build, ctx.replica, state)
+        self.remainder_bytes = content.numel()
+        remainder = Remainder(
+            step=step_at(ctx.now()),
+            payload=content,
+            version=state.rounds_completed,
+            origin=(ctx.worker, entry.generation, entry.incarnation),
+        )
+        for syncer in syncers:
+            if not ctx.is_vacant(syncer):
+                send(self.mail, syncer, remainder)
+
+    def _take_recipients(self, ctx: WorkerContext, *, is_saved: bool) -> Sequence[int]:
+        """Return the syncers that need this learner's remainder now."""
+        view = self.view()
+        is_first = view.running_workers()[:1] == (ctx.worker,)
+        if self._has_small_remainder(ctx):
+            may_send = is_first or self.method.starts_from_syncers(ctx.num_workers)
+            return ctx.syncers if may_send else ()
+        if not is_first:
+            return ()
+        joining = {peer.worker for peer in view.peers if peer.phase == "joining"}
+        joiners = {entry for entry in view.entries if entry.worker in joining}
+        # Once for each joiner, as a newer remainder would replace the one that is under way.
+        lenders = {entry.donor for entry in joiners - self._served}
+        self._served = joiners
+        return [syncer for syncer in ctx.syncers if is_saved or syncer in lenders]
 
     def _sends_ema(self, ctx: WorkerContext) -> bool:
         """Return whether remainders have the EMA; a large one would cost what the log saves."""
@@ -129,9 +150,26 @@ class SyncerLink:
         ema_bytes = _ema_bytes(ctx.replica) if self._sends_ema(ctx) else 0
         return max(self.remainder_bytes, buffers.numel() * buffers.dtype.itemsize + ema_bytes)
 
+    def _has_small_remainder(self, ctx: WorkerContext) -> bool:
+        return self._remainder_size(ctx) <= _SMALL_BYTES
+
+    async def _fetch_remainder(
+        self,
+        ctx: WorkerContext,
+        fetcher: Fetcher,
+        syncer: int,
+        min_round: int = 0,
+        generation: int | None = None,
+    ) -> Metadata:
+        with announced(ctx, "fetching the run's buffers", self._remainder_size(ctx)) as transfer:
+            remainder = await fetcher.metadata(syncer, min_round, generation)
+            transfer.advance(remainder.payload.nbytes)
+        return remainder
+
     async def fetch_saved(self, ctx: WorkerContext, fetcher: Fetcher, syncer: int) -> MethodState:
         """Return the state with which the syncers resume. Raises `PeerLost`."""
-        if (remainder := await fetcher.metadata(syncer)).version == LOST:
+        remainder = await self._fetch_remainder(ctx, fetcher, syncer)
+        if remainder.version == LOST:
             raise PeerLost("the syncer no longer has a worker's state")
         origins = await self._fetch_weights(ctx, fetcher, syncer)
         state = await self._state_from(ctx, with_remainder, remainder.payload)
@@ -146,73 +184,76 @@ class SyncerLink:
         self, ctx: WorkerContext, entry: Entry, syncer: int
     ) -> tuple[MethodState, Loan] | None:
         """Return a joiner's state from running syncers, and its origin; None if they have none."""
-        # A large remainder comes too rarely to wait for it.
-        may_wait = self._has_log(ctx) and self._remainder_size(ctx) <= _SMALL_BYTES
+        may_wait = self._has_log(ctx)
         while True:
             try:
-                if may_wait:
-                    await self._await_syncers(ctx, entry, syncer)
-                return await self._fetch_current(ctx, entry, syncer)
-            except (TimedOut, TimeoutError):
+                first = await self._await_syncers(ctx, entry, syncer) if may_wait else None
+                if first is None or first.version < entry.round:
+                    first = await self._remainder_of_round(ctx, entry, syncer)
+                return await self._fetch_current(ctx, entry, syncer, first)
+            except TimedOut:
                 return None
             except PeerLost:
                 if not may_wait:
                     return None
                 await asyncio.sleep(_LOOK_EVERY_S)
 
+    async def _remainder_of_round(self, ctx: WorkerContext, entry: Entry, syncer: int) -> Metadata:
+        """Return a remainder from the joiner's round on; of version `LOST` if none comes soon."""
+        # A syncer that stays behind has not heard the learners, so its weights are old too.
+        patience_s = 2 * ctx.spec.keepalive_s
+        until_s = ctx.now() + patience_s
+        silence_s = ctx.deadline if self._has_log(ctx) else patience_s
+        fetcher = Fetcher(ctx, ctx.present_syncers, silence_s)
+        # A syncer that has just resumed has only its checkpoint's remainder, of no generation.
+        fetch = partial(self._fetch_remainder, ctx, fetcher, syncer, entry.round, entry.generation)
+        while (remainder := await fetch()).version == LOST and ctx.now() < until_s:
+            await asyncio.sleep(REPEAT_S)
+        return remainder
+
     async def _fetch_current(
-        self, ctx: WorkerContext, entry: Entry, syncer: int
+        self, ctx: WorkerContext, entry: Entry, syncer: int, first: Metadata
     ) -> tuple[MethodState, Loan] | None:
         def is_current(remainder: Metadata) -> bool:
             return LOST < remainder.version < ctx.num_rounds and self.view().early_end is None
 
-        fetcher = Fetcher(ctx, ctx.present_syncers, ctx.deadline)
-        # A syncer that has just resumed has only its checkpoint's remainder, of no generation.
-        remainder_since = partial(fetcher.metadata, syncer, generation=entry.generation)
-        # A syncer that stays behind has not heard the learners, so its weights are old too.
-        async with asyncio.timeout(2 * ctx.spec.keepalive_s):
-            while (first := await remainder_since(entry.round)).version == LOST:
-                await asyncio.sleep(REPEAT_S)
         if not is_current(first):
             return None
         await self.in_thread(_TAKING, read_remainder, first.payload, ctx.replica)
+        fetcher = Fetcher(ctx, ctx.present_syncers, ctx.deadline)
         fragments = await self._fetch_weights(ctx, fetcher, syncer)
-        newer = await remainder_since(first.version + 1)  # the weights may have taken rounds
+        next_round = first.version + 1  # the weights may have taken rounds
+        newer = await self._fetch_remainder(ctx, fetcher, syncer, next_round, entry.generation)
         remainder = newer if is_current(newer) else first
         loan = Loan((*remainder.origin, remainder.version), fragments)
         return await self._state_from(ctx, as_joiner, remainder.payload, loan), loan
 
-    async def _await_syncers(self, ctx: WorkerContext, entry: Entry, syncer: int) -> None:
-        """Wait while syncers restart, as the alternative is a donor's whole state.
+    async def _await_syncers(
+        self, ctx: WorkerContext, entry: Entry, syncer: int
+    ) -> Metadata | None:
+        """Wait until the syncers are ready, as the alternative is a donor's whole state.
 
-        They are ready when they have a learner's remainder, and weights as new as that learner's.
+        They are when they have a learner's remainder, and weights as new as that learner's.
         Meanwhile this worker replays its own log.
+
+        Return that remainder; None if no learner is left.
         """
         fetcher = Fetcher(ctx, ctx.present_syncers, ctx.deadline)
-
-        async def are_ready() -> bool:
-            if not {syncer, *ctx.owners()}.issubset(ctx.present_syncers()):
-                return False
-            remainder = await fetcher.metadata(syncer, generation=entry.generation)
-            if remainder.version == LOST:
-                return False
-            if remainder.version >= ctx.num_rounds:
-                return True
-            given = remainder.payload, ctx.replica
-            tensors, _ = await self.in_thread(_TAKING, read_remainder, *given)
-            async with ctx.task_group() as tasks:
-                owners = enumerate(syncers_of(ctx, self.method))
-                versions = [tasks.start(fetcher.version(owner, p)) for p, owner in owners]
-            needed = tensors["state.versions"].tolist()
-            return all(v.result() >= least for v, least in zip(versions, needed, strict=True))
-
+        min_round = 0 if self._has_small_remainder(ctx) else entry.round  # it comes for this joiner
+        fetch = partial(self._fetch_remainder, ctx, fetcher, syncer, min_round, entry.generation)
+        remainder = Metadata(step=0, version=LOST)
         began_s = ctx.now()
         unprepared = list(self.method.lent_fragments(ctx.replica.layout))
-        while self.view().running_workers() and not await are_ready():
+        while self.view().running_workers():
+            if {syncer, *ctx.owners()}.issubset(ctx.present_syncers()):
+                if remainder.version == LOST:
+                    remainder = await fetch()
+                if await self._have_weights_of(ctx, fetcher, remainder):
+                    return remainder
             if ctx.now() > began_s + _DEADLINES_AWAITED * ctx.deadline:
                 raise TimedOut("the syncers have not got the run's state")
             if ctx.now() > began_s + QUIET_S:
-                text = f"worker {ctx.worker} waits until the restarted syncer has the run's state"
+                text = f"worker {ctx.worker} waits until the syncer has the run's state"
                 ctx.warn_once("awaits syncer", f"{text}, at the end of this round")
             ctx.progress.count()  # waiting for others must not look like a hang
             if unprepared:
@@ -220,6 +261,22 @@ class SyncerLink:
                 await weights.roll_forward(unprepared.pop())
             else:
                 await asyncio.sleep(_LOOK_EVERY_S)
+        return None
+
+    async def _have_weights_of(
+        self, ctx: WorkerContext, fetcher: Fetcher, remainder: Metadata
+    ) -> bool:
+        """Return whether the syncers' weights are as new as those of a remainder's learner."""
+        if remainder.version == LOST:
+            return False
+        if remainder.version >= ctx.num_rounds:
+            return True
+        tensors, _ = await self.in_thread(_TAKING, read_remainder, remainder.payload, ctx.replica)
+        async with ctx.task_group() as tasks:
+            owners = enumerate(syncers_of(ctx, self.method))
+            versions = [tasks.start(fetcher.version(owner, p)) for p, owner in owners]
+        needed = tensors["state.versions"].tolist()
+        return all(v.result() >= least for v, least in zip(versions, needed, strict=True))
 
     async def own_weights(self, ctx: WorkerContext) -> GlobalWeights:
         """Return the global weights that this site holds, in the parameters of its replica.

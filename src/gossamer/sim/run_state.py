@@ -18,6 +18,7 @@ from gossamer.comm.final_average import BUFFERS
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.segments import TABLE
 from gossamer.comm.state import progress_of, put_back, tensors_by_name
+from gossamer.comm.syncers.letters import NOTHING
 from gossamer.comm.syncers.messages import Metadata, Remainder
 from gossamer.measure.settings import Measure
 from gossamer.measure.site_shares import SiteWork
@@ -310,6 +311,8 @@ class RunState:
     def _weigh(self, message: Outgoing) -> int:
         """Return the bytes that a message is charged with: its own, or of what it stands for."""
         if message.tag.kind in (Remainder.kind, Metadata.kind):
+            if message.payload is NOTHING:
+                return 0
             # Without its text, whose length would let the numerics change the timing.
             return self.replicas[0].buffers.nbytes + self.replicas[0].counters.nbytes
         if not message.traffic.is_scaled or message.tag.kind in (TABLE, BUFFERS):
