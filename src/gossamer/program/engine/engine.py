@@ -48,6 +48,7 @@ from gossamer.program.ranks.site import raisable
 from gossamer.program.schedule.loop_scaling import LoopScaling
 from gossamer.program.state.ema import EmaObserver
 from gossamer.program.state.generators import GlobalGenerators
+from gossamer.program.state.moved_zeros import MovedZeros
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.optimizer import UserMoments, UserOptimizer
 from gossamer.program.state.projection_search import ProjectionSearch
@@ -120,6 +121,7 @@ class UserEngine:
         step_ratio = None if setup.position is None else float(setup.plan.step_ratio)
         ema = EmaObserver(setup.ema, self.values.model, self.site, step_ratio)
         self._average_checks = AverageChecks(self.values, self.site)
+        self._moved_zeros = MovedZeros(self.values, self.site, is_on=setup.project is None)
         self._common_observers = (self._projections, zeros, ema)
         self.queries = Queries(
             setup, self._handoff, self.replica, self._weights, self._projections, zeros
@@ -420,6 +422,8 @@ class UserEngine:
                 if request.to_write:
                     after_each_step = self._steps.request == Train(num_steps=1, in_parts=False)
                     self._average_checks.before_write(slots, after_each_step=after_each_step)
+                    if not after_each_step:  # or all tensors would be sampled in every step
+                        self._moved_zeros.before_write(slots)
                 if request.slots is not None:
                     return
             self._weights.take_kept()
@@ -512,12 +516,15 @@ class UserEngine:
         # In reverse, so that the checks see the merge's result before any projection.
         for observer in reversed(self._observers()):
             observer.after_merge(slots, trains_next=trains_next)
+        if trains_next:
+            self._moved_zeros.before_steps()
 
     def _yield_to_method(self) -> bool:
         """End the turn, and wait for the next one; return False if the run is over."""
         if self._steps.num_done:
             for observer in self._observers():
                 observer.before_merge()
+            self._moved_zeros.after_steps()
         self._end_turn()
         return self.wait()
 
@@ -531,9 +538,11 @@ class UserEngine:
             return
         self._correct_samples(steps.num_samples)
         # First, because the model's own process group may time out if one process is much later.
-        loss, num_samples, num_overwritten = self.site.sum(
-            [float(steps.loss_sum), steps.num_samples, is_overwritten]
+        loss, num_samples, num_overwritten, num_with_moved_zeros = self.site.sum(
+            [float(steps.loss_sum), steps.num_samples, is_overwritten, self._moved_zeros.judge()]
         )
+        if num_with_moved_zeros:
+            self._moved_zeros.warn()
         num_samples = self._count_turn(num_samples)  # reading the loss has awaited the device
         self._weights.note_trained()
         with self._handoff.worker.copying():

@@ -236,6 +236,7 @@ class TurnEngine(UserEngine):
         slots = {part.slot for part in written}
         if written:
             self._write_checks.before_write(written)
+            self._moved_zeros.before_write(slots)
             self._write(exchange, request.writes, asked.turn)
             self._weights.note_updated(slots)
         reads = map(self._parts_in, request.reads)
@@ -331,7 +332,11 @@ class TurnEngine(UserEngine):
         finish_queued(self._device)
         waited_s = time.monotonic() - began_s
         take_buffers()
-        total, num_overwritten = self.site.sum([float(loss), self._write_checks.judge()])
+        total, num_overwritten, num_with_moved_zeros = self.site.sum(
+            [float(loss), self._write_checks.judge(), self._moved_zeros.judge()]
+        )
+        if num_with_moved_zeros:
+            self._moved_zeros.warn()
         losses = Losses(total / self.site.size, num_steps, waited_s)
         self._findings = Findings(losses, span, is_overwritten=num_overwritten > 0)
         self.replica.frozen = self.values.slices_of(self.values.frozen())

@@ -45,7 +45,7 @@ class ZeroMasks(WeightObserver):
         self._found: Tensor | None = None  # has-zeros flags by slot, being copied from the device
         self._arrival: Any = None  # the device event that marks the end of that copy
         self._is_pruned: dict[int, Tensor] = {}  # by slot of a mask; not read until the end
-        self._was_nonzero = {slot: _sample(weight) != 0 for slot, weight in weights().items()}
+        self._was_nonzero = {slot: spread_sample(weight) != 0 for slot, weight in weights().items()}
         self._may_have_zeros = set(self._was_nonzero)  # slots
 
     def after_step(self, run_step: int, steps_left: float) -> None:
@@ -68,7 +68,7 @@ class ZeroMasks(WeightObserver):
         self._masks.clear()
         self._masks.update({slot: local_part(weights[slot]) == 0 for slot in self._sparse_slots})
         self._is_pruned = {
-            slot: (_sample(mask) & self._was_nonzero[slot].to(mask.device)).any()
+            slot: (spread_sample(mask) & self._was_nonzero[slot].to(mask.device)).any()
             for slot, mask in self._masks.items()
         }
         self._may_have_zeros = set(self._masks)
@@ -83,7 +83,7 @@ class ZeroMasks(WeightObserver):
 
     def _note_nonzeros(self, slot: int, weight: Tensor) -> Tensor:
         """Record and return which values of a parameter's sample are not zero."""
-        is_nonzero = _sample(weight) != 0
+        is_nonzero = spread_sample(weight) != 0
         self._was_nonzero[slot] = self._was_nonzero[slot].to(is_nonzero.device) | is_nonzero
         return is_nonzero
 
@@ -117,9 +117,9 @@ def _blank_mask(weight: Tensor) -> Tensor:
     return torch.zeros(weight.shape, dtype=torch.uint8, device=weight.device)
 
 
-def _sample(weight: Tensor) -> Tensor:
-    """Return a strided sample of this rank's shard of a parameter."""
+def spread_sample(weight: Tensor, num_values: int = _SAMPLE_VALUES) -> Tensor:
+    """Return a strided sample of about `num_values` from this rank's shard of a parameter."""
     values = local_part(weight).reshape(-1)
     # A stride that shares a factor with the rows' length would miss whole columns.
-    strides = count(max(1, len(values) // _SAMPLE_VALUES))
+    strides = count(max(1, len(values) // num_values))
     return values[:: next(stride for stride in strides if math.gcd(stride, len(values)) == 1)]
