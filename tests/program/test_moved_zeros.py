@@ -154,3 +154,10 @@ def test_sites_that_prune_once_and_then_mask_gradients_are_warned(
 
     at_two_sites(tmp_path, gm.build_method(method, {"inner_steps": 3}), program, rounds=8)
     assert ["'weight'" in text for text in notices.texts(CODE)] == [True, True]
+
+
+def test_of_many_parameters_a_few_large_ones_are_watched_from_the_first_to_the_last() -> None:
+    watched = moved_zeros.watched_slots([10**6, 1000] * 5000)
+    assert len(watched) == 32
+    assert all(slot % 2 == 0 for slot in watched)
+    assert min(watched) < 500 and max(watched) > 9500

@@ -8,7 +8,7 @@ The samples are compared on the host once they have arrived, so no step waits fo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,12 +24,22 @@ from gossamer.program.state.zero_masks import spread_sample
 from gossamer.utils.streams import mark_queued, queue_copy
 from gossamer.utils.tensors import as_one_call
 
+_WATCHED_MAX = 32  # parameters; each costs the loop about 0.1 ms in a merge
 _SAMPLE_VALUES = 1024
 _MOVED_MIN = 16  # in a sample; fewer may have been zero by chance, as in bf16
 _MOVED_PER_OTHER = 4  # moved zeros, for each other zero that comes or goes
 
 Sample = NDArray[np.float32]
 Flags = NDArray[np.bool_]
+
+
+def watched_slots(sizes: Sequence[int]) -> set[int]:
+    """Return the parameters to sample; of many, those at even distances in the flat vector."""
+    if len(sizes) <= _WATCHED_MAX:
+        return set(range(len(sizes)))
+    ends = np.cumsum(sizes)
+    places = (np.arange(_WATCHED_MAX) + 0.5) / _WATCHED_MAX * ends[-1]
+    return set(np.searchsorted(ends, places).tolist())
 
 
 @dataclass
@@ -80,6 +90,7 @@ class MovedZeros:
         self._values = values
         self._site = site
         self._is_on = is_on
+        self._watched = watched_slots([slot.numel for slot in values.layout.slots])
         self._has_begun = False
         self._awaiting_merge: list[_Trial] = []
         self._awaiting_steps: list[_Trial] = []
@@ -93,7 +104,8 @@ class MovedZeros:
         if not self._is_on:
             return
         self._judge_arrived()
-        unsampled = set(slots).difference(*(trial.weights for trial in self._awaiting_merge))
+        sampled = (trial.weights for trial in self._awaiting_merge)
+        unsampled = self._watched.intersection(slots).difference(*sampled)
         if unsampled:
             weights = self._values.tensors()
             trial = _Trial({slot: weights[slot] for slot in sorted(unsampled)})
@@ -104,7 +116,7 @@ class MovedZeros:
         """Sample the written parameters, once the loop's projections have been repeated."""
         if not self._has_begun:  # only now has the model the weights from which it trains
             self._has_begun = True
-            self.before_write(range(len(self._values.shapes)))
+            self.before_write(self._watched)
         for trial in self._awaiting_merge:
             trial.sample()
         self._awaiting_steps += self._awaiting_merge
