@@ -2,6 +2,7 @@
 
     python benchmarks/merge_costs.py 30 300
     python benchmarks/merge_costs.py 100 --partial
+    python benchmarks/merge_costs.py 100 --workers 4 --syncers 4
     python benchmarks/merge_costs.py 100 --torchft /path/to/venv/bin/python
 
 For each size, in millions of parameters, two workers of `round_costs.py` run on loopback with one
@@ -50,16 +51,19 @@ if "syncer" in sys.orig_argv:
 """
 HEADER = """\
 | system | millions | step, s | steps between merges | simulated | planned | a worker, ns \
-| of these blocked | the syncer, ns | a copy, ns | a worker's peak, GB | the syncer's peak, GB |
-|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|"""
+| of these blocked | the syncers, ns | all together, ns | a copy, ns \
+| a worker's peak, GB | the syncers' peak, GB |
+|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|"""
 
 
 @contextmanager
 def partial_merges() -> Iterator[None]:
     """Let the syncers that start meanwhile use `FIXED_FORMAT`."""
-    with tempfile.TemporaryDirectory() as folder, patch.dict(os.environ, PYTHONPATH=folder):
+    with tempfile.TemporaryDirectory() as folder:
         Path(folder, "sitecustomize.py").write_text(FIXED_FORMAT, "utf-8")
-        yield
+        paths = filter(None, [folder, os.environ.get("PYTHONPATH")])
+        with patch.dict(os.environ, PYTHONPATH=os.pathsep.join(paths)):
+            yield
 
 
 def copy_ns() -> float:
@@ -97,15 +101,19 @@ def planned_interval(parameters: int, step_s: float) -> float:
     return estimate(build_question(question), "recommended").effective_steps
 
 
-def modelled_cells(method: str, parameters: int, step_s: float) -> list[str]:
-    if method != DEFAULT or "trains_on_cpu" not in gm.Timing.model_fields:  # since 0.8.0
+def modelled_cells(method: str, system: System, step_s: float) -> list[str]:
+    is_modelled = method == system.method == DEFAULT and system.workers == WORKERS
+    if not is_modelled or "trains_on_cpu" not in gm.Timing.model_fields:  # since 0.8.0
         return ["", ""]
+    parameters = system.parameters
     return [f"{model(parameters, step_s):.2f}" for model in (simulated_interval, planned_interval)]
 
 
 def row_of(method: str, millions: float, given: argparse.Namespace) -> str:
     launched = DEFAULT if method == PARTIAL else method
-    system = System(launched, WORKERS, round(millions * 1e6), RUN_ROUNDS)
+    if launched == DEFAULT and given.syncers > 1:
+        launched += f",syncers={given.syncers},syncers_at=sites"
+    system = System(launched, given.workers, round(millions * 1e6), RUN_ROUNDS)
     step_s = given.step_ms * millions / 1e3
     options = argparse.Namespace(**vars(given), step_s=step_s, minutes=0)
     rounds = rounds_of(system, options)[warm_rounds(system) :]
@@ -115,10 +123,11 @@ def row_of(method: str, millions: float, given: argparse.Namespace) -> str:
         return 1e9 * sum(figures[name] for figures in rounds) / merges / system.parameters
 
     interval = INNER_STEPS * len(rounds) / merges
-    costs = ns("cpu_s"), ns("blocked_s"), ns("syncer_cpu_s"), copy_ns()
+    all_ns = system.workers * ns("cpu_s") + ns("syncer_cpu_s")
+    costs = ns("cpu_s"), ns("blocked_s"), ns("syncer_cpu_s"), all_ns, copy_ns()
     peaks = rounds[-1]["worker_gb"], rounds[-1]["syncer_gb"]
-    cells = [f"{step_s:.2f}", f"{interval:.2f}"]
-    cells += modelled_cells(method, system.parameters, step_s)
+    cells = [f"{step_s * system.workers / WORKERS:.2f}", f"{interval:.2f}"]
+    cells += modelled_cells(method, system, step_s)
     cells += [f"{figure:.2f}" for figure in (*costs, *peaks)]
     return f"| `{method}` | {millions:g} | {' | '.join(cells)} |"
 
@@ -130,6 +139,8 @@ def main() -> None:
     parser.add_argument("millions", type=float, nargs="+")
     parser.add_argument("--rounds", type=int, default=2, help="measured, after warming up")
     parser.add_argument("--step-ms", type=float, default=5, help="for each million parameters")
+    parser.add_argument("--workers", type=int, default=WORKERS, help="more have longer steps")
+    parser.add_argument("--syncers", type=int, default=1, help="several are spread over the sites")
     parser.add_argument("--torchft", metavar="PYTHON", help="an interpreter that has torchft 0.2")
     parser.add_argument("--partial", action="store_true", help="also partial merges of rank 32")
     given = parser.parse_args()

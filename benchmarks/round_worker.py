@@ -33,7 +33,9 @@ class PacedLoop:
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=1e-3)
         self._step_s, self._folder = step_s, Path(folder)
         torch.manual_seed(os.getpid())
-        self._gradient = torch.randn_like(first)
+        noise = torch.randn_like(first)
+        # A constant gradient near 0 would never move its weight, which would then need a mask.
+        self._gradient = noise + noise.sign() / 100
 
     def closure(self) -> torch.Tensor:
         for parameter in self.model:
