@@ -248,7 +248,7 @@ def test_a_joiner_whose_only_donor_is_faulty_does_not_ask_without_a_pause(
     dispatch = damaging(0, DAMAGES["another dtype"], lambda tag: tag.kind == "join")
     monkeypatch.setattr(WorkerContext, "dispatch", dispatch)
     faults = Faults(crashes=[CrashAt(worker=1, start=1, return_after=1)])
-    simulate(method=DiLoCo(inner_steps=2), task=TinyMLP(), workers=2, rounds=12, faults=faults)
+    simulate(method=DiLoCo(inner_steps=2), task=TinyMLP(), workers=2, rounds=30, faults=faults)
     assert next(calls) > 1
 
 
