@@ -82,6 +82,6 @@ def _difference_s(question: Question, paths: SimPaths, *, copies: float) -> floa
     if not others:
         return 0.0
     rate = min(min(paths[_FIRST_SITE, peer].rate, paths[peer, _FIRST_SITE].rate) for peer in others)
-    num_bytes = copies * codec_of(DIFFERENCE_CODEC).num_bytes(question.num_trained)
-    link_s = num_bytes * RATE_PER_BYTE_PER_S / rate
+    num_bytes = copies * codec_of(DIFFERENCE_CODEC).num_bytes(round(question.num_trained))
+    link_s: float = num_bytes * RATE_PER_BYTE_PER_S / rate
     return max(link_s, _DIFFERENCE_S * question.num_trained)  # they work at the same time
