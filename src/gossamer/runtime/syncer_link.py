@@ -163,7 +163,8 @@ class SyncerLink:
     ) -> Metadata:
         with announced(ctx, "fetching the run's buffers", self._remainder_size(ctx)) as transfer:
             remainder = await fetcher.metadata(syncer, min_round, generation)
-            transfer.advance(remainder.payload.nbytes)
+            if remainder.version != LOST:  # without its text, whose length depends on the numerics
+                transfer.advance(ctx.replica.buffers.nbytes + ctx.replica.counters.nbytes)
         return remainder
 
     async def fetch_saved(self, ctx: WorkerContext, fetcher: Fetcher, syncer: int) -> MethodState:
