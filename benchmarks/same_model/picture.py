@@ -3,8 +3,7 @@
     python benchmarks/same_model/picture.py
 
 It trains nothing, but draws the stored runs of `slow_links.py`. A task's figures are means over
-the seeds that all of its runs have, and its title counts them. The sites have the rules of release
-0.9.0, the newest with which all four tasks were run.
+the seeds that all of its runs have, and its title counts them.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from results import RESULTS, SEEDS, Results
-from runs import FORMER, Run
+from runs import DEFAULT, Run
 
 from gossamer.report.plots import COLOURS, INK, STYLE
 
@@ -43,7 +42,7 @@ class Bar(NamedTuple):
 def runs_of(results: Results, task: str) -> dict[str, Run]:
     """Return a task's runs by their labels."""
     alone = results.tuned(Run(task))
-    sites = replace(alone, sites=4, method=FORMER)
+    sites = replace(alone, sites=4, method=DEFAULT)
     return {
         "one machine": alone,
         "four sites, 1 Gbit/s": replace(sites, case="C"),
