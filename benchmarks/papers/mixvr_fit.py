@@ -24,6 +24,7 @@ Curve = dict[int, np.ndarray]  # R: excess losses [seeds, step sizes]
 NAMES = ("minibatch_sgd", "minibatch_asgd", "local_sgd", "slowcal_sgd", "local_mixvr")
 DRAWS = 1000
 STUDENT = {1: 12.7, 2: 4.30, 3: 3.18, 4: 2.78, 5: 2.57, 6: 2.45, 7: 2.36, 8: 2.31}  # 97.5 %
+LEGEND = {"loc": "upper center", "bbox_to_anchor": (0.5, -0.17), "frameon": False}  # below a plot
 
 
 def load(paths: list[Path]) -> dict[tuple[str, int], dict[int, Curve]]:
@@ -159,16 +160,17 @@ def draw(
 
     matplotlib.rcParams["svg.hashsalt"] = "gossamer"
     workers = sorted({entry["workers"] for entry in entries})
-    figure, axes = plt.subplots(1, len(workers) + 1, figsize=(5 * (len(workers) + 1), 4.2))
+    figure, axes = plt.subplots(1, len(workers) + 1, figsize=(4.2 * (len(workers) + 1), 5))
     for axis, count in zip(axes, workers, strict=False):
-        for index, method in enumerate(NAMES):
-            for entry in entries:
-                if (entry["method"], entry["workers"]) == (method, count):
-                    _draw_needed(axis, entry, f"C{index}")
+        for entry in entries:
+            if entry["workers"] == count:
+                _draw_needed(axis, entry, curves[entry["method"], count])
         axis.set(xscale="log", yscale="log", xlabel="samples N", title=f"M = {count}")
-        axis.set_ylim(0.7, 4000)  # an interval that ends beyond has no R that was tried at its end
         axis.set_ylabel(f"rounds to {constant:g} |w*| sigma / sqrt(N)")
-        axis.legend(fontsize=7, loc="upper left")
+        axis.legend(**LEGEND)
+    for axis in axes[1:-1]:
+        axis.sharey(axes[0])
+        axis.autoscale(axis="y")
     largest = max(n for by_samples in curves.values() for n in by_samples)
     for index, method in enumerate(NAMES):
         curve = losses(curves[method, workers[-1]][largest])
@@ -177,26 +179,27 @@ def draw(
     axes[-1].axhline(constant, color="grey", linewidth=0.8)
     axes[-1].set(xscale="log", yscale="log", xlabel="rounds R", ylabel="excess loss x sqrt(N)")
     axes[-1].set_title(f"M = {workers[-1]}, N = {largest}")
-    axes[-1].legend(fontsize=7)
+    axes[-1].legend(**LEGEND)
     figure.tight_layout()
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path, metadata={"Date": None})
     print(f"drawn: {path}")
 
 
-def _draw_needed(axis, entry: dict, color: str) -> None:
+def _draw_needed(axis, entry: dict, curves: dict[int, Curve]) -> None:
+    """An interval without an upper end stops at the largest R that was tried, with a triangle."""
     known = {n: r for n, r in entry["needed"].items() if math.isfinite(r)}
     if not known:
         return
-    low, high = (
-        [abs(known[n] - min(max(entry["intervals"][n][side], 1e-9), 1e9)) for n in known]
-        for side in (0, 1)
-    )
+    color = f"C{NAMES.index(entry['method'])}"
     label = f"{entry['method']}: N^{entry['exponent']:.2f}"
-    axis.errorbar(
-        list(known), list(known.values()), yerr=[low, high], fmt="o-", color=color, label=label,
-        markersize=4, capsize=2,
-    )  # fmt: skip
+    axis.plot(list(known), list(known.values()), "o-", color=color, label=label, markersize=4)
+    for samples in known:
+        low, high = entry["intervals"][samples]
+        top = min(high, max(curves[samples]))
+        axis.vlines(samples, low, top, color=color, linewidth=1, alpha=0.5)
+        if math.isinf(high):
+            axis.plot(samples, top, "^", color=color, markersize=5, alpha=0.7)
 
 
 def main() -> None:
