@@ -103,7 +103,7 @@ def planned_interval(parameters: int, step_s: float) -> float:
 
 def modelled_cells(method: str, system: System, step_s: float) -> list[str]:
     is_modelled = method == system.method == DEFAULT and system.workers == WORKERS
-    if not is_modelled or "trains_on_cpu" not in gm.Timing.model_fields:  # since 0.8.0
+    if not is_modelled:
         return ["", ""]
     parameters = system.parameters
     return [f"{model(parameters, step_s):.2f}" for model in (simulated_interval, planned_interval)]

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import math
-import re
 import runpy
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -54,17 +52,6 @@ def test_the_sites_get_the_examples_and_rates_of_the_program_alone() -> None:
     output_of("-c", SHORT_RUNS)
 
 
-def test_the_pages_have_the_tables_of_the_stored_runs() -> None:
-    tables = output_of(str(FOLDER / "table.py"), "--show").strip().split("\n\n")
-    shares, presets, hard_cases, real = tables
-    assert "transformer_deep_32" in shares
-    assert "|  |" not in presets + real
-    for table in shares, presets:
-        assert table in (ROOT / "docs" / "performance.md").read_text("utf-8")
-    for table in hard_cases, real:
-        assert table in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
-
-
 def test_the_pages_have_the_tables_for_slow_links() -> None:
     printed = output_of(str(FOLDER / "slow_links.py"), "--show")
     default, alternatives = printed.strip().split("\n\n", 1)
@@ -90,17 +77,6 @@ def test_a_search_skips_missing_lengths_but_needs_one_that_suffices() -> None:
     scores = {1: {"loss": 3, "seconds": 100}, 4: {"loss": 1, "seconds": 400}}
     assert search(scores.get, 2) == pytest.approx(200)
     assert search(scores.get, 0.5) is None
-
-
-def texts_in(picture: Path) -> list[str]:
-    return re.findall(r">([^<]+)</text>", picture.read_text("utf-8"))
-
-
-def test_the_readme_has_the_picture_of_the_stored_runs(tmp_path: Path) -> None:
-    output_of(str(FOLDER / "picture.py"), "--out", str(tmp_path / "drawn.svg"))
-    texts = texts_in(tmp_path / "drawn.svg")
-    assert {"160 min", "40 min"} <= set(texts)  # 2,400 steps of 4 s, and a quarter of them
-    assert texts == texts_in(ROOT / "docs" / "images" / "same_model.svg")
 
 
 def test_the_readme_has_the_planners_table() -> None:

@@ -216,7 +216,6 @@ def print_cells(cells: Sequence[Cell]) -> None:
 
 
 def held_out_cells(results: Results) -> list[Cell]:
-    # A link's own name keeps the runs apart from those that older rules have left in the file.
     runs = [
         replace(tuned_run(results.path, task, sites), case=f"{link}{MEGABITS}")
         for task, sites, link in HELD_OUT

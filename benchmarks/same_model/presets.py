@@ -12,11 +12,12 @@ from itertools import product
 
 from runs import Run
 from slow_links import LINKS
-from table import OUTCOME, PRESETS, outcome, parse_options, print_head, print_row
+from table import OUTCOME, outcome, parse_options, print_head, print_row
 
 from gossamer.plan.estimate import estimate
 from gossamer.plan.question import build_question
 
+PRESETS = ("factored_gossip-auto", "gasloc-auto")
 _STEP_TOKENS = 2**16
 
 

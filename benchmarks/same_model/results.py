@@ -9,12 +9,11 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from functools import lru_cache
 from pathlib import Path
 
 import torch
-from launched import launch
 from runs import DDP, Run, Score, train_data_parallel
 from simulated import simulate
 
@@ -60,10 +59,6 @@ class Results:
             rate = better
         return rate
 
-    def tuned(self, run: Run) -> Run:
-        """Return a run whose `rate` is a multiple of one machine's best learning rate."""
-        return replace(run, rate=run.rate * self.best_rate(run.task))
-
 
 @lru_cache(maxsize=1)
 def _scores_in(text: str) -> dict[frozenset[tuple[str, object]], Score]:
@@ -79,4 +74,4 @@ def _train(run: Run) -> Score:
     if run.method == DDP:
         return train_data_parallel(run)
     load_kernels(LARGE_VALUES)  # the same bits, sooner
-    return launch(run) if run.case == "real" else simulate(run)
+    return simulate(run)

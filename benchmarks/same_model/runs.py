@@ -1,7 +1,6 @@
 """One run of the benchmark, and its training without Gossamer.
 
-DDP with the program's batch makes the model of the program alone. Its time is a lower bound:
-a ring all-reduce in bf16, without latency, that hides all computation.
+DDP with the program's batch makes the model of the program alone, so one run stands for both.
 """
 
 from __future__ import annotations
@@ -16,14 +15,11 @@ from tasks import TASKS, Task
 
 DDP = "ddp"
 DEFAULT = "default"
-GROW = "grow"  # the default, with the program's whole batch at each site
-FORMER = "0.9.0"  # the default, with the rules of that release
 MEGABITS = " Mbit/s"
 DISTURBED = "slow site and restarts"
 KILLS = {1: 1 / 3, 2: 2 / 3}  # in that case: the share of the run after which a site is killed
 AWAY_S = 30  # of a site that restarts
 SLOW_SPEED = 0.5
-BF16_BYTES = 2
 REAL_STEP_S = 1.0  # for a whole batch, so that real sites which share cores are equally fast
 
 Score = dict[str, float]
@@ -35,16 +31,19 @@ class Run:
 
     Attributes:
         sites: 1 for the program alone.
-        method: one of the constants above, or the name of a preset.
+        method: `DDP`, `DEFAULT`, or the name of a preset.
         rate, epochs: multiples of the task's learning rate and length.
-        case: the job whose links time the run: "A", "C", "D", "F", or "job" for the task's. The
-            others have the links of A, or end as in "on F". "constant" has a constant learning
-            rate, and in "slow site" one site has half the speed. A "killed site" or "killed syncer"
-            ends at 70 % of the run; the syncer returns. In "own data" each site has other classes.
-            A "restarted site" is away for 30 s in the middle of the run; see also `DISTURBED`.
-            In "whole batch" each site takes the program's batch.
-            "real" runs between processes, whose links carry as many bits for each value and step,
-            and "true size" simulates those. "200 Mbit/s" is the task's job on such links.
+        case: the links that time the run, alone or after a condition, as in "slow site on F".
+            They are those of a job in `jobs.py`, of the task's own ("job"), or as in "200 Mbit/s".
+
+    The conditions:
+        constant: the learning rate does not decay.
+        own data: each site has other classes.
+        whole batch: each site takes the program's whole batch.
+        slow site: one site has half the speed.
+        killed site, killed syncer: it ends at 70 % of the run; only the syncer returns.
+        restarted site: it is away for 30 s in the middle of the run.
+        `DISTURBED`: a slow site, and the restarts of `KILLS`.
     """
 
     task: str
@@ -69,7 +68,7 @@ class Run:
     @property
     def batch_divisor(self) -> int:
         """The steps that a site takes on one of the program's batches."""
-        if self.method == GROW or self.condition == "whole batch":
+        if self.condition == "whole batch":
             return 1
         parts = TASKS[self.task].accumulate
         return parts // math.ceil(parts / self.sites)
@@ -82,7 +81,7 @@ class Run:
             bits_per_s = 1e6 * float(links.removesuffix(MEGABITS))
             return replace(JOBS[TASKS[self.task].job], sites=self.sites, bits_per_s=bits_per_s)
         name = TASKS[self.task].job if self.case == "job" else links
-        return replace(JOBS.get(name, JOBS["A"]), sites=self.sites)
+        return replace(JOBS[name], sites=self.sites)
 
     @property
     def scaled_bits_per_s(self) -> float:
@@ -91,22 +90,10 @@ class Run:
         trained = sum(p.numel() for p in model.parameters() if p.requires_grad)
         return job.bits_per_s * (job.step_s / REAL_STEP_S) * (trained / job.parameters)
 
-    @property
-    def ddp_step_bytes(self) -> float:
-        """The bytes that a site sends in a step of DDP."""
-        return 2 * (self.sites - 1) / self.sites * BF16_BYTES * self.job.parameters
-
-    @property
-    def ddp_step_s(self) -> float:
-        """The seconds of a step of DDP."""
-        job = self.job
-        compute_s = (job.step_s - job.optimizer_s) / self.sites + job.optimizer_s
-        return max(compute_s, 8 * self.ddp_step_bytes / job.bits_per_s)
-
 
 def train_data_parallel(run: Run) -> Score:
-    """Return the score of the program alone, with `sites` times its batch, and its steps."""
-    task = run.program.scaled(batch=run.sites)
+    """Return the score of the program alone, and its steps."""
+    task = run.program
     model = task.model(run.seed)
     optimizer = task.optimizer(model)
     scheduler = task.scheduler(optimizer, task.steps)

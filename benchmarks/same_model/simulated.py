@@ -11,18 +11,7 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from runs import (
-    AWAY_S,
-    DEFAULT,
-    DISTURBED,
-    FORMER,
-    GROW,
-    KILLS,
-    REAL_STEP_S,
-    SLOW_SPEED,
-    Run,
-    Score,
-)
+from runs import AWAY_S, DEFAULT, DISTURBED, KILLS, SLOW_SPEED, Run, Score
 from torch import Tensor, nn
 
 import gossamer as gm
@@ -82,18 +71,13 @@ class Program:
 
 
 def _method_of(run: Run) -> gm.Method:
-    if run.method not in (DEFAULT, GROW, FORMER):
+    if run.method != DEFAULT:
         return gm.build_method(run.method, {})
     method = run.job.method()
-    if run.method == FORMER:
-        method = method.model_copy(update={"began_with": FORMER, "syncers": 1})
     return method if run.batch_divisor == 1 else method.with_batch_divisor(run.batch_divisor)
 
 
 def _links_and_timing(run: Run) -> tuple[gm.Network, gm.Timing]:
-    if run.case == "true size":
-        network = gm.Network(bandwidth=f"{run.scaled_bits_per_s:.0f}bit/s")
-        return network, gm.Timing(step_time=REAL_STEP_S)
     job = run.job
     further_s = (run.batch_divisor - 1) * job.optimizer_s
     has_slow_site = run.condition in ("slow site", DISTURBED)

@@ -2,8 +2,8 @@
 
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/slow_links.py [TASK ...]
 
-The options and the *share* are those of `table.py`. The first table has the default method,
-beside the rules of release 0.9.0. The others have harder cases. The first seed chooses the rates.
+The options and the *share* are those of `table.py`. The first table has the default method on two
+links, and the others have harder cases. The first seed chooses the rates.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from runs import DEFAULT, FORMER, Run
+from runs import DEFAULT, Run
 from table import OUTCOME, Cells, outcome, parse_options, print_head, print_row
 
 from tasks import VOCABULARY, WIDE
@@ -37,19 +37,16 @@ def _runs(cells: Cells, names: Sequence[str]) -> Iterator[tuple[str, Run]]:
 
 
 def print_runs(cells: Cells, heading: str, runs: Iterable[tuple[str, Run]]) -> None:
-    of_former = f"{FORMER}: times as fast", f"{FORMER}: share"
-    print_head("task", heading, *OUTCOME, "**share**", "moved", "forgot", *of_former)
+    print_head("task", heading, *OUTCOME, "**share**", "moved", "forgot")
     for label, run in runs:
         share = cells.text(cells.share, run)
         ratios = [cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot")]
-        former = replace(run, method=FORMER)
-        before = outcome(cells, former)[0], cells.text(cells.share, former)
-        print_row(run.task, label, *outcome(cells, run), share, *ratios, *before)
+        print_row(run.task, label, *outcome(cells, run), share, *ratios)
 
 
 def print_gans(cells: Cells) -> None:
-    print_head("24 small GANs", "one machine", "four sites at 200 Mbit/s", FORMER)
-    runs = cells.alone(GANS), GANS, replace(GANS, method=FORMER)
+    print_head("24 small GANs", "one machine", "four sites at 200 Mbit/s")
+    runs = cells.alone(GANS), GANS
     print_row("distance from the data", *(cells.text(cells.value, run, 2) for run in runs))
 
 

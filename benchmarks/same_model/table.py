@@ -1,14 +1,12 @@
-"""The model that sites give on fast links, beside that of the program alone.
+"""The cells, printing and options that the tables of this folder share.
 
-    SAME_MODEL_DATA=FOLDER python benchmarks/same_model/table.py [TASK ...]
+`SAME_MODEL_DATA` names the folder that `task_data.py` describes. Stored runs are not repeated, and
+`--show` prints only those.
 
-`task_data.py` says what the folder holds. Stored runs are not repeated, and `--show` prints only
-those. The runs between real processes need root.
-
-Tasks run at one machine's best learning rate, unless a case names another. The *gain* is the
-program's loss alone in 1/M of its steps, less its loss after all steps. A run's *share* is the
-percentage of the gain that it keeps. DDP with the program's batch has 100. Figures are means over
-seeds, with half their range, and their number unless it is three.
+Tasks run at one machine's best learning rate. The *gain* is the program's loss alone in 1/M of its
+steps, less its loss after all steps. A run's *share* is the percentage of the gain that it keeps.
+DDP with the program's batch has 100. Figures are means over seeds, with half their range, and their
+number unless it is three.
 """
 
 from __future__ import annotations
@@ -20,14 +18,10 @@ from pathlib import Path
 from statistics import mean
 
 from results import RESULTS, SEEDS, Results
-from runs import DEFAULT, GROW, Run
+from runs import Run
 
-from tasks import ADAMW, TASKS, USUAL
+from tasks import TASKS
 
-MAIN_TASKS = [name for name, task in USUAL.items() if task.optimizer_type is ADAMW]
-HARD_TASKS = ("transformer_64", "bert_full_32")
-REAL_TASKS = ("bert_full_32", "pythia_full_16")
-PRESETS = ("factored_gossip-auto", "gasloc-auto")
 OUTCOME = ("times as fast", "loss", "one machine's loss")
 
 Figure = Callable[[Run], float | None]
@@ -103,59 +97,6 @@ def outcome(cells: Cells, run: Run) -> list[str]:
     return [speed, _loss_text(cells, run), _loss_text(cells, cells.alone(run))]
 
 
-def _fast_run(cells: Cells, name: str, sites: int = 4) -> Run:
-    """Return the default's run on a link that is fast for the task's trained parameters."""
-    job = "D" if TASKS[name].job == "D" else "A"
-    return cells.results.tuned(Run(name, sites, DEFAULT, case=job))
-
-
-def _print_batches(cells: Cells, heading: str, runs: list[tuple[object, Run]]) -> None:
-    shares = "**share, batch divided**", "share, batch whole"
-    print_head("task", heading, *OUTCOME, *shares, "moved", "forgot")
-    for label, run in runs:
-        divided = cells.text(cells.share, run)
-        whole = cells.text(cells.share, replace(run, method=GROW))
-        ratios = [cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot")]
-        print_row(run.task, label, *outcome(cells, run), divided, whole, *ratios)
-
-
-def print_shares(cells: Cells, names: Sequence[str]) -> None:
-    runs = [(sites, _fast_run(cells, name, sites)) for name in names for sites in (2, 4, 8)]
-    _print_batches(cells, "sites", runs)
-
-
-def print_presets(cells: Cells, names: Sequence[str]) -> None:
-    print_head("task", "preset", *OUTCOME, "**share**")
-    for name in (name for name in names if TASKS[name].job != "D"):
-        for preset in PRESETS:
-            run = replace(_fast_run(cells, name), method=preset)
-            print_row(name, f"`{preset}`", *outcome(cells, run), cells.text(cells.share, run))
-
-
-def _hard_runs(run: Run) -> dict[str, Run]:
-    return {
-        "a tenth of the best rate": replace(run, rate=run.rate / 10),
-        "twice the best rate": replace(run, rate=run.rate * 2),
-        "a constant rate": replace(run, case="constant on A"),
-        "a site of half the speed": replace(run, case="slow site"),
-    }
-
-
-def print_hard_cases(cells: Cells, names: Sequence[str]) -> None:
-    runs: list[tuple[object, Run]] = []
-    for name in (name for name in names if name in HARD_TASKS):
-        runs += _hard_runs(_fast_run(cells, name)).items()
-    _print_batches(cells, "case", runs)
-
-
-def print_real(cells: Cells, names: Sequence[str]) -> None:
-    print_head("task", "loss of real processes", "simulated", "simulated as the large job")
-    for name in (name for name in names if name in REAL_TASKS):
-        run = _fast_run(cells, name)
-        runs = replace(run, case="real"), replace(run, case="true size"), run
-        print_row(name, *(cells.text(cells.value, each, 3) for each in runs))
-
-
 def option_parser(description: str, tasks: list[str]) -> argparse.ArgumentParser:
     """Return the options that all tables have; `tasks` is the default."""
     parser = argparse.ArgumentParser(description=description.splitlines()[0])
@@ -178,13 +119,3 @@ def parse_with(parser: argparse.ArgumentParser) -> tuple[Cells, argparse.Namespa
     if unknown := [name for name in options.tasks if name not in TASKS]:
         parser.error(f"unknown tasks: {', '.join(unknown)}; choose from {', '.join(TASKS)}")
     return Cells(Results(options.results, trains=not options.show), options.seeds), options
-
-
-def main() -> None:
-    cells, names = parse_options(__doc__, MAIN_TASKS)
-    for print_table in print_shares, print_presets, print_hard_cases, print_real:
-        print_table(cells, names)
-
-
-if __name__ == "__main__":
-    main()

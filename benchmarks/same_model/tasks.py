@@ -1,7 +1,7 @@
 """The benchmark's training programs, as written for one machine.
 
-`USUAL` has usual batches, which are accumulated in eight parts, and `SMALL` small ones. `WIDE`
-is for slow links: it has usual batches, clipped gradients, and the width in each name.
+Batches are accumulated in eight parts, except the GANs'. The names in `USUAL` end in the batch. The
+others end in the model's width, and their gradients are clipped.
 Fine-tuning trains all transformer layers, or adapters in all of them. Its embeddings are frozen,
 except in `VOCABULARY`, whose tasks train an embedding and a head.
 """
@@ -55,14 +55,9 @@ class Task:
         """Return the steps of the program alone."""
         return int(self.epochs * len(self.data().train)) // self.batch_size
 
-    def scaled(self, *, rate: float = 1, batch: int = 1, epochs: float = 1) -> Task:
-        """Return the program with multiples of its learning rate, batch size and length."""
-        return replace(
-            self,
-            learning_rate=self.learning_rate * rate,
-            batch_size=self.batch_size * batch,
-            epochs=self.epochs * epochs,
-        )
+    def scaled(self, *, rate: float = 1, epochs: float = 1) -> Task:
+        """Return the program with multiples of its learning rate and length."""
+        return replace(self, learning_rate=self.learning_rate * rate, epochs=self.epochs * epochs)
 
     def rate_share(self, step: int, steps: int) -> float:
         """Return a step's share of the peak learning rate; 0 after the last step."""
@@ -173,50 +168,34 @@ def _characters(source: str, width: int, layers: int, count: int) -> partial[Tas
 
 
 # Each learning rate is where the search for the best one begins.
-SMALL = {
-    "transformer": _characters("plays", 32, 1, 16_000)(batch_size=8, learning_rate=8e-3, job="C"),
-    "cnn_sgd": Task(
+_ACCUMULATED = {"accumulate": 8, "job": "C"}
+USUAL = {
+    "transformer_64": _characters("plays", 32, 1, 60_000)(
+        batch_size=64, learning_rate=1.6e-2, **_ACCUMULATED
+    ),
+    "transformer_deep_32": _characters("queries", 32, 4, 19_200)(
+        batch_size=32, learning_rate=8e-3, **_ACCUMULATED
+    ),
+    "cnn_sgd_128": Task(
         network=networks.cnn,
-        data=partial(task_data.clothes, 32_000),
-        batch_size=16,
-        learning_rate=0.02,
-        optimizer_type=SGD,
-        job="C",
-    ),
-    "pythia_full": _language("plays", 6, 2400)(batch_size=2, learning_rate=5e-5, job="C"),
-    "transformer_deep": _characters("queries", 32, 4, 8000)(
-        batch_size=4, learning_rate=4e-3, job="C"
-    ),
-    "bert_full": _intents(BERT, 2, 4800)(batch_size=4, learning_rate=4e-4, job="A"),
-    "pythia_lora": _language("queries", 6, 1600, lora=True)(
-        batch_size=2, learning_rate=8e-4, job="D"
-    ),
-}
-_WITH_USUAL_BATCHES = {
-    "transformer": _characters("plays", 32, 1, 60_000)(
-        batch_size=64, learning_rate=1.6e-2, job="C"
-    ),
-    "transformer_deep": _characters("queries", 32, 4, 19_200)(
-        batch_size=32, learning_rate=8e-3, job="C"
-    ),
-    "cnn_sgd": replace(
-        SMALL["cnn_sgd"],
         data=partial(task_data.clothes, 60_000),
         batch_size=128,
         epochs=2,
         learning_rate=0.16,
+        optimizer_type=SGD,
+        **_ACCUMULATED,
     ),
-    "bert_full": replace(SMALL["bert_full"], batch_size=32, epochs=2, learning_rate=1.6e-3),
-    "pythia_full": _language("plays", 6, 4800)(batch_size=16, learning_rate=2e-4, job="C"),
-    "pythia_lora": _language("queries", 6, 4800, lora=True)(
-        batch_size=16, learning_rate=3.2e-3, job="D"
+    "bert_full_32": _intents(BERT, 2, 4800)(
+        batch_size=32, epochs=2, learning_rate=1.6e-3, accumulate=8, job="A"
+    ),
+    "pythia_full_16": _language("plays", 6, 4800)(
+        batch_size=16, learning_rate=2e-4, **_ACCUMULATED
+    ),
+    "pythia_lora_16": _language("queries", 6, 4800, lora=True)(
+        batch_size=16, learning_rate=3.2e-3, accumulate=8, job="D"
     ),
 }
-USUAL = {
-    f"{name}_{task.batch_size}": replace(task, accumulate=8)
-    for name, task in _WITH_USUAL_BATCHES.items()
-}
-_LIKE_REAL_JOBS = {"batch_size": 32, "accumulate": 8, "clip_norm": 1.0, "job": "C"}
+_LIKE_REAL_JOBS = _ACCUMULATED | {"batch_size": 32, "clip_norm": 1.0}
 WIDE = {
     "bert_w128": _intents(BERT, 2, 4800)(epochs=2, learning_rate=1.6e-3, **_LIKE_REAL_JOBS),
     "minilm_w384": _intents(MINILM, 2, 4800)(epochs=2, learning_rate=8e-4, **_LIKE_REAL_JOBS),
@@ -240,4 +219,4 @@ GANS = GanTask(
     optimizer_type=partial(ADAMW, betas=(0.5, 0.999), weight_decay=0.0),
     job="C",
 )
-TASKS = SMALL | USUAL | WIDE | QUICK | VOCABULARY | {"gans": GANS}
+TASKS = USUAL | WIDE | QUICK | VOCABULARY | {"gans": GANS}

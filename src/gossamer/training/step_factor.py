@@ -11,13 +11,13 @@ The *safe rate* is that of `gossamer.training.safe_rates`. A group at that rate 
 headroom. It gets a factor only with `always`: the formula then delays its decay.
 
 An optimizer without a safe rate keeps the program's rate if the run keeps the program's batch. But
-SGD takes longer steps on noisier gradients, and at its best rate does not bear a smaller batch. Its
+SGD takes longer steps on noisier gradients, so a tuned SGD can diverge with a smaller batch. Its
 rate is lowered to the *noise limit* of `gossamer.training.gradient_noise`, by at most sqrt(d).
 Adagrad and Adadelta divide by the noise, so they need sqrt(d) times the rate for the same steps.
 
 Where rare merges have outer momentum, the result is multiplied by the *inner share* of
 `gossamer.outer.interval_rule`, but not taken below the safe rate.
-`benchmarks/same_model` has the evidence.
+`benchmarks/same_model/slow_links.py` measures the resulting losses.
 """
 
 from __future__ import annotations
