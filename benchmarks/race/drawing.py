@@ -13,13 +13,14 @@ from pathlib import Path
 import matplotlib as mpl
 from entrants import NEVER, Entrant, Field
 from matplotlib.figure import Figure
+from matplotlib.ticker import MaxNLocator
 from standings import ALONE, GOSSAMER, SYSTEMS, entrant_of
 from store import Missing
 from time_to_loss import LENGTHS
 
 from gossamer.report.plots import COLOURS, INK, STYLE
 
-WIDTH = 1.5  # of the time axis, as a multiple of one machine's time
+WIDTH = 1.1  # of the time axis, as a multiple of one machine's time
 LINE_COLOURS = dict(zip(reversed(SYSTEMS), COLOURS, strict=False)) | {ALONE: INK}
 
 
@@ -41,7 +42,7 @@ def _outcome(field: Field, entrant: Entrant) -> str:
         return "not reached"
     minutes = finish.seconds / 60
     duration = f"{minutes:.0f} min" if minutes < 120 else f"{minutes / 60:.0f} h"
-    return f"{duration} ({entrant.clock})"
+    return f"{duration}, beyond the plot" if finish.seconds > WIDTH * field.alone_s else duration
 
 
 def draw(field: Field, systems: Sequence[str], path: Path) -> None:
@@ -56,6 +57,7 @@ def draw(field: Field, systems: Sequence[str], path: Path) -> None:
             width = 2.8 if system == GOSSAMER else 1.4
             axes.plot(minutes, losses, ".-", color=LINE_COLOURS[system], lw=width, label=label)
         axes.axhline(field.target(0), color=INK, linestyle=":")
+        axes.xaxis.set_major_locator(MaxNLocator(integer=True, steps=[1, 5, 10]))
         axes.set(xlim=(0, WIDTH * field.alone_s / 60), xlabel="minutes, on a scaled clock")
         axes.set_ylabel("held-out loss after a run of this length")
         title = f"A tiny model ({field.heat.task}), timed as {field.heat.job.describe()}"

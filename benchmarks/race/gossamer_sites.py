@@ -30,7 +30,9 @@ from torch.utils.data import DataLoader, Subset
 import gossamer as gm
 from gossamer.testing.namespaces import shaped_hosts
 
-CLOCK = 3  # the large job's seconds in a real one; a killed program must restart in `AWAY_S`
+# The large job's seconds in a real one. Two cores must compute the steps of all sites in that time,
+# and a killed program must restart in `AWAY_S`.
+CLOCKS = {"bert_w128": 3, "scratch_w128": 3, "pythia_lora_16": 2, "minilm_w384": 1.25}
 LIMIT = 6  # times one machine's time for the same steps, after which a run is given up
 START_S = 600
 
@@ -41,14 +43,15 @@ def site(heat: Heat, epochs: float, seed: int) -> None:
     model = task.model(seed)
     optimizer = task.optimizer(model)
     examples = Subset(task.data().train, task.batches(seed).flatten().tolist())
+    clock = CLOCKS[heat.task]
     worker = int(os.environ["GOSSAMER_WORKER"])
     killed = Path(f"killed-{worker}")
     kill_step = None
     if killed.exists():
-        sleep_until(float(killed.read_text()) + AWAY_S / CLOCK)
+        sleep_until(float(killed.read_text()) + AWAY_S / clock)
     elif heat.is_disturbed and worker in KILLS:
         kill_step = round(KILLS[worker] * task.steps)
-    step_s = heat.step_s(worker) / CLOCK
+    step_s = heat.step_s(worker) / clock
     run = gm.join(model=model, optimizer=optimizer)
     run.accumulation(SITES)  # leaves each site one part of a batch
     loader = DataLoader(examples, task.batch_size // SITES)
@@ -74,7 +77,7 @@ def site(heat: Heat, epochs: float, seed: int) -> None:
     Path(f"end-{worker}.json").write_text(json.dumps([ended_s, task.score(model)]))
 
 
-def _figures(folder: Path) -> Score:
+def _figures(folder: Path, clock: float) -> Score:
     if re.search(r"\d: path relay", (folder / "log").read_text()):
         raise RunFailed(f"a site has used the relay, which is not shaped: see {folder}")
     ends = [json.loads(path.read_text()) for path in folder.glob("end-*.json")]
@@ -84,8 +87,8 @@ def _figures(folder: Path) -> Score:
     lines = [line for path in folder.glob("steps-*") for line in path.read_text().splitlines()]
     began_s, done_s, paced_s = zip(*map(json.loads, lines), strict=True)
     return scores[0] | {
-        "seconds": round(CLOCK * (max(ended_s) - min(began_s))),
-        "ends_s": round(CLOCK * (max(ended_s) - max(done_s))),
+        "seconds": round(clock * (max(ended_s) - min(began_s))),
+        "ends_s": round(clock * (max(ended_s) - max(done_s))),
         "overrun": round((sum(done_s) - sum(began_s)) / sum(paced_s) - 1, 3),
     }
 
@@ -97,8 +100,9 @@ def launch(heat: Heat, epochs: float, seed: int) -> Score:
     than they should, for lack of cores.
     """
     run = heat.simulated(epochs, seed)
-    mbit = run.scaled_bits_per_s / 1e6 * CLOCK * REAL_STEP_S / run.job.step_s
-    limit_s = START_S + LIMIT * run.program.steps * run.job.step_s / CLOCK
+    clock = CLOCKS[heat.task]
+    mbit = run.scaled_bits_per_s / 1e6 * clock * REAL_STEP_S / run.job.step_s
+    limit_s = START_S + LIMIT * run.program.steps * run.job.step_s / clock
     folder = Path(tempfile.mkdtemp(prefix="race-"))
     print(f"links have {mbit:.3f} Mbit/s; the run's files are in {folder}", file=sys.stderr)
     program = [sys.executable, __file__, json.dumps([asdict(heat), epochs, seed])]
@@ -115,7 +119,7 @@ def launch(heat: Heat, epochs: float, seed: int) -> Score:
         except SystemExit as failure:
             raise RunFailed(failure.code) from None
         sent = sum(map(hosts.sent_bytes, range(SITES)))
-    return _figures(folder) | {"bytes": sent // SITES}
+    return _figures(folder, clock) | {"bytes": sent // SITES}
 
 
 if __name__ == "__main__":

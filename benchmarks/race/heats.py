@@ -14,13 +14,6 @@ HOUR_S = 3600
 MTU = 1500
 
 
-class Program(NamedTuple):
-    """A task of `same_model/tasks.py`, and its learning rate; None: one machine's best."""
-
-    task: str
-    learning_rate: float | None = None
-
-
 class Condition(NamedTuple):
     """The large job's links, and whether the last site is slow while two others restart."""
 
@@ -28,17 +21,33 @@ class Condition(NamedTuple):
     is_disturbed: bool = False
 
 
-PROGRAMS = {
-    "lora": Program("pythia_lora_16"),
-    "lora-usual": Program("pythia_lora_16", 2e-4),
-    "full": Program("bert_w128"),
-    "full-usual": Program("bert_w128", 1e-4),
-    "scratch": Program("scratch_w128"),
-}
 CONDITIONS = {
     "1Gbit/s": Condition(1000),
     "200Mbit/s": Condition(200),
     "disturbed": Condition(1000, is_disturbed=True),
+}
+
+
+class Program(NamedTuple):
+    """A task of `same_model/tasks.py`, and its learning rate; None: one machine's best.
+
+    Attributes:
+        has_rivals: False for a job that only compares Gossamer's real run with its simulation.
+    """
+
+    task: str
+    learning_rate: float | None = None
+    conditions: tuple[str, ...] = tuple(CONDITIONS)
+    has_rivals: bool = True
+
+
+PROGRAMS = {
+    "lora": Program("pythia_lora_16"),
+    "lora-usual": Program("pythia_lora_16", 2e-4, ("1Gbit/s",)),
+    "full": Program("bert_w128"),
+    "full-usual": Program("bert_w128", 1e-4, ("1Gbit/s",)),
+    "full-wide": Program("minilm_w384", conditions=("1Gbit/s",), has_rivals=False),
+    "scratch": Program("scratch_w128"),
 }
 
 

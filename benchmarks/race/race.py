@@ -19,6 +19,7 @@ import os
 import shutil
 import signal
 import sys
+from contextlib import suppress
 from itertools import product
 from pathlib import Path
 
@@ -30,7 +31,7 @@ from heats import CONDITIONS, PROGRAMS
 from measurements import Measurements
 from rival_training import use_one_core
 from rivals import DILOCO
-from standings import COLUMNS, SYSTEMS, rows_of
+from standings import ALONE, COLUMNS, GOSSAMER, SUMMARY_COLUMNS, SYSTEMS, rows_of, summary_of
 from store import PARTS, REAL, RESULTS, TIMES, Missing, Store
 from table import print_head, print_row
 from tuning import heat_of
@@ -60,7 +61,14 @@ def parse_options() -> argparse.Namespace:
         options.only = ()
     if not options.length >= 0.05:
         parser.error(f"--length must be at least 0.05, not {options.length:g}")
-    if options.picture and len(options.jobs) * len(options.conditions) > 1:
+    options.heats = [
+        (job, condition)
+        for job, condition in product(options.jobs, options.conditions)
+        if condition in PROGRAMS[job].conditions
+    ]
+    if not options.heats:
+        parser.error(f"{', '.join(options.jobs)} can run only with --conditions 1Gbit/s")
+    if options.picture and len(options.heats) > 1:
         parser.error("--picture shows one heat: choose it, as in --jobs full --conditions 1Gbit/s")
     needs_torchft = TIMES in options.only and DILOCO in options.systems
     if needs_torchft and not shutil.which(options.torchft or ""):
@@ -73,7 +81,9 @@ def parse_options() -> argparse.Namespace:
 def print_table(measured: Measurements, options: argparse.Namespace) -> None:
     print_head("job", "condition", *COLUMNS)
     incomplete = 0
-    for job, condition, system in product(options.jobs, options.conditions, options.systems):
+    for (job, condition), system in product(options.heats, options.systems):
+        if system not in (ALONE, GOSSAMER) and not PROGRAMS[job].has_rivals:
+            continue
         try:
             field = Field(measured, heat_of(measured, job, condition, options.length))
             for row in rows_of(field, system, options.seeds):
@@ -84,11 +94,21 @@ def print_table(measured: Measurements, options: argparse.Namespace) -> None:
         print(f"\nRows are left out for {incomplete} entrants whose runs are not stored.")
 
 
+def print_summary(measured: Measurements, options: argparse.Namespace) -> None:
+    print_head("job", "condition", *SUMMARY_COLUMNS)
+    for job, condition in options.heats:
+        if not PROGRAMS[job].has_rivals:
+            continue
+        with suppress(Missing):  # the first table has said so
+            field = Field(measured, heat_of(measured, job, condition, options.length))
+            print_row(job, condition, *summary_of(field, options.seeds))
+
+
 def draw_picture(measured: Measurements, options: argparse.Namespace) -> None:
     from drawing import draw
 
     try:
-        heat = heat_of(measured, options.jobs[0], options.conditions[0], options.length)
+        heat = heat_of(measured, *options.heats[0], options.length)
         draw(Field(measured, heat), options.systems, options.picture)
     except Missing:
         sys.exit("the picture lacks runs: add them with --only losses simulations")
@@ -103,6 +123,8 @@ def main() -> None:
     store = Store(options.results, options.only)
     measured = Measurements(store, options.same_model, options.torchft)
     print_table(measured, options)
+    if set(options.systems) == set(SYSTEMS):
+        print_summary(measured, options)
     if options.picture:
         draw_picture(measured, options)
     if store.failed:

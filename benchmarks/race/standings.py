@@ -32,6 +32,8 @@ FIGURES = (
     "in a long job",
 )
 COLUMNS = ("system", "settings", "time", *FIGURES)
+_SUMMED_UP = (GOSSAMER, FP16, BY_RANK, POWER_SGD, DILOCO)
+SUMMARY_COLUMNS = ("Gossamer's epochs", *(SYSTEMS[system] for system in _SUMMED_UP))
 
 
 def entrant_of(field: Field, system: str) -> Entrant:
@@ -98,3 +100,26 @@ def rows_of(field: Field, system: str, seeds: Sequence[int]) -> Iterator[list[st
     yield [SYSTEMS[system], entrant.settings, entrant.clock, *_figures(field, finishes)]
     if system == GOSSAMER:
         yield [SYSTEMS[system], entrant.settings, *_real_cells(field)]
+
+
+def _rounded(speed: float) -> str:
+    """Return a speed with one decimal, or with one digit that is not 0."""
+    return f"{speed:.1f}" if speed >= 0.1 else f"{speed:.1g}"
+
+
+def summary_of(field: Field, seeds: Sequence[int]) -> list[str]:
+    """Return a heat's cells under `SUMMARY_COLUMNS`: mean speeds in an hour's job, the best bold.
+
+    Raises `Missing` unless all systems have been run.
+    """
+    finishes = {
+        system: finishes_of(field, entrant_of(field, system), seeds).values()
+        for system in _SUMMED_UP
+    }
+    speeds = [
+        _rounded(mean(field.alone_s / finish.weighted_s(field.hour_weight) for finish in each))
+        for each in finishes.values()
+    ]
+    best = max(speeds, key=float)
+    epochs = mean(finish.epochs for finish in finishes[GOSSAMER])
+    return [f"{epochs:.1f}", *(f"**{speed}**" if speed == best else speed for speed in speeds)]

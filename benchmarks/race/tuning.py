@@ -49,7 +49,7 @@ def descend(values: Sequence[T], first: T, loss: Callable[[T], float]) -> T:
 
 
 def heat_of(measured: Measurements, job: str, condition: str, length: float) -> Heat:
-    task, learning_rate = PROGRAMS[job]
+    task, learning_rate, *_ = PROGRAMS[job]
     heat = Heat(task, condition, length=length)
     if learning_rate is not None:
         return replace(heat, rate=learning_rate / TASKS[task].learning_rate, is_tuned=False)
