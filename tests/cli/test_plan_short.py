@@ -37,7 +37,7 @@ def test_both_plans_agree_with_the_measured_headline_job(gossamer: Any) -> None:
     (same,) = short["same_loss"]
     assert short["time_s"] == pytest.approx(372, rel=0.1)
     assert same["factors"][0] < 1.3 < same["factors"][1]
-    assert short["ddp_s"] == pytest.approx(300 * (1 + 2 * 3 / 4 * 16 * 8), rel=0.01)
+    assert short["ddp_s"] == pytest.approx(300 * (2 / 3 + 2 * 3 / 4 * 16 * 8), rel=0.01)
     detailed = gossamer(*DETAILED, "--method=decoupled_diloco", "--fine-tuning", "--json").json
     assert detailed["recommended"] == "recommended" and not detailed["stays_alone"]
     assert detailed["preset"]["equal_loss_times_s"] == pytest.approx(same["times_s"])
@@ -71,6 +71,33 @@ def test_published_runs_speak_only_for_long_pretraining(gossamer: Any) -> None:
 def test_ddp_is_advised_only_on_links_that_carry_it(gossamer: Any) -> None:
     assert "prefer it" in gossamer(*JOB, "--hosts=4", "--lora=16", "--link=400Gbit/s").out
     assert "prefer it" not in gossamer(*HEADLINE).out
+
+
+def test_powersgd_is_advised_where_it_is_the_fastest(gossamer: Any) -> None:
+    job = (*JOB, "--hosts=4", "--steps=3000", "--from-scratch")
+    near = (*job, "--link=2Gbit/s,latency=1ms")
+    rival = gossamer(*near, "--json").json["same_loss"][0]["power_sgd"]
+    # A ring sends 1.5 times 16 bits for a value, and the matrices of 8B have sides of about 2.9M.
+    dense_step_s = 2 / 3 + 24 * 8 / 2
+    step_s = max(1, 2 / 3 + 24 * 8 * 2.9e-3 / 2 + 18e-3)
+    assert rival["rank"] == 8
+    assert rival["time_s"] == pytest.approx(1.2 * 3000 * step_s + 2 * dense_step_s, rel=0.01)
+    assert "PowerSGD of rank 8 may be faster" in gossamer(*near).out
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "--link=2Gbit/s,latency=50ms",
+        "--link=200Mbit/s,latency=1ms",
+        "--link=800Gbit/s,latency=1ms",  # plain DDP needs no more epochs
+        "--link=2Gbit/s,latency=1ms --steps=100",  # the two dense steps take too long
+        "--link=2Gbit/s,latency=1ms --steps=100000",  # nothing is known of such runs
+    ],
+)
+def test_powersgd_is_not_advised_elsewhere(gossamer: Any, change: str) -> None:
+    job = (*JOB, "--hosts=4", "--steps=3000", "--from-scratch")
+    assert "PowerSGD" not in gossamer(*job, *change.split()).out
 
 
 @pytest.mark.extended

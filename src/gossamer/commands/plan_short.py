@@ -16,6 +16,7 @@ from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.measure.epoch_factor import why_unknown
 from gossamer.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
+from gossamer.plan.data_parallel import PowerSgd
 from gossamer.plan.evidence import is_long
 from gossamer.plan.question import Question
 from gossamer.utils.checks import prefixed
@@ -91,6 +92,8 @@ def _lines(question: Question, plan: ShortPlan) -> list[str]:
         lines.append(f"  {same.kind}: {_same_loss_text(plan, same)}")
         if same.fewer:
             lines.append(f"    {fewer_sites_line(same.fewer, question.num_sites)}")
+        if same.power_sgd:
+            lines.append(f"    {_power_sgd_line(same.power_sgd)}")
     lines.append(f"  plain DDP: the same epochs, {_ddp_text(plan)}")
     return [*lines, _evidence_line(question, plan), _start_line(question, plan)]
 
@@ -115,6 +118,13 @@ def _same_loss_text(plan: ShortPlan, same: SameLoss) -> str:
     return (
         f"{format_factors(same.factors)} times the epochs, {format_durations(same.times_s)} "
         f"(about {speed_up:.1f} times one machine's speed)"
+    )
+
+
+def _power_sgd_line(rival: PowerSgd) -> str:
+    return (
+        f"DDP with PowerSGD of rank {rival.rank} may be faster, unless hosts fail or differ in "
+        f"speed: {rival.factor:.1f} times the epochs, {format_duration(rival.time_s)}."
     )
 
 
@@ -158,7 +168,11 @@ def _as_json(plan: ShortPlan) -> dict[str, Any]:
         "time_s": plan.run.time_s,
         "merge_pattern": pattern and asdict(pattern),
         "same_loss": [
-            {**same._asdict(), "fewer": same.fewer and same.fewer._asdict()}
+            {
+                **same._asdict(),
+                "fewer": same.fewer and same.fewer._asdict(),
+                "power_sgd": same.power_sgd and same.power_sgd._asdict(),
+            }
             for same in plan.same_loss
         ],
     }

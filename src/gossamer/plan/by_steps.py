@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from itertools import permutations
 from typing import Any, NamedTuple
 
 from gossamer.measure.epoch_factor import KINDS, Kind
-from gossamer.plan.estimate import RunEstimate, all_reduce_cost, alone
+from gossamer.plan.data_parallel import PowerSgd, ddp_s, fastest_power_sgd
+from gossamer.plan.estimate import RunEstimate, alone
 from gossamer.plan.evidence import is_long
 from gossamer.plan.fewer_sites import FewerSites, Subset, default_run, fewer_sites, subsets_of
 from gossamer.plan.question import Question, build_question
-from gossamer.sim.network.paths import SimPaths
 from gossamer.utils.ranges import Range
 
 # With a measured step, tokens and GPUs cancel out; and the program is known to fit a host.
@@ -23,12 +22,17 @@ _ANY_ADDRESS = "host"
 
 
 class SameLoss(NamedTuple):
-    """What one machine's loss takes for one kind of training; the ranges are None if unknown."""
+    """What one machine's loss takes for one kind of training; the ranges are None if unknown.
+
+    Args:
+        power_sgd: None unless it is probably the fastest choice.
+    """
 
     kind: Kind
     factors: Range | None = None
     times_s: Range | None = None
     fewer: FewerSites | None = None
+    power_sgd: PowerSgd | None = None
 
 
 class ShortPlan(NamedTuple):
@@ -69,28 +73,26 @@ def short_plan(question: Question) -> ShortPlan:
     """Return the plan for a `question_by_steps`."""
     whole = Subset(question, default_run(question))
     subsets = subsets_of(question)
+    alone_s = alone(question, question.sites[0]).time_s
+    plain_s = ddp_s(question)
+
+    def faster_power_sgd(kind: Kind, times_s: Range | None) -> PowerSgd | None:
+        if times_s is None or is_long(question.num_steps):  # the race has only short runs
+            return None
+        rival = fastest_power_sgd(question, kind)
+        return rival if rival.time_s < min(times_s.middle, alone_s, plain_s) else None
 
     def same_loss(kind: Kind) -> SameLoss:
         if kind == "fine-tuning" and is_long(question.num_steps):  # published runs are pretraining
             return SameLoss(kind)
         run = replace(whole.run, kind=kind)
         fewer = fewer_sites(whole, subsets, kind)
-        return SameLoss(kind, run.token_factors, run.equal_loss_times_s, fewer)
+        times_s = run.equal_loss_times_s
+        return SameLoss(kind, run.token_factors, times_s, fewer, faster_power_sgd(kind, times_s))
 
     return ShortPlan(
-        alone_s=alone(question, question.sites[0]).time_s,
-        ddp_s=_ddp_s(question),
+        alone_s=alone_s,
+        ddp_s=plain_s,
         run=whole.run,
         same_loss=[same_loss(kind) for kind in KINDS if question.kind in (kind, None)],
     )
-
-
-def _ddp_s(question: Question) -> float:
-    """Return the time of DDP, with a ring all-reduce of 16-bit gradients after each step."""
-    sites = question.num_sites
-    network = question.links()
-    transfer_s, _ = all_reduce_cost(question, network, "bf16")
-    paths = SimPaths(network, sites + 1)
-    latency_s = max(paths[pair].latency_ns for pair in permutations(range(sites), 2)) / 1e9
-    step_s = max(question.step_times()) + transfer_s + 2 * (sites - 1) * latency_s
-    return question.num_steps * step_s
