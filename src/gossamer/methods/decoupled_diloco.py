@@ -159,8 +159,8 @@ class DecoupledDiLoCo(OuterMethod):
     merge_every: Annotated[Literal["round", "auto"], Scope.CHANGEABLE] = Field(
         "round",
         description='"round": every `inner_steps` steps; "auto": as often as suits the run\'s '
-        "length, the link and the cost of a merge; with outer momentum or the paper's rule, that "
-        "is once in a round too",
+        "length, the link and the cost of a merge, and with a momentum that suits that interval; "
+        "with an `outer_momentum` above 0 or the paper's rule, that is once in a round too",
     )
     fragments: int | None = Field(
         None,
