@@ -1,4 +1,4 @@
-"""The README's table of when four sites pay, from the estimates of `gossamer plan`.
+"""The manual's table of when four sites pay, from the estimates of `gossamer plan`.
 
     python benchmarks/when_sites_pay.py
 

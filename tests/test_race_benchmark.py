@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from gossamer.plan.data_parallel import power_sgd_factor
 from harnesses.written_commands import ROOT
 
 FOLDERS = [str(ROOT / "benchmarks" / name) for name in ("race", "same_model")]
@@ -96,11 +98,30 @@ def test_diloco_that_averages_each_step_of_sgd_is_data_parallel(tmp_path: Path) 
     output_of(tmp_path, "-c", START + TINY_TASK + AVERAGED_SGD)
 
 
-def test_stored_runs_give_a_table_and_a_picture(tmp_path: Path) -> None:
-    options = "--show --jobs full --conditions 1Gbit/s --systems alone powersgd-by-rank diloco"
-    table = output_of(tmp_path, f"{FOLDERS[0]}/race.py", *options.split(), "--picture", "race.svg")
-    picture = (tmp_path / "race.svg").read_text("utf-8")
-    assert "20 min" in picture  # 300 steps of 4 s
-    for name in "one machine", "PowerSGD, link by rank", "DiLoCo":
-        assert name in table
-        assert name in picture
+def texts_in(picture: Path) -> list[str]:
+    return re.findall(r">([^<]+)</text>", picture.read_text("utf-8"))
+
+
+def test_the_readme_has_the_picture_of_the_stored_runs(tmp_path: Path) -> None:
+    options = "--show --jobs full --conditions 1Gbit/s --picture race.svg"
+    systems = "--systems alone fp16 powersgd-by-rank diloco gossamer"
+    output_of(tmp_path, f"{FOLDERS[0]}/race.py", *options.split(), *systems.split())
+    texts = texts_in(tmp_path / "race.svg")
+    assert "20 min" in texts  # 300 steps of 4 s
+    assert texts == texts_in(ROOT / "docs" / "images" / "race.svg")
+
+
+def test_the_pages_and_the_plan_agree_with_the_stored_runs(tmp_path: Path) -> None:
+    printed = output_of(tmp_path, f"{FOLDERS[0]}/race.py", "--show")
+    details, *_, summary = printed.strip().split("\n\n")
+    assert details in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
+    assert summary in (ROOT / "docs" / "performance.md").read_text("utf-8")
+    headline = "\n".join(row for row in summary.splitlines() if "-usual" not in row)
+    assert headline in (ROOT / "README.md").read_text("utf-8")
+    rows = [row.split(" | ") for row in details.splitlines() if "PowerSGD" in row]
+    assert len(rows) >= 18
+    for job, _, _, settings, _, _, epochs, *_ in rows:
+        rank = int(re.findall(r"\d+", settings)[0])
+        kind = "from scratch" if "scratch" in job else "fine-tuning"
+        planned = power_sgd_factor(rank, kind, is_lora="lora" in job)
+        assert planned == pytest.approx(float(epochs.partition("±")[0]), rel=0.2), (job, settings)

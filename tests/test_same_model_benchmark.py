@@ -79,7 +79,7 @@ def test_a_search_skips_missing_lengths_but_needs_one_that_suffices() -> None:
     assert search(scores.get, 0.5) is None
 
 
-def test_the_readme_has_the_planners_table() -> None:
+def test_a_page_has_the_planners_table() -> None:
     table = output_of(str(ROOT / "benchmarks" / "when_sites_pay.py"))
     assert "200 Mbit/s" in table
-    assert table in (ROOT / "README.md").read_text("utf-8")
+    assert table in (ROOT / "docs" / "how-to" / "plan.md").read_text("utf-8")
