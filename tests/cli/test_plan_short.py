@@ -56,6 +56,10 @@ def test_fewer_sites_are_named_unless_all_are_clearly_sooner(
     assert ("With the preset, 2 sites" in gossamer(*DETAILED).out) == bool(outcome)
 
 
+def test_a_factor_that_holds_for_all_asked_kinds_is_named_once(gossamer: Any) -> None:
+    assert "multiply your epochs by 1.1, and" in gossamer(*HEADLINE, "--lora=16").out
+
+
 def test_an_unknown_factor_is_not_advised(gossamer: Any) -> None:
     out = gossamer(*JOB, "--hosts=2", "--link=1Mbit/s").out
     assert out.count("unknown, as no measured run") == 2 and "multiply" not in out

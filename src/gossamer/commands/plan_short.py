@@ -150,11 +150,14 @@ def _evidence_line(question: Question, plan: ShortPlan) -> str:
 
 
 def _start_line(question: Question, plan: ShortPlan) -> str:
-    factors = [
-        f"{same.factors.middle:.1f} ({same.kind})"
+    by_kind = {
+        same.kind: f"{same.factors.middle:.1f}"
         for same in plan.same_loss
         if same.factors and same.factors.high < math.inf
-    ]
+    }
+    factors = [f"{factor} ({kind})" for kind, factor in by_kind.items()]
+    if len(by_kind) == len(plan.same_loss) and len(set(by_kind.values())) == 1:
+        factors = list(set(by_kind.values()))
     lengthen = f"multiply your epochs by {' or '.join(factors)}, and " if factors else ""
     return f"To use all {question.num_sites} hosts, {lengthen}run your Trainer:"
 
