@@ -122,4 +122,5 @@ def summary_of(field: Field, seeds: Sequence[int]) -> list[str]:
     ]
     best = max(speeds, key=float)
     epochs = mean(finish.epochs for finish in finishes[GOSSAMER])
-    return [f"{epochs:.1f} times", *(f"**{speed}**" if speed == best else speed for speed in speeds)]
+    marked = [f"**{speed}**" if speed == best else speed for speed in speeds]
+    return [f"{epochs:.1f} times", *marked]
