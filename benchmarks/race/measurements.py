@@ -11,10 +11,11 @@ import rival_timing
 from heats import Heat
 from results import Results
 from rival_training import Replica, score_in_one_process
-from rivals import DENSE_STEPS, DILOCO, FP16, POWER_SGD, Lane, Rival, Shapes, Times
+from rivals import DILOCO, FP16, POWER_SGD, Lane, Rival, Shapes, Times
 from runs import Run, Score
 from store import LOSSES, REAL, SIMULATIONS, TIMES, Missing, Store
 
+from gossamer.plan.data_parallel import DENSE_STEPS
 from tasks import TASKS
 
 TIMED_RATE = 1 / 8  # so short a run has no warm-up

@@ -15,11 +15,12 @@ from unittest.mock import patch
 
 from heats import SITES
 from rival_training import Replica, outer_optimizer
-from rivals import OVERLAP, Rival
+from rivals import Rival
 from safetensors.torch import load_file, save_file
 from torch import distributed, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from gossamer.plan.data_parallel import OVERLAP
 from tasks import Task
 
 KILLED_SITE = 1

@@ -26,10 +26,11 @@ from pathlib import Path
 from heats import MTU, SITES, Heat
 from rival_sites import KILLED_SITE, LIGHTHOUSE_PORT, Course, ddp_site, lighthouse, torchft_site
 from rival_training import Replica, score_in_one_process, use_one_core
-from rivals import DENSE_STEPS, DILOCO, Lane, Rival
+from rivals import DILOCO, Lane, Rival
 from runs import AWAY_S, Score
 from store import RunFailed
 
+from gossamer.plan.data_parallel import DENSE_STEPS
 from gossamer.testing.namespaces import Hosts, shaped_hosts
 
 TIMED_S = 12.0

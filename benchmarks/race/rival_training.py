@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import torch
 from heats import SITES
-from rivals import DENSE_STEPS, DILOCO, FP16, Rival
+from rivals import DILOCO, FP16, Rival
 from runs import Score
 from task_data import IGNORED
 from torch import Tensor, distributed, nn
@@ -22,6 +22,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from gossamer.plan.data_parallel import DENSE_STEPS
 from tasks import Task
 
 

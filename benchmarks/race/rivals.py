@@ -14,13 +14,13 @@ from typing import NamedTuple
 from heats import SITES, Heat
 from runs import AWAY_S
 
+from gossamer.plan.data_parallel import OVERLAP
+
 FP16 = "fp16"
 POWER_SGD = "powersgd"
 DILOCO = "diloco"
 GPU_BITS = {FP16: 16, POWER_SGD: 16, DILOCO: 8}
 CPU_BITS = {FP16: 16, POWER_SGD: 32, DILOCO: 32}
-DENSE_STEPS = 2  # the fewest with which PowerSGD's hook can start
-OVERLAP = 1 / 3  # of a step of DDP hides its all-reduce: the second of two backward passes
 FRAGMENTS = 6  # the tasks' tensors make no more of about one size
 
 Shapes = Sequence[Sequence[int]]

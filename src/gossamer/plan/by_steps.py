@@ -22,7 +22,7 @@ _ANY_ADDRESS = "host"
 
 
 class SameLoss(NamedTuple):
-    """What one machine's loss takes for one kind of training; the ranges are None if unknown.
+    """The epochs and time to one machine's loss, for one kind of training; None if unknown.
 
     Args:
         power_sgd: None unless it is probably the fastest choice.

@@ -15,9 +15,9 @@ from gossamer.plan.model import lora_count
 from gossamer.plan.question import Question
 from gossamer.sim.network.paths import SimPaths
 
-_OVERLAP = 1 / 3  # of a step hides its all-reduces: the second of two backward passes
+OVERLAP = 1 / 3  # of a step hides its all-reduces: the second of two backward passes
 _RANKS = (1, 2, 4, 8)  # those that the race has measured
-_DENSE_STEPS = 2  # the fewest with which PyTorch's hook can start
+DENSE_STEPS = 2  # the fewest with which PyTorch's hook can start
 _ALL_REDUCES = 3  # in a step of PowerSGD: the vectors, and then each factor
 _EXCESS_AT_RANK_ONE: dict[Kind, float] = {"fine-tuning": 0.9, "from scratch": 1.6}
 _LORA_EXCESS_AT_RANK_ONE = 0.35
@@ -46,7 +46,7 @@ def _step_s(question: Question, share: float = 1, all_reduces: int = 1) -> float
     latency_s = max(paths[pair].latency_ns for pair in permutations(range(sites), 2)) / 1e9
     exchange_s = share * dense_s + all_reduces * 2 * (sites - 1) * latency_s
     compute_s = max(question.step_times())
-    return compute_s + max(0, exchange_s - _OVERLAP * compute_s)
+    return compute_s + max(0, exchange_s - OVERLAP * compute_s)
 
 
 def ddp_s(question: Question) -> float:
@@ -71,6 +71,6 @@ def fastest_power_sgd(question: Question, kind: Kind) -> PowerSgd:
         share = min(1, rank * _values_per_rank(question) / question.num_trained)
         factor = power_sgd_factor(rank, kind, is_lora=bool(question.lora))
         steps_s = factor * question.num_steps * _step_s(question, share, _ALL_REDUCES)
-        return PowerSgd(rank, factor, steps_s + _DENSE_STEPS * _step_s(question))
+        return PowerSgd(rank, factor, steps_s + DENSE_STEPS * _step_s(question))
 
     return min(map(with_rank, _RANKS), key=lambda run: run.time_s)
