@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from gossamer.measure.epoch_factor import Fit
+from gossamer.plan import by_steps
+from gossamer.plan.data_parallel import fastest_power_sgd
 from harnesses.written_commands import understand
 
 JOB = ("plan", "--parameters=8B", "--steps=300", "--step-time=4s", "--gpus=8")
@@ -102,6 +105,28 @@ def test_powersgd_is_advised_where_it_is_the_fastest(gossamer: Any) -> None:
 def test_powersgd_is_not_advised_elsewhere(gossamer: Any, change: str) -> None:
     job = (*JOB, "--hosts=4", "--steps=3000", "--from-scratch")
     assert "PowerSGD" not in gossamer(*job, *change.split()).out
+
+
+def test_powersgd_pays_the_latency_of_three_rings_in_a_step() -> None:
+    values = {"parameters": "1B", "network": ["800Gbit/s,latency=50ms"]}
+    question = by_steps.question_by_steps(values, steps=1000, step_s=4, hosts=list("abcd"), gpus=8)
+    rival = fastest_power_sgd(question, "from scratch")
+    # The hook reduces the vectors, P and Q in turn, and a ring of four has six hops.
+    step_s = 2 / 3 + 3 * 6 * 0.05
+    assert rival.time_s == pytest.approx(rival.factor * 1000 * step_s, rel=0.01)
+
+
+def test_a_hosts_memory_is_that_of_all_its_ranks_and_a_syncer(
+    gossamer: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    default_run = by_steps.default_run
+
+    def with_known_memory(question: Any) -> Any:
+        run = default_run(question)
+        return replace(run, rank_host_memory=(20e9, 20e9), syncer=replace(run.syncer, memory=5e9))
+
+    monkeypatch.setattr(by_steps, "default_run", with_known_memory)
+    assert f"{8 * 20 + 5} GB more RAM" in gossamer(*JOB, "--hosts=2", "--link=1Gbit/s").out
 
 
 @pytest.mark.extended

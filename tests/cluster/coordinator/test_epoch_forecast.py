@@ -31,17 +31,23 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return lines
 
 
-def report(steps: int = 60, method: gm.Method = RUNNING, **changes: Any) -> None:
-    """Of four sites with 300 steps of a second, which merge a fifth every 12 steps."""
+def report(
+    steps: int = 60,
+    method: gm.Method = RUNNING,
+    steps_s: tuple[float, ...] = (1, 1, 1, 1),
+    **changes: Any,
+) -> None:
+    """Of four sites with 300 steps of these times, which merge a fifth every 12 steps."""
     work = {"planned": 9600, "step_examples": 8, "batch_divisor": 4, "shared_steps": 300}
     merges = {"merges": 10, "merged_rounds": 1, "sized_merges": 10, "shortfall_sum": 50}
-    effort = Effort(
-        process="a", time_s=steps, useful_s=steps, settled_s=0, rounds=0, round_s=0,
-        tally=Tally(examples=8 * steps, examples_s=steps, **merges),
-        workload=Workload(unit="examples", **work | changes),
-    )  # fmt: skip
     forecast = epoch_forecast.EpochForecast()
     for worker in [*range(4)] * 2:
+        time_s = steps * steps_s[worker]
+        effort = Effort(
+            process="a", time_s=time_s, useful_s=time_s, settled_s=0, rounds=0, round_s=0,
+            tally=Tally(examples=8 * steps, examples_s=time_s, **merges),
+            workload=Workload(unit="examples", **work | changes),
+        )  # fmt: skip
         forecast.note(worker, effort)
         forecast.tell(method, range(4))
 
@@ -67,6 +73,13 @@ def test_a_larger_batch_widens_the_range_until_it_is_unknown(told: list[str]) ->
     wider, unknown = told
     assert "fine-tuning 1.20 to 2.50" in wider
     assert "unknown, as the sites together have 4 times the program's batch" in unknown
+
+
+def test_unequal_sites_are_compared_with_the_fastest_one(told: list[str]) -> None:
+    """It trains 16 of the 9,600 examples in a second. All train 32, as the equal sites do."""
+    report(steps_s=(2, 0.5, 2, 1))
+    (line,) = told
+    assert "up to 10.0 min" in line and "(7.0 to 10.4 min)" in line
 
 
 @pytest.mark.extended
