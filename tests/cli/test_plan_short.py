@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -80,6 +82,40 @@ def test_ddp_is_advised_only_on_links_that_carry_it(gossamer: Any) -> None:
     assert "prefer it" not in gossamer(*HEADLINE).out
 
 
+@pytest.mark.parametrize(
+    ("link", "rival"), [("1Gbit/s", "one machine"), ("100Gbit/s", "plain DDP")]
+)
+def test_an_unknown_factor_breaks_even_with_the_faster_rival(
+    gossamer: Any, link: str, rival: str
+) -> None:
+    out = gossamer(*JOB, "--hosts=4", "--steps=10000", "--fine-tuning", f"--link={link}").out
+    (factor,) = re.findall(rf"faster than {rival} if it needs under (\S+) times", out)
+    step_s = {"one machine": 4, "plain DDP": 2 / 3 + 24 * 8 / 100}
+    site_step_s = step_s[rival] / float(factor)
+    assert 1 < site_step_s < 1.1  # a quarter of the batch, and the pauses for merges
+
+
+def test_links_without_a_latency_are_named(gossamer: Any) -> None:
+    assert "no latency" in gossamer(*JOB, "--hosts=2", "--link=1Gbit/s").out
+    assert "no latency" not in gossamer(*JOB, "--hosts=2", "--link=1Gbit/s,latency=5ms").out
+
+
+@pytest.mark.parametrize("shown", ["2.50s/it", "0.40it/s"])
+def test_a_step_time_may_be_copied_from_a_progress_bar(gossamer: Any, shown: str) -> None:
+    plan = gossamer(*JOB, "--hosts=2", "--link=1Gbit/s", f"--step-time={shown}", "--json").json
+    assert plan["alone_s"] == pytest.approx(300 * 2.5)
+
+
+def test_a_hostfile_gives_the_gpus_only_if_they_are_equal(gossamer: Any, tmp_path: Path) -> None:
+    hostfile = tmp_path / "hosts"
+    asked = (*JOB[:-1], f"--hosts={hostfile}", "--link=1Gbit/s")
+    hostfile.write_text("a slots=4\nb slots=4\n")
+    assert "--nproc-per-node 4" in gossamer(*asked).out
+    hostfile.write_text("a slots=8\nb slots=2\n")
+    outcome = gossamer(*asked)
+    assert outcome.code == 2 and "2 to 8 GPUs" in outcome.err
+
+
 def test_powersgd_is_advised_where_it_is_the_fastest(gossamer: Any) -> None:
     job = (*JOB, "--hosts=4", "--steps=3000", "--from-scratch")
     near = (*job, "--link=2Gbit/s,latency=1ms")
@@ -100,6 +136,7 @@ def test_powersgd_is_advised_where_it_is_the_fastest(gossamer: Any) -> None:
         "--link=800Gbit/s,latency=1ms",  # plain DDP needs no more epochs
         "--link=2Gbit/s,latency=1ms --steps=100",  # the two dense steps take too long
         "--link=2Gbit/s,latency=1ms --steps=100000",  # nothing is known of such runs
+        "--link=2Gbit/s,latency=1ms --parameters=8B-A1B",  # each expert would need its own factors
     ],
 )
 def test_powersgd_is_not_advised_elsewhere(gossamer: Any, change: str) -> None:
@@ -142,6 +179,7 @@ def test_a_gossip_preset_is_named_as_what_it_becomes(gossamer: Any) -> None:
         ((*HEADLINE, "--price=0"), "--price for the detailed one"),
         ((*HEADLINE, "--hosts=a"), "2 to 256 hosts"),
         ((*HEADLINE, "--step-time=0s"), "--step-time"),
+        ((*HEADLINE, "--step-time=0it/s"), "--step-time"),
         ((*HEADLINE, "--step-time=soon"), "--step-time"),
     ],
 )

@@ -55,7 +55,10 @@ StepsOption = Annotated[
 ]
 StepTimeOption = Annotated[
     str | None,
-    typer.Option(metavar="TIME", help="Time of such a step with its accumulation, such as 4s."),
+    typer.Option(
+        metavar="TIME",
+        help="Time of such a step with its accumulation, such as 4s, 4.00s/it or 2.50it/s.",
+    ),
 ]
 HostsOption = Annotated[
     str | None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -13,11 +13,12 @@ import typer
 from gossamer.commands.options import print_json
 from gossamer.commands.plan_answer import fewer_sites_line
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh.host_list import parse_hosts
+from gossamer.launch.ssh.host_list import Host, parse_hosts
 from gossamer.measure.epoch_factor import why_unknown
 from gossamer.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
 from gossamer.plan.data_parallel import PowerSgd
 from gossamer.plan.evidence import is_long
+from gossamer.plan.network_costs import causes_in
 from gossamer.plan.question import Question
 from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import PLANNED_SITES_MAX
@@ -27,8 +28,13 @@ from gossamer.utils.units import (
     format_bytes,
     format_count,
     format_duration,
+    parse_count,
     parse_duration,
     units_needed,
+)
+
+_NO_LATENCY = (
+    "These links have no latency, which favours DDP. Add yours, as in 1Gbit/s,latency=20ms."
 )
 
 
@@ -42,16 +48,13 @@ def answer_shortly(
     json: bool,
 ) -> None:
     """Print the short plan for the model and links in `values`. Raises `ConfigError`."""
-    with prefixed("--step-time", ValueError), units_needed():
-        step_s = parse_duration(step_time)
-    if step_s <= 0:
-        raise ConfigError(f"--step-time: a time above 0 expected, such as 4s; got {step_time!r}")
+    step_s = _parse_step_time(step_time)
     if hosts.isdecimal():
         _check_count(int(hosts))
         hosts = f"gpu[1-{int(hosts)}]"
     parsed = parse_hosts(hosts)
     _check_count(len(parsed))
-    gpus = gpus or min(host.slots or 1 for host in parsed)
+    gpus = gpus or _common_slots(parsed)
     names = [host.name for host in parsed]
     question = question_by_steps(values, steps=steps, step_s=step_s, hosts=names, gpus=gpus)
     plan = short_plan(question)
@@ -61,6 +64,27 @@ def answer_shortly(
         return
     for line in [*_lines(question, plan), f"    {command}"]:
         typer.echo(printable(line))
+
+
+def _parse_step_time(text: str) -> float:
+    """Return the seconds of "4s", or of a progress bar's "4.00s/it" or "2.50it/s"."""
+    duration = text.removesuffix("/it")
+    is_rate = text.endswith("it/s")
+    with prefixed("--step-time", ValueError), units_needed():
+        value = parse_count(text.removesuffix("it/s")) if is_rate else parse_duration(duration)
+    if value <= 0:
+        raise ConfigError(f"--step-time: a time above 0 expected, such as 4s; got {text!r}")
+    return 1 / value if is_rate else value
+
+
+def _common_slots(hosts: Sequence[Host]) -> int:
+    counts = {host.slots or 1 for host in hosts}
+    if len(counts) > 1:
+        raise ConfigError(
+            f"--hosts: the short plan is for equal hosts, and these have {min(counts)} to "
+            f"{max(counts)} GPUs; give --gpus, or plan with --tokens and a --site for each"
+        )
+    return counts.pop()
 
 
 def _check_count(count: int) -> None:
@@ -95,6 +119,8 @@ def _lines(question: Question, plan: ShortPlan) -> list[str]:
         if same.power_sgd:
             lines.append(f"    {_power_sgd_line(same.power_sgd)}")
     lines.append(f"  plain DDP: the same epochs, {_ddp_text(plan)}")
+    if "distance" not in causes_in(question):
+        lines.append(_NO_LATENCY)
     return [*lines, _evidence_line(question, plan), _start_line(question, plan)]
 
 
@@ -132,21 +158,26 @@ def _ddp_text(plan: ShortPlan) -> str:
     times_s = [same.times_s.middle if same.times_s else plan.run.time_s for same in plan.same_loss]
     text = format_duration(plan.ddp_s)
     if plan.ddp_s <= min(plan.alone_s, *times_s):
-        text += "; prefer it, unless hosts may fail or differ in speed"
+        text += "; prefer it to Gossamer, unless hosts may fail or differ in speed"
     return text
 
 
 def _evidence_line(question: Question, plan: ShortPlan) -> str:
     if not any(same.factors for same in plan.same_loss):
-        run = plan.run
-        break_even = (plan.alone_s - run.ending_s) / (run.time_s - run.ending_s)
-        if break_even <= 1:
-            return "The hosts save no time even without more epochs."
-        return f"The hosts save time if they need under {break_even:.1f} times the epochs."
+        return _break_even_line(plan)
     source = "our runs of tiny models"
     if is_long(question.num_steps):
         source = "published pretraining runs"
     return f"The factors are rough: they come from {source}. Times leave out the start."
+
+
+def _break_even_line(plan: ShortPlan) -> str:
+    run = plan.run
+    rival_s, rival = min((plan.alone_s, "one machine"), (plan.ddp_s, "plain DDP"))
+    break_even = (rival_s - run.ending_s) / (run.time_s - run.ending_s)
+    if break_even <= 1:
+        return f"Gossamer is no faster than {rival}, even without more epochs."
+    return f"Gossamer is faster than {rival} if it needs under {break_even:.2f} times the epochs."
 
 
 def _start_line(question: Question, plan: ShortPlan) -> str:

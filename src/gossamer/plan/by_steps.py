@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from gossamer.measure.epoch_factor import KINDS, Kind
-from gossamer.plan.data_parallel import PowerSgd, ddp_s, fastest_power_sgd
+from gossamer.plan.data_parallel import PowerSgd, ddp_s, fastest_power_sgd, is_like_the_race
 from gossamer.plan.estimate import RunEstimate, alone
 from gossamer.plan.evidence import is_long
 from gossamer.plan.fewer_sites import FewerSites, Subset, default_run, fewer_sites, subsets_of
@@ -77,7 +77,7 @@ def short_plan(question: Question) -> ShortPlan:
     plain_s = ddp_s(question)
 
     def faster_power_sgd(kind: Kind, times_s: Range | None) -> PowerSgd | None:
-        if times_s is None or is_long(question.num_steps):  # the race has only short runs
+        if times_s is None or not is_like_the_race(question):
             return None
         rival = fastest_power_sgd(question, kind)
         return rival if rival.time_s < min(times_s.middle, alone_s, plain_s) else None

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from gossamer.measure.epoch_factor import Kind
 from gossamer.plan.estimate import all_reduce_cost
+from gossamer.plan.evidence import is_long
 from gossamer.plan.model import lora_count
 from gossamer.plan.question import Question
 from gossamer.sim.network.paths import SimPaths
@@ -29,6 +30,12 @@ class PowerSgd(NamedTuple):
     rank: int
     factor: float
     time_s: float
+
+
+def is_like_the_race(question: Question) -> bool:
+    """Return whether PowerSGD can be estimated: the run is short, and its model has no experts."""
+    model = question.model()
+    return not is_long(question.num_steps) and model.num_active == model.num_parameters
 
 
 def power_sgd_factor(rank: int, kind: Kind, *, is_lora: bool) -> float:
