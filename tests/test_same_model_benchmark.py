@@ -79,6 +79,12 @@ def test_a_search_skips_missing_lengths_but_needs_one_that_suffices() -> None:
     assert search(scores.get, 0.5) is None
 
 
+def test_a_page_has_the_plans_for_tasks_outside_the_fit() -> None:
+    printed = output_of(str(FOLDER / "epochs.py"), "held-out", "--show").strip()
+    assert "of 10 factors lie in their range" in printed
+    assert printed in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
+
+
 def test_a_page_has_the_planners_table() -> None:
     table = output_of(str(ROOT / "benchmarks" / "when_sites_pay.py"))
     assert "200 Mbit/s" in table

@@ -195,7 +195,8 @@ def print_cells(cells: Sequence[Cell]) -> None:
     compared = product(("factor", "seconds", "fewer sites"), ("plan", "true"))
     print_head("task", "link", "sites", *(f"{figure}, {source}" for figure, source in compared))
     for cell in cells:
-        _, factors, times, _ = cell.planned
+        factors = cell.planned.factors
+        times = cell.planned.times_s
         mark = "~" if cell.seconds is None else ""
         miss = "" if cell.lies_in(factors) else " (outside)"
         print_row(
