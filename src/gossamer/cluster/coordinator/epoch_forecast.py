@@ -83,5 +83,6 @@ def _forecast(work: Workload, tallies: Sequence[Tally], inner_steps: int) -> str
     alone_s = work.planned / work.surplus / max(speeds)
     return (
         f"one machine would take up to {format_duration(alone_s)} for this program's steps. Its "
-        f"loss probably takes these sites more epochs: {', '.join(parts)}. The run adds none"
+        f"loss probably takes these sites more epochs: {', '.join(parts)}. The run adds none: "
+        f"raise them yourself, unless you already have"
     )

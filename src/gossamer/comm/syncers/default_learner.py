@@ -345,10 +345,10 @@ class DefaultLearner(Learner):
         share = rule.inner_share(observed_interval(self.state))
         self.ctx.replica.inner_share = share
         if share < 1 and self.state.merge_gaps and self.ctx.worker == 0:
-            why = "merges are partial, to fit the links" if self.state.form else "merges are rare"
             text = (
-                f"{why}, so they get an outer momentum of up to {rule.momentum:g}, "
-                f"and a high learning rate is lowered, down to x{rule.inner_share(math.inf):g}"
+                f"merges are many steps apart, so they get an outer momentum of up to "
+                f"{rule.momentum:g}, and a high learning rate is lowered, down to "
+                f"x{rule.inner_share(math.inf):g}"
             )
             notify_once("rare_merges", text, severity="info")
 
