@@ -68,11 +68,12 @@ class BottleneckWatch:
         period_least_s: shorter periods are not judged, as a busy machine distorts them.
 
     Attributes:
+        method: the run's, with its present length of a round.
         arithmetic: the newest report of each worker and syncer, by peer id.
     """
 
     def __init__(self, method: Method, num_workers: int, *, period_least_s: float = 0.0) -> None:
-        self._method = method
+        self.method = method
         self._num_workers = num_workers
         self._syncers = range(num_workers, num_workers + method.num_syncers)
         self._period_least_s = period_least_s
@@ -101,7 +102,7 @@ class BottleneckWatch:
             blames_links = False
         known = rates() if blames_links else {}
         if known:
-            if remedies.merges_fragments(self._method):
+            if remedies.merges_fragments(self.method):
                 found |= self._late_merges(rounds, known, size)
             else:
                 found |= self._slow_exchanges(rounds, known, size)
@@ -115,7 +116,7 @@ class BottleneckWatch:
         return lines
 
     def _facts(self, size: ModelSize, fitting: str = "") -> Facts:
-        return Facts(remedies.setup_of(self._method, size), cores=THREADS_MAX, fitting=fitting)
+        return Facts(remedies.setup_of(self.method, size), cores=THREADS_MAX, fitting=fitting)
 
     def _end_period(self, sums: Mapping[int, RoundSums]) -> dict[int, _Round]:
         """Return each worker's mean round since the last period; nothing if it is too early."""
@@ -159,11 +160,11 @@ class BottleneckWatch:
     def _busy_process(self, rounds: Mapping[int, _Round], facts: Facts) -> Findings:
         """Return the syncer or worker whose arithmetic sets the pace of the merges, if any."""
         shares = self._arithmetic_shares({*rounds, *self._syncers})
-        if not shares or not remedies.merges_fragments(self._method):
+        if not shares or not remedies.merges_fragments(self.method):
             return {}
         peer_id = max(shares, key=shares.__getitem__)
         slowest = max(rounds.values(), key=lambda own: own.merged_steps)
-        merge_s = slowest.merged_steps / self._method.inner_steps * slowest.time_s
+        merge_s = slowest.merged_steps / self.method.inner_steps * slowest.time_s
         is_quick = 0 < merge_s < _MERGE_S
         if shares[peer_id] < _BUSY or is_quick:
             return {}
@@ -201,7 +202,7 @@ class BottleneckWatch:
         slow = None
         if self._syncers:
             rate = median(rates.values())
-        elif getattr(self._method, "local_steps", "") == "by_time":
+        elif getattr(self.method, "local_steps", "") == "by_time":
             rate = min(median_low(rates.values()), rate / SHARE_MIN)  # a slow link carries a slice
         else:
             slow = _slow_link(rates)
@@ -213,7 +214,7 @@ class BottleneckWatch:
             return {}
         hidden_s = fmean(own.hidden_s for own in rounds.values())
         exchange = remedies.RoundSeconds(train_s, blocked_s, hidden_s, transfer_s)
-        fitting = remedies.for_exchanges(self._method, size, exchange)
+        fitting = remedies.for_exchanges(self.method, size, exchange)
         remedy = remedy_for("slow_link", self._facts(size, fitting))
         times = (
             f"a round trains for {format_duration(train_s)} and waits for "
@@ -226,7 +227,7 @@ class BottleneckWatch:
             f"{self._name(worker)} is a straggler by its link, and the others wait for it: "
             f"{times}, at {format_megabits(rate)} Mbit/s with worker {worker} and "
             f"{format_megabits(usual)} among the others. "
-            f"{remedies.for_slow_link(self._method, exchange)}. {remedy}"
+            f"{remedies.for_slow_link(self.method, exchange)}. {remedy}"
         )
         return {("links", worker): line}
 
@@ -235,7 +236,7 @@ class BottleneckWatch:
 
         Frequent merges may fill any link. They too are behind only if a round has less than one.
         """
-        method = self._method
+        method = self.method
         round_s = min(own.train_s for own in rounds.values())  # the fastest sets the merges' pace
         up, down, across = remedies.cycle_bytes(method, size, self._num_workers)
         present = {*rounds, *self._syncers}
@@ -276,7 +277,7 @@ class BottleneckWatch:
         Args:
             due_bytes: what a learner sends in a round if no merge is late.
         """
-        method = self._method
+        method = self.method
         are_frequent = all(0 < own.merged_steps <= method.inner_steps for own in rounds.values())
         if method.has_partial_merges and are_frequent:  # smaller messages have made up for the link
             return None

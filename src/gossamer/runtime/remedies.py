@@ -212,7 +212,8 @@ def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float
         unit = 1
         if not merges_fragments(method):
             unit = getattr(method, "fragments", None) or 1
-        count = math.ceil(_rounded_up(method.inner_steps * factor) / unit) * unit
+        given = method.with_batch_divisor(1).inner_steps  # a run multiplies the setting itself
+        count = math.ceil(_rounded_up(given * factor) / unit) * unit
         # `inner_steps` alone would end frequent merges, and with them the codec of fewest bits.
         if method.num_syncers and getattr(method, "merge_every", None) == "auto":
             return f"inner_steps={count},merge_every=auto"

@@ -45,19 +45,22 @@ class Adviser:
     """The coordinator's watch for bottlenecks, equal batches, and unequal rates or data.
 
     Args:
-        method: the run's; None: it is unknown, and there is no advice.
+        present_method: returns the run's method, whose rounds grow when programs divide their
+            batch; None: it is unknown, and there is no advice.
 
     Attributes:
         lines: all that it has said.
     """
 
-    def __init__(self, method: Method | None, num_workers: int) -> None:
+    def __init__(self, present_method: Callable[[], Method | None], num_workers: int) -> None:
+        self._present_method = present_method
+        method = present_method()
         self._watch: BottleneckWatch | None = None
         if method is not None:
             self._watch = BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
         self._balance = BalanceWatch(method, num_workers)
-        self._untold = method if getattr(method, "merge_every", None) == "auto" else None
-        self._first_reports: dict[int, Report] = {}
+        self._is_traffic_due = getattr(method, "merge_every", None) == "auto"
+        self._first_reports: dict[tuple[int, int], Report] = {}
         self._forecast = EpochForecast()
         self._same_batches = SameBatches()
         self._learning_rates = RateComparison()
@@ -86,18 +89,21 @@ class Adviser:
 
     def tell_traffic(self, report: Report, view: Callable[[], View], num_rounds: int) -> None:
         """Say once what a run that chooses its merge interval will send, when that is measured."""
-        method = self._untold
+        if not self._is_traffic_due:
+            return
+        method = self._present_method()
         size = report.size
         num_merges, merged_steps = report.sums.merges
         if not (method and method.num_syncers and size and num_merges):
             return
-        first = self._first_reports.setdefault(report.worker, report)  # the first merges come late
+        process = report.worker, report.incarnation  # a restarted one counts its steps anew
+        first = self._first_reports.setdefault(process, report)  # the first merges come late
         merges_before, steps_before = first.sums.merges
         merges = num_merges - merges_before
         steps = merged_steps - steps_before
         if merges < _MERGES_MEASURED or steps <= 0:
             return
-        self._untold = None
+        self._is_traffic_due = False
         num_workers = max(1, len(view().running_workers()))
         start = 0 if view().has_one_start else size.num_bytes
         rounds = num_rounds * _own_steps_per_counted(first, report)
@@ -112,8 +118,9 @@ class Adviser:
         )
         notify("expected_traffic", line, severity="info")
 
-    def tell_epochs(self, method: Method | None, records: Sequence[MemberRecord]) -> None:
+    def tell_epochs(self, records: Sequence[MemberRecord]) -> None:
         """Say what one machine's loss will take, when that is measured; see `EpochForecast`."""
+        method = self._present_method()
         if method is not None:
             self._forecast.tell(method, _running(records))
 
@@ -136,7 +143,8 @@ class Adviser:
 
     def look(self, records: Sequence[MemberRecord]) -> None:
         """Warn of the bottlenecks that have become certain."""
-        if self._watch is None or self._size is None:
+        method = self._present_method()
+        if method is None or self._watch is None or self._size is None:
             return
 
         def rates() -> Rates:
@@ -144,6 +152,7 @@ class Adviser:
             return {(p.source, p.destination): p.bytes_per_s for p in pairs if p.bytes_per_s}
 
         sums = {worker: self._sums[worker] for worker in _running(records) if worker in self._sums}
+        self._watch.method = method
         self._watch.machines = {record.worker: record.machine for record in records}
         for line in self._watch.look(sums, rates, self._size):
             self.warn(line)

@@ -253,7 +253,7 @@ class Coordinator:
             self._relaying = Relaying(self._plan, lambda: self.membership.seats, self._gate)
         self._data = DataLedger()
         self._restart = Restart(settings.prepared)
-        self._adviser = Adviser(settings.method, settings.workers)
+        self._adviser = Adviser(lambda: self.settings.method, settings.workers)
         self._disagreement = Disagreement()
         self._start_digests: dict[int, str] = {}  # by peer id
         self._platforms: dict[int, str] = {}
@@ -617,7 +617,7 @@ class Coordinator:
             self.notices.flush_if_due()
             self._adviser.look(self.membership.seats)
             if not self.data_weights:  # no one machine could train on the sites' own data
-                self._adviser.tell_epochs(self.settings.method, self.membership.seats)
+                self._adviser.tell_epochs(self.membership.seats)
             self._troubles.look(self.membership, self._note_with_expiry(), self._clock.now())
             if note := self._notes.due(self._note, self._clock.now()):
                 self._emit("waiting", {"message": note})
