@@ -32,7 +32,13 @@ from gossamer.testing.namespaces import shaped_hosts
 
 # The large job's seconds in a real one. Two cores must compute the steps of all sites in that time,
 # and a killed program must restart in `AWAY_S`.
-CLOCKS = {"bert_w128": 3, "scratch_w128": 3, "pythia_lora_16": 2, "minilm_w384": 1.25}
+CLOCKS = {
+    "bert_w128": 3,
+    "scratch_w128": 3,
+    "scratch_w256": 2.5,
+    "pythia_lora_16": 2,
+    "minilm_w384": 1.25,
+}
 LIMIT = 6  # times one machine's time for the same steps, after which a run is given up
 START_S = 600
 

@@ -46,8 +46,9 @@ PROGRAMS = {
     "lora-usual": Program("pythia_lora_16", 2e-4, ("1Gbit/s",)),
     "full": Program("bert_w128"),
     "full-usual": Program("bert_w128", 1e-4, ("1Gbit/s",)),
-    "full-wide": Program("minilm_w384", conditions=("1Gbit/s",), has_rivals=False),
+    "full-wide": Program("minilm_w384", has_rivals=False),
     "scratch": Program("scratch_w128"),
+    "scratch-wide": Program("scratch_w256", conditions=("1Gbit/s",), has_rivals=False),
 }
 
 

@@ -31,7 +31,7 @@ from heats import CONDITIONS, PROGRAMS
 from measurements import Measurements
 from rival_training import use_one_core
 from rivals import DILOCO
-from standings import ALONE, COLUMNS, GOSSAMER, SUMMARY_COLUMNS, SYSTEMS, rows_of, summary_of
+from standings import COLUMNS, RIVALS, SUMMARY_COLUMNS, SYSTEMS, rows_of, summary_of
 from store import PARTS, REAL, RESULTS, TIMES, Missing, Store
 from table import print_head, print_row
 from tuning import heat_of
@@ -82,7 +82,7 @@ def print_table(measured: Measurements, options: argparse.Namespace) -> None:
     print_head("job", "condition", *COLUMNS)
     incomplete = 0
     for (job, condition), system in product(options.heats, options.systems):
-        if system not in (ALONE, GOSSAMER) and not PROGRAMS[job].has_rivals:
+        if system in RIVALS and not PROGRAMS[job].has_rivals:
             continue
         try:
             field = Field(measured, heat_of(measured, job, condition, options.length))
@@ -97,11 +97,10 @@ def print_table(measured: Measurements, options: argparse.Namespace) -> None:
 def print_summary(measured: Measurements, options: argparse.Namespace) -> None:
     print_head("job", "condition", *SUMMARY_COLUMNS)
     for job, condition in options.heats:
-        if not PROGRAMS[job].has_rivals:
-            continue
         with suppress(Missing):  # the first table has said so
             field = Field(measured, heat_of(measured, job, condition, options.length))
-            print_row(job, condition, *summary_of(field, options.seeds))
+            cells = summary_of(field, options.seeds, has_rivals=PROGRAMS[job].has_rivals)
+            print_row(job, condition, *cells)
 
 
 def draw_picture(measured: Measurements, options: argparse.Namespace) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from statistics import mean
 
 from entrants import NEVER, Entrant, Field, Finish
 from rivals import DILOCO, FP16, POWER_SGD
+from runs import Score
 from store import Missing
 from tuning import tuned
 
@@ -32,8 +33,13 @@ FIGURES = (
     "in a long job",
 )
 COLUMNS = ("system", "settings", "time", *FIGURES)
-_SUMMED_UP = (GOSSAMER, FP16, BY_RANK, POWER_SGD, DILOCO)
-SUMMARY_COLUMNS = ("Gossamer's epochs", *(SYSTEMS[system] for system in _SUMMED_UP))
+RIVALS = (FP16, BY_RANK, POWER_SGD, DILOCO)
+SUMMARY_COLUMNS = (
+    "Gossamer's epochs",
+    "Gossamer, simulated",
+    "Gossamer, real run",
+    *(SYSTEMS[system] for system in RIVALS),
+)
 
 
 def entrant_of(field: Field, system: str) -> Entrant:
@@ -80,13 +86,16 @@ def _figures(field: Field, finishes: list[Finish]) -> list[str]:
     return [str(len(finishes)), epochs, f"{accuracy:.1f}", *speeds]
 
 
+def _finish_in(score: Score) -> Finish:
+    return Finish(*(score[name] for name in Finish._fields))
+
+
 def _real_cells(field: Field) -> list[str]:
     score = field.real_score()
     clock = "whole real run"
     if score["overrun"] > OVERRUN_MAX:
         clock += f", steps {score['overrun']:.0%} late"
-    finish = Finish(*(score[name] for name in Finish._fields))
-    seeds, epochs, accuracy, *speeds = _figures(field, [finish])
+    seeds, epochs, accuracy, *speeds = _figures(field, [_finish_in(score)])
     if not score["loss"] <= field.target(0):
         missed = f"not reached: {score['loss']:.3f} for {field.target(0):.3f}, at {speeds[0]}"
         speeds = [missed, "", ""]
@@ -102,25 +111,29 @@ def rows_of(field: Field, system: str, seeds: Sequence[int]) -> Iterator[list[st
         yield [SYSTEMS[system], entrant.settings, *_real_cells(field)]
 
 
-def _rounded(speed: float) -> str:
-    """Return a speed with one decimal, or with one digit that is not 0."""
+def _hour_speed(field: Field, finishes: Iterable[Finish]) -> str:
+    """Return the mean speed in an hour's job, with one decimal or one digit that is not 0."""
+    speed = mean(field.alone_s / finish.weighted_s(field.hour_weight) for finish in finishes)
     return f"{speed:.1f}" if speed >= 0.1 else f"{speed:.1g}"
 
 
-def summary_of(field: Field, seeds: Sequence[int]) -> list[str]:
-    """Return a heat's cells under `SUMMARY_COLUMNS`: mean speeds in an hour's job, the best bold.
+def _real_speed(field: Field) -> str:
+    try:
+        score = field.real_score()
+    except Missing:
+        return ""
+    if not score["loss"] <= field.target(0):
+        return "not reached"
+    return _hour_speed(field, [_finish_in(score)])
 
-    Raises `Missing` unless all systems have been run.
-    """
-    finishes = {
-        system: finishes_of(field, entrant_of(field, system), seeds).values()
-        for system in _SUMMED_UP
-    }
-    speeds = [
-        _rounded(mean(field.alone_s / finish.weighted_s(field.hour_weight) for finish in each))
-        for each in finishes.values()
-    ]
-    best = max(speeds, key=float)
-    epochs = mean(finish.epochs for finish in finishes[GOSSAMER])
-    marked = [f"**{speed}**" if speed == best else speed for speed in speeds]
-    return [f"{epochs:.1f} times", *marked]
+
+def summary_of(field: Field, seeds: Sequence[int], *, has_rivals: bool) -> list[str]:
+    """Return a heat's cells under `SUMMARY_COLUMNS`. Raises `Missing` if a system lacks losses."""
+
+    def finishes(system: str) -> list[Finish]:
+        return list(finishes_of(field, entrant_of(field, system), seeds).values())
+
+    own = finishes(GOSSAMER)
+    epochs = mean(finish.epochs for finish in own)
+    rivals = [_hour_speed(field, finishes(system)) if has_rivals else "" for system in RIVALS]
+    return [f"{epochs:.1f} times", _hour_speed(field, own), _real_speed(field), *rivals]
