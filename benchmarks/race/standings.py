@@ -35,7 +35,7 @@ FIGURES = (
 COLUMNS = ("system", "settings", "time", *FIGURES)
 RIVALS = (FP16, BY_RANK, POWER_SGD, DILOCO)
 SUMMARY_COLUMNS = (
-    "Gossamer's epochs",
+    "Gossamer's epochs, simulated",
     "Gossamer, simulated",
     "Gossamer, real run",
     *(SYSTEMS[system] for system in RIVALS),

@@ -95,6 +95,12 @@ def test_an_unknown_factor_breaks_even_with_the_faster_rival(
     assert 1 < site_step_s < 1.1  # a quarter of the batch, and the pauses for merges
 
 
+def test_torchft_is_named_for_lora_on_a_fast_link(gossamer: Any) -> None:
+    assert "torchft" in gossamer(*HEADLINE, "--lora=16").out
+    assert "torchft" not in gossamer(*JOB, "--hosts=4", "--lora=16", "--link=200Mbit/s").out
+    assert "torchft" not in gossamer(*JOB, "--hosts=4", "--link=400Gbit/s").out
+
+
 def test_links_without_a_latency_are_named(gossamer: Any) -> None:
     assert "no latency" in gossamer(*JOB, "--hosts=2", "--link=1Gbit/s").out
     assert "no latency" not in gossamer(*JOB, "--hosts=2", "--link=1Gbit/s,latency=5ms").out

@@ -184,7 +184,8 @@ def test_slow_transfers_of_a_busy_syncer_are_not_the_links_fault(
 
 
 def test_the_coordinator_hears_how_long_a_process_has_computed() -> None:
-    progress, adviser = ProcessProgress(), Adviser(gm.build_method("recommended", {}), 2)
+    progress = ProcessProgress()
+    adviser = Adviser(lambda: gm.build_method("recommended", {}), 2)
     progress.compute(lambda: time.sleep(0.05))  # as when it waits for a core
     report = Report.model_construct(worker=2, arithmetic=progress.arithmetic(cores=1))
     adviser.note(report)

@@ -33,6 +33,9 @@ from gossamer.utils.units import (
     units_needed,
 )
 
+_TORCHFT = (
+    "torchft's DiLoCo, if tuned, may be a little faster than Gossamer on steady, equal hosts."
+)
 _NO_LATENCY = (
     "These links have no latency, which favours DDP. Add yours, as in 1Gbit/s,latency=20ms."
 )
@@ -119,6 +122,8 @@ def _lines(question: Question, plan: ShortPlan) -> list[str]:
         if same.power_sgd:
             lines.append(f"    {_power_sgd_line(same.power_sgd)}")
     lines.append(f"  plain DDP: the same epochs, {_ddp_text(plan)}")
+    if question.lora and plan.ddp_s < plan.alone_s:  # as where it has won the race
+        lines.append(f"  {_TORCHFT}")
     if "distance" not in causes_in(question):
         lines.append(_NO_LATENCY)
     return [*lines, _evidence_line(question, plan), _start_line(question, plan)]
@@ -165,7 +170,7 @@ def _ddp_text(plan: ShortPlan) -> str:
 def _evidence_line(question: Question, plan: ShortPlan) -> str:
     if not any(same.factors for same in plan.same_loss):
         return _break_even_line(plan)
-    source = "our runs of tiny models"
+    source = "simulated runs of tiny models"
     if is_long(question.num_steps):
         source = "published pretraining runs"
     return f"The factors are rough: they come from {source}. Times leave out the start."
