@@ -73,6 +73,12 @@ step_s = 2 / 3 * 1.075 + 24 * 16 * 2.886e6 / 1e9
 start_s = 2 * (2 / 3 * 1.075 + 24 * 8.03 - step_s)
 for cell, weight in zip(row[6:], (1, 1 / 3, 0), strict=True):
     assert isclose(float(cell), 1200 / (450 * step_s + weight * start_s), abs_tol=0.01), row
+
+# All wait for a site of half the speed, and for two that are away for 30 s each.
+field = Field(Known(Store(Path("none")), Path("none")), Heat("bert_w128", "disturbed"))
+(row,) = rows_of(field, BY_RANK, [0, 1])
+step_s = 2 / 3 * 2 * 1.075 + 24 * 16 * 2.886e6 / 1e9
+assert isclose(float(row[-1]), 1200 / (450 * step_s + 2 * 30), abs_tol=0.01), row
 """
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("warm_python")]

@@ -135,7 +135,8 @@ def _needs_line(question: Question, plan: ShortPlan) -> str:
     memory = run.rank_host_memory[0] * question.sites[0].num_gpus + run.syncer.memory
     return (
         f"For {format_count(question.num_trained)} trained parameters a host sends about "
-        f"{format_bytes(run.num_bytes)}, and needs up to {format_bytes(memory)} more RAM."
+        f"{format_bytes(run.num_bytes)} in these steps, and needs up to "
+        f"{format_bytes(memory)} more RAM."
     )
 
 
@@ -195,7 +196,7 @@ def _start_line(question: Question, plan: ShortPlan) -> str:
     if len(by_kind) == len(plan.same_loss) and len(set(by_kind.values())) == 1:
         factors = list(set(by_kind.values()))
     lengthen = f"multiply your epochs by {' or '.join(factors)}, and " if factors else ""
-    return f"To use all {question.num_sites} hosts, {lengthen}run your Trainer:"
+    return f"To use these {question.num_sites} hosts, {lengthen}run your Trainer:"
 
 
 def _as_json(plan: ShortPlan) -> dict[str, Any]:
