@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import gossamer as gm
+from gossamer.comm.syncers.default_learner import DefaultLearner
 from gossamer.comm.syncers.link_estimates import observed_interval
 from gossamer.comm.syncers.outer_step import IntervalOuterStep, MergeKind, Occasion
 from gossamer.outer.interval_rule import IntervalRule
@@ -21,7 +22,7 @@ from gossamer.training.step_factor import Scaling
 from harnesses.decoupled_runs import run
 
 DIVIDED = IntervalRule(0.5, lowers_inner_rate=True)
-EARLY = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=True, starts_early=True)
+EARLY = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=True).starting_early(4)
 PLAIN = OuterValues(1.0, 0.0)
 LARGE = gm.Timing(step_time=1.0, parameters=8 * 10**9, ranks=8)
 
@@ -149,6 +150,21 @@ def test_a_slow_link_lowers_the_rate_of_a_divided_batch(
         timing=gm.Timing(step_time=2.0, parameters=2 * 10**9, ranks=8),
     )
     assert min(rates) == pytest.approx(0.01 * share)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("workers", "has_momentum"), [(2, False), (4, True)])
+def test_merges_of_ten_steps_get_momentum_only_with_a_quarter_of_the_batch(
+    workers, has_momentum, monkeypatch, notices
+) -> None:
+    monkeypatch.setattr(DefaultLearner, "_interval", 10)
+    run(
+        gm.build_method("recommended", {"fragments": 1}),
+        workers=workers,
+        rounds=4,
+        training=gm.Training(global_batch="keep"),
+    )
+    assert ("rare_merges" in notices.codes) == has_momentum
 
 
 @pytest.mark.extended

@@ -78,7 +78,7 @@ class Extent(NamedTuple):
     size_least: float
 
 
-FIT = Fit(fine_tuning=0.38, from_scratch=0.4, by_sites=0.45, by_interval=0.99, by_size=0.12)
+FIT = Fit(fine_tuning=0.38, from_scratch=0.39, by_sites=0.46, by_interval=0.97, by_size=0.12)
 MEASURED = Extent(
     sites_most=8, steps_least=150, steps_most=2400, interval_most=18, size_least=0.039
 )

@@ -425,8 +425,9 @@ class DecoupledDiLoCo(OuterMethod):
                 ctx.num_rounds * self.inner_steps,
                 share_of_long_run=ctx.num_rounds / MERGES_PER_RUN,
                 is_divided=batch_divisor > 1 and self.scales_steps,
-                starts_early=not self.began_before("0.10.0"),
             )
+            if not self.began_before("0.10.0"):
+                by_interval = by_interval.starting_early(batch_divisor)
         return MergeRule(
             schedule=Schedule(len(self.cut(ctx.replica.layout)), self.inner_steps),
             due_steps=self._due_steps(ctx.num_workers),

@@ -11,13 +11,14 @@ the drift, so there the inner steps get the lower rate, and otherwise the outer 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gossamer.outer.rule import MOMENTUM_MAX, OuterValues, outer_rule, rate_for_momentum
 
 _RARE_STEPS = 30  # from which a merge has the whole momentum
-_EARLY_RARE_STEPS = 24  # likewise with `starts_early`: the interval of a long run
-_DIVIDED_RARE_STEPS = 12  # and then for a divided batch, whose noisy steps drift apart sooner
+_EARLY_RARE_STEPS = 24  # likewise after `starting_early`: the interval of a long run
+_NOISY_RARE_STEPS = 12  # and then for a small part of a batch, whose steps drift apart sooner
+_NOISY_DIVISOR = 4  # with half a batch, momentum at 12 steps ends worse than plain averages
 _DIVIDED_MOMENTUM = 0.5  # the most for a divided batch, unless the run is long
 
 
@@ -43,30 +44,27 @@ class IntervalRule:
 
     @classmethod
     def of_run(
-        cls,
-        num_workers: int,
-        run_steps: int,
-        *,
-        share_of_long_run: float,
-        is_divided: bool,
-        starts_early: bool = False,
+        cls, num_workers: int, run_steps: int, *, share_of_long_run: float, is_divided: bool
     ) -> IntervalRule:
         """Return the rule for a run of this size.
 
         Args:
             share_of_long_run: the run's length over that from which it has DiLoCo's values.
             is_divided: the sites divide the batch, and scale their learning rates.
-            starts_early: momentum begins at shorter intervals. That needs updates which come
-                soon after their answers.
         """
         _, momentum = outer_rule(num_workers, run_steps / _RARE_STEPS, _RARE_STEPS)
         if is_divided:
             most = _DIVIDED_MOMENTUM + share_of_long_run * (MOMENTUM_MAX - _DIVIDED_MOMENTUM)
             momentum = min(momentum, round(most, 2))
-        rare_steps = _RARE_STEPS
-        if starts_early:
-            rare_steps = _DIVIDED_RARE_STEPS if is_divided else _EARLY_RARE_STEPS
-        return cls(momentum, lowers_inner_rate=is_divided, rare_steps=rare_steps)
+        return cls(momentum, lowers_inner_rate=is_divided)
+
+    def starting_early(self, batch_divisor: int) -> IntervalRule:
+        """Return this rule with momentum at shorter intervals.
+
+        That needs updates which come soon after their answers.
+        """
+        is_noisy = self.lowers_inner_rate and batch_divisor >= _NOISY_DIVISOR
+        return replace(self, rare_steps=_NOISY_RARE_STEPS if is_noisy else _EARLY_RARE_STEPS)
 
     def outer_values(self, steps: float) -> OuterValues:
         """Return the values of Nesterov's step for a merge of so many steps."""
