@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
+import psutil
 import pytest
 from safetensors.torch import load_file
 
@@ -418,6 +419,31 @@ def test_a_refused_login_is_repeated_only_late_or_through_a_master(
         later_s = time.monotonic() + login.REFUSED_RETRY_S
         monkeypatch.setattr(login, "time", SimpleNamespace(monotonic=lambda: later_s))
     assert logins_after_attempt() == 2
+
+
+def test_a_lost_login_does_not_wait_for_the_ssh_of_its_jump_host(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ssh = f"""#!/bin/sh
+    sleep 100 & echo $! > {tmp_path}/jump
+    printf 'Timeout, server gpu not responding.' >&2; exit 255"""
+    put(tmp_path, {"ssh": ssh})
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    with pytest.raises(login.ConnectionLost, match=r"\(Timeout, server gpu not responding.\)"):
+        login.Login("gpu", None, needs_gossamer=True)
+    jump = psutil.Process(int((tmp_path / "jump").read_text()))
+    assert jump.status() != psutil.STATUS_ZOMBIE
+    jump.kill()
+
+
+def test_a_login_may_be_closed_again() -> None:
+    opened = login.Login(login.LOCALHOST, None, needs_gossamer=False)
+    opened.close()
+    opened.close()
+    assert not opened.is_open
+    with pytest.raises(login.ConnectionLost):
+        opened.exchange("{}\n")
 
 
 def fail(*_: object, **__: object) -> None:

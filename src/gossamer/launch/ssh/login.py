@@ -46,6 +46,7 @@ _FAILURES = {  # by exit code
     _SSH_FAILED: "no SSH connection{said}; the host may be down",
 }
 _REFUSED = "no SSH connection{said}; `ssh {host}` must log in without a question"
+_EXITED = b"\0ssh has exited\n"
 _PREAMBLE = re.compile(r"^ssh: connect to host ")
 
 
@@ -102,7 +103,12 @@ class Login:
     def _open(self, options: tuple[str, ...], script: str) -> None:
         # In its own session ssh survives Ctrl-C, after which the launcher still needs it.
         words = [*shell_on(self._host, *options), _SHELL]
-        self._process = Popen(words, stdin=PIPE, stdout=PIPE, stderr=STDOUT, start_new_session=True)
+        reader, writer = os.pipe()
+        self._output = os.fdopen(reader, "rb")
+        self._process = Popen(
+            words, stdin=PIPE, stdout=writer, stderr=STDOUT, start_new_session=True
+        )
+        threading.Thread(target=_mark_exit, args=(self._process, writer), daemon=True).start()
         self.exchange(script)
         self._send(_agent_sources() + "\n")
 
@@ -115,23 +121,28 @@ class Login:
         """End the connection and the agent."""
         with suppress(OSError), self._process:
             self._process.terminate()
+        self._output.close()
 
     def exchange(self, request: str) -> str:
         """Send a text, and return the next marked line of the output."""
-        process = self._process
-        assert process.stdout
         self._send(request)
         output = []
         with suppress(ValueError):  # another thread has closed it
-            for line in process.stdout:
+            for line in self._lines():
                 before, mark, answer = line.decode(errors="replace").strip().partition(MARK)
                 if mark and line.endswith(b"\n"):
                     return answer
                 if before:
                     output.append(before)
-        code = process.wait()
+        code = self._process.wait()
         self.close()
         raise self._failure(code, output)
+
+    def _lines(self) -> Iterator[bytes]:
+        for line in self._output:
+            yield line.removesuffix(_EXITED)
+            if line.endswith(_EXITED):
+                return
 
     def _send(self, text: str) -> None:
         assert self._process.stdin
@@ -156,6 +167,18 @@ class Login:
             return LoginRefused(message)
         is_lost = code == _SSH_FAILED or code < 0  # or `close` has ended it
         return ConnectionLost(message) if is_lost else RunFailed(message)
+
+
+def _mark_exit(ssh: Popen[bytes], output: int) -> None:
+    """Write `_EXITED` after the last output of ssh, and close this end of the pipe.
+
+    The pipe itself may stay open: a jump host's ssh inherits it but not the keepalives, and so
+    waits a quarter of an hour on a dead link.
+    """
+    ssh.wait()
+    with suppress(BrokenPipeError):
+        os.write(output, _EXITED)
+    os.close(output)
 
 
 class LoginPacer:
