@@ -26,6 +26,12 @@ def test_workers_are_called_by_their_hosts() -> None:
     assert with_host_names(line, {0: "a", 1: "b"}) == named
 
 
+def test_both_workers_of_a_pair_are_called_by_their_hosts() -> None:
+    line = "workers 0 and 1 have the same losses; worker 0 and 1 syncer wait"
+    named = "a and b have the same losses; a and 1 syncer wait"
+    assert with_host_names(line, {0: "a", 1: "b"}) == named
+
+
 def test_only_a_terminal_gets_broken_lines_and_commands_stay_whole(monkeypatch) -> None:
     monkeypatch.setenv("COLUMNS", "100")
     terminal = SimpleNamespace(isatty=lambda: True)

@@ -11,7 +11,8 @@ from gossamer.printing import folded
 
 _DATE = re.compile(r"^(\w+ \d+ \| )?\d{4}-\d\d-\d\d ")  # perhaps after a syncer's name
 _OWN_AT_SITE = re.compile(r"syncer \d+ \| |warning: ")  # a program may mean its loader's workers
-_WORKERS = re.compile(r"\bworkers? (\d+(?:, \d+)*)\b(?: \(([^()]+)\))?")
+_INDEX = re.compile(r"\d+")
+_WORKERS = re.compile(r"\b(?:workers (\d+ and \d+)|workers? (\d+(?:, \d+)*))\b(?: \(([^()]+)\))?")
 
 
 def show(node: Node, line: str) -> None:
@@ -34,10 +35,11 @@ def with_host_names(line: str, hosts: dict[int, str]) -> str:
     """Return a line with "gpu2" for "worker 1" and "worker 1 (gpu2)", given the sites' hosts."""
 
     def named(match: re.Match[str]) -> str:
-        indices = [int(index) for index in match[1].split(",")]
-        if not hosts.keys() >= set(indices):
+        pair, listed, remark = match.groups()
+        indices = pair or listed
+        if not hosts.keys() >= set(map(int, _INDEX.findall(indices))):
             return match[0]
-        names = ", ".join(hosts[index] for index in indices)
-        return names if match[2] in (None, names) else f"{names} ({match[2]})"
+        names = _INDEX.sub(lambda index: hosts[int(index[0])], indices)
+        return names if remark in (None, names) else f"{names} ({remark})"
 
     return _WORKERS.sub(named, line)
