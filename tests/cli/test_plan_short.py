@@ -30,10 +30,15 @@ def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_answer_is_short_and_ends_with_the_launch(gossamer: Any) -> None:
     *lines, advice, command = gossamer(*HEADLINE).out.splitlines()
     assert len(lines) <= 9 and lines[0].startswith("One machine takes 20.0 min.")
-    assert "(fine-tuning) or" in advice and "(from scratch)" in advice
+    assert "multiply your epochs by 1.4, and run" in advice
     words = shlex.split(command)
     assert words[:4] == ["gossamer", "launch", "--hosts", "a,b,c,root@d:22"]
     understand(words[1:])
+
+
+def test_the_advice_names_each_kind_if_the_factors_differ(gossamer: Any, monkeypatch) -> None:
+    monkeypatch.setattr("gossamer.measure.epoch_factor.FIT", Fit(0.5, 1, 0, 0, 0))
+    assert "1.5 (fine-tuning) or 2.0 (from scratch)" in gossamer(*HEADLINE).out
 
 
 def test_both_plans_agree_with_the_measured_headline_job(gossamer: Any) -> None:
