@@ -265,8 +265,9 @@ def commands(hosts: SshHosts) -> None:
     hosts.gossamer("drain", "run", "gpu3").output()
     (hosts.root / "gpu2/broken").touch()
     launcher.wait_for("warning: gpu2: ")
+    # A drained site's command ends after its syncer, and so later than its worker.
+    wait_until(lambda: "train.py" not in str(hosts.processes("gpu3")), timeout_s=120)
     trains_on(hosts, "gpu1", launcher)
-    assert "train.py" not in str(hosts.processes("gpu3"))
     hosts.gossamer("stop", "run").output()
     print(launcher.output(130))
     hosts.gossamer("export", "run", "--out=stopped").output()

@@ -89,6 +89,13 @@ def parted(hosts: SshHosts) -> None:
     assert {starts_on(hosts, name) for name in FOUR_NAMES} == {1}
 
 
+def no_forwarding(hosts: SshHosts) -> None:
+    """One host's sshd admits the run's key, but forwards nothing."""
+    hosts.power_off("gpu4")
+    hosts.boot("gpu4", "AllowTcpForwarding=no")
+    assert "the sshd refuses to forward" in launch(hosts, FOUR_NAMES, DEADLINE).output()
+
+
 def closed(hosts: SshHosts) -> None:
     """Without tunnels, hosts that reach only the coordinator's port leave the merging to it."""
     for index, end in product(range(4), ("dport", "sport")):
@@ -133,7 +140,8 @@ def reboot_and_growth(hosts: SshHosts) -> None:
 
 
 CASES: dict[str, Callable[[SshHosts], None]] = {
-    **{case.__name__: case for case in (links, parted, closed, fewer_hosts, reboot_and_growth)},
+    **{case.__name__: case for case in (links, parted, no_forwarding, closed)},
+    **{case.__name__: case for case in (fewer_hosts, reboot_and_growth)},
     **{f"lose-{name}": partial(lose, name) for name in FOUR_NAMES},
 }
 

@@ -13,7 +13,7 @@ import tempfile
 import threading
 import time
 from pathlib import Path
-from typing import TypedDict
+from typing import IO, TypedDict
 
 from gossamer.launch.ssh.host import authorized_keys, ports, processes, tunnel
 from gossamer.launch.ssh.host.folders import (
@@ -27,6 +27,8 @@ from gossamer.launch.ssh.host.folders import (
 _PEERS = "tunnel-peers.json"
 _LOCK = "tunnel-peers.lock"
 _LOOK_S = 0.5
+_DENIED = b"administratively prohibited"  # which ssh logs from the level INFO on
+_SAID_BYTES = 2**16  # a denial comes at the first connection, after at most a banner
 
 
 class Listening(TypedDict):
@@ -123,12 +125,12 @@ class _Tunnel:
         return failures
 
     def _run_ssh(self, login: tunnel.SshLogin) -> None:
-        """Return when the tunnel has ended. Raises `OSError` if it does not open."""
+        """Return when the tunnel has ended. Raises `OSError` if it leads nowhere."""
         remote = self.peer["ports"]
         local = dict(zip(remote, ports.any_free(len(remote)), strict=True))
         tunnel.store_host_keys(self._folder / self._known_hosts, login)
         forwarded = {local[member]: port for member, port in remote.items()}
-        words = tunnel.forwarding(login, forwarded, self._known_hosts)
+        words = tunnel.forwarding(login, forwarded, self._known_hosts, log_level="INFO")
         with (
             tempfile.TemporaryFile() as said,
             subprocess.Popen(
@@ -136,7 +138,7 @@ class _Tunnel:
             ) as ssh,
         ):
             try:
-                was_open = self._list_while_open(ssh, local)
+                was_open = self._list_while_open(ssh, local, said)
             finally:
                 ssh.kill()
                 for member in local:
@@ -145,9 +147,14 @@ class _Tunnel:
                 said.seek(0)
                 raise OSError(tunnel.last_line(said.read()))
 
-    def _list_while_open(self, ssh: subprocess.Popen[bytes], local: dict[str, int]) -> bool:
+    def _list_while_open(
+        self, ssh: subprocess.Popen[bytes], local: dict[str, int], said: IO[bytes]
+    ) -> bool:
         is_open = False
         while not self._is_closed.wait(_LOOK_S) and ssh.poll() is None:
+            # The sshd may forbid forwarding, or be that of a cloned machine with the same host key.
+            if _DENIED in os.pread(said.fileno(), _SAID_BYTES, 0):
+                raise OSError("the sshd refuses to forward to the site's ports")
             # ssh listens only once it has logged in.
             if not is_open and all(ports.can_dial("127.0.0.1", port) for port in local.values()):
                 is_open = True

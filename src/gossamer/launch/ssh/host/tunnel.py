@@ -22,6 +22,7 @@ RETRY_S = 2.0
 REFUSED_RETRY_S = 320.0  # of each tunnel: five refused logins in ten minutes often lead to a ban
 _REFUSALS = ("Permission denied", "authentication failures", "Host key verification failed")
 _TRIAL_S = 30.0
+_QUIET = "ERROR"  # a log level of ssh
 _ROUTE = "tunnel.json"
 _KEY = "tunnel-key"
 _KNOWN_HOSTS = "tunnel-known-hosts"
@@ -30,7 +31,6 @@ _ALIAS = "first-host"  # in a file of known hosts, which has only one
 _SSH_OPTIONS = (
     f"-F{os.devnull}",
     "-oBatchMode=yes",
-    "-oLogLevel=ERROR",
     "-oConnectTimeout=10",
     "-oServerAliveInterval=5",
     "-oExitOnForwardFailure=yes",
@@ -102,17 +102,20 @@ def remove_key(folder: Path) -> None:
     (folder / _KEY).unlink(missing_ok=True)
 
 
-def forwarding(login: SshLogin, ports: dict[int, int], known_hosts: str) -> list[str]:
+def forwarding(
+    login: SshLogin, ports: dict[int, int], known_hosts: str, *, log_level: str = _QUIET
+) -> list[str]:
     """Return the command that forwards local ports to a host's, from a site's folder."""
     options = [f"-L127.0.0.1:{local}:127.0.0.1:{remote}" for local, remote in ports.items()]
     # Without a session, as with -N, OpenSSH leaves Nagle's algorithm on, which delays each message
     # by up to a round trip. This session does nothing, and lasts while its input is open.
-    return [*_ssh(login, known_hosts, *options), IDLE_COMMAND]
+    return [*_ssh(login, known_hosts, *options, log_level=log_level), IDLE_COMMAND]
 
 
-def _ssh(login: SshLogin, known_hosts: str, *options: str) -> list[str]:
+def _ssh(login: SshLogin, known_hosts: str, *options: str, log_level: str = _QUIET) -> list[str]:
     destination = [f"-l{login['user']}", f"-p{login['ssh_port']}", "--", login["host"]]
-    return ["ssh", *_SSH_OPTIONS, f"-oUserKnownHostsFile={known_hosts}", *options, *destination]
+    settings = [f"-oUserKnownHostsFile={known_hosts}", f"-oLogLevel={log_level}"]
+    return ["ssh", *_SSH_OPTIONS, *settings, *options, *destination]
 
 
 def last_line(output: bytes) -> str:
