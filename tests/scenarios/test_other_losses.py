@@ -19,7 +19,7 @@ import torch
 from gossamer.comm.context import Outgoing, Transfer
 from gossamer.errors import RunFailed
 from gossamer.membership.state_machine import Membership
-from gossamer.methods import DiLoCo
+from gossamer.methods import DecoupledDiLoCo, DiLoCo
 from gossamer.runtime.context import WorkerContext, _Unsent
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, SlowPhase
@@ -29,7 +29,7 @@ from harnesses.damage import DAMAGES, FAULTS, damaging, faulty_from, first_attem
 from harnesses.fault_cases import FaultCase, FaultyPeer
 from harnesses.processes import SHORT_DEADLINE_S, Cluster
 from harnesses.programs import make_job
-from harnesses.scenario_runs import ROUND_S, RUN, simulated
+from harnesses.scenario_runs import DEADLINE_S, ROUND_S, RUN, simulated
 from harnesses.tiers import scheduled
 
 Start = Callable[..., Cluster]
@@ -190,6 +190,22 @@ def test_simulated_workers_whose_first_messages_vanish_do_not_wait_for_each_othe
 
     monkeypatch.setattr(WorkerContext, "dispatch", vanishing)
     assert torch.equal(simulated(Faults(), rounds=4).parameters, undisturbed.parameters)
+
+
+@pytest.mark.parametrize("faulty", [0, 2])
+def test_a_simulated_learner_that_is_never_heard_leaves_the_final_average(
+    monkeypatch: pytest.MonkeyPatch, faulty: int
+) -> None:
+    """Its links look sound, and the syncer beside the waiting learners repeats no average."""
+    method = DecoupledDiLoCo(inner_steps=4, fragments=1)
+    undisturbed = simulated(Faults(), rounds=3, method=method, as_programs=True)
+    monkeypatch.setattr(WorkerContext, "dispatch", faulty_from(faulty, "an earlier round", 3))
+    result = simulated(Faults(), rounds=3, method=method, as_programs=True)
+    losses = [(e["worker"], e["cause"]) for e in result.history if e["kind"] == "lost"]
+    assert losses == [(faulty, "faulty")]
+    assert result.workers == tuple(worker for worker in range(3) if worker != faulty)
+    assert torch.equal(*result.parameters[list(result.workers)])
+    assert result.summary["time_s"] < undisturbed.summary["time_s"] + 10 * DEADLINE_S
 
 
 def test_a_method_that_returns_early_has_not_finished_between_processes(cluster: Start) -> None:

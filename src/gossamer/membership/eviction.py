@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from gossamer.errors import WorkerFaulty
 from gossamer.membership.protocol import View
-from gossamer.membership.records import MemberRecord
+from gossamer.membership.records import MemberRecord, workers_of
 from gossamer.membership.spec import RunSpec
 
 Link = tuple[int, int]  # lower index first
@@ -45,7 +45,11 @@ def choose_eviction(
     """Return the worker to evict; None while the round can be completed."""
     if plan.num_syncers:  # workers depend on each other only in the final average of `gm.join`
         done = [r for r in records if r.rounds_completed >= plan.num_rounds and r.role == "worker"]
-        return _blamed(done) or _cut_off(records, now_s, plan.deadline_s, among=done)
+        return (
+            _blamed(done)
+            or _cut_off(records, now_s, plan.deadline_s, among=done)
+            or _awaited_in_vain(records, now_s, plan)
+        )
     return (
         _blamed(records)
         or _cut_off(records, now_s, plan.deadline_s)
@@ -65,7 +69,7 @@ def note_waits(
     record.in_vain_s = {}
     if not in_vain_s or not _all_repeat(records):
         return
-    running = {other.worker for other in records if other.phase == "running"}
+    running = _running_workers(records)
     for peer, total_s in (wait for wait in in_vain_s if wait[0] in running):  # joiners have leases
         first_s, last_s, since_s = before.get(peer, (total_s, total_s, now_s))
         if total_s < last_s:  # a message has come meanwhile
@@ -199,12 +203,17 @@ def _blamed(records: Sequence[MemberRecord]) -> Eviction | None:
     return None
 
 
+def _running_workers(records: Sequence[MemberRecord]) -> dict[int, MemberRecord]:
+    """Return the members of averages by index; syncers take part in none."""
+    return {record.worker: record for record in workers_of(records) if record.phase == "running"}
+
+
 def _all_repeat(records: Sequence[MemberRecord]) -> bool:
     """Return whether all workers are in a repeated average of one round, on working links.
 
     They need not all wait at this moment: the arithmetic on a large model takes time as well.
     """
-    running = {record.worker: record for record in records if record.phase == "running"}
+    running = _running_workers(records)
     return len({record.round_started for record in running.values()}) == 1 and all(
         s.repeats
         and not s.trains
@@ -221,7 +230,7 @@ def _awaited_in_vain(
 
     A broken link looks the same until it is reported, so the transports get the time to find one.
     """
-    running = {record.worker: record for record in records if record.phase == "running"}
+    running = _running_workers(records)
     counted = [
         (peer, total_s - first_s, since_s)
         for record in running.values()
