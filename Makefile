@@ -86,8 +86,10 @@ environment: $(STAMP)
 $(DEMO_STAMP): PACKAGES := -e '.[cluster]' plotext bokeh
 $(STAMP): PACKAGES := -e '.[dev,docs]'
 
-# A third of the installed code. Python compiles the few files that it needs of these on import.
-RARELY_IMPORTED := /(tests|moto|ray/(data|llm|rllib|serve|train|tune))/|/transformers/models/(?!auto/|__)
+# Python compiles the few files that it needs of these on import.
+RARE_PACKAGES := alembic|moto|mypyc?|narwhals|pygments|sqlalchemy|tornado
+RARE_PARTS := tests|ray/(data|llm|rllib|serve|train|tune)|sympy/physics|torch/testing
+RARELY_IMPORTED := /($(RARE_PACKAGES)|$(RARE_PARTS))/|/transformers/models/(?!auto/|__)
 
 # compileall uses all cores, and pip only one. Files for another Python fail to compile, harmlessly.
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt
