@@ -25,8 +25,8 @@ pytestmark = [
 
 
 @pytest.fixture
-def start_sshd(tmp_path: Path) -> Iterator[Callable[[str], tunnel.SshLogin]]:
-    """Start sshds with a further option each. They share a host key, as cloned machines do."""
+def start_sshd(tmp_path: Path) -> Iterator[Callable[..., tunnel.SshLogin]]:
+    """Start sshds with further options. They share a host key, as cloned machines do."""
     key = tmp_path / "key"
     subprocess.run(["ssh-keygen", "-qN", "", "-ted25519", "-f", key], check=True)
     public = key.with_suffix(".pub").read_text().strip()
@@ -34,9 +34,9 @@ def start_sshd(tmp_path: Path) -> Iterator[Callable[[str], tunnel.SshLogin]]:
     Path("/run/sshd").mkdir(exist_ok=True)
     site_tunnels.prepare(tmp_path, [])
 
-    def start(option: str) -> tunnel.SshLogin:
+    def start(*further: str) -> tunnel.SshLogin:
         (port,) = ports.any_free(1)
-        options = [option, f"ListenAddress=127.0.0.1:{port}", f"HostKey={key}", "PidFile=none"]
+        options = [*further, f"ListenAddress=127.0.0.1:{port}", f"HostKey={key}", "PidFile=none"]
         options += [f"AuthorizedKeysFile={tmp_path}/authorized", "StrictModes=no"]
         words = [SSHD, "-D", "-f", os.devnull, *(f"-o{each}" for each in options)]
         sshd = started.enter_context(subprocess.Popen(words))
@@ -79,3 +79,13 @@ def test_a_host_that_forbids_forwarding_is_left_to_the_relay(
     with closing(site_tunnels._Tunnel(tmp_path, "site-2", peer_with([login], 7806), "bulk")):
         wait_until(lambda: "no tunnel to gpu3 (the sshd refuses" in capsys.readouterr().out)
         assert not Forwards(tmp_path / FORWARDS).address_of("worker-2", is_bulk=True)
+
+
+def test_a_long_banner_does_not_hide_a_refusal_to_forward(start_sshd, tmp_path: Path) -> None:
+    (tmp_path / "banner").write_text("This machine is for authorized use only.\n" * 100)
+    wrong = start_sshd("AllowTcpForwarding=no", f"Banner={tmp_path}/banner")
+    right = start_sshd("PermitOpen=any")
+    peer = peer_with([wrong, right], right["ssh_port"])
+    forwards = Forwards(tmp_path / FORWARDS)
+    with closing(site_tunnels._Tunnel(tmp_path, "site-2", peer, "bulk")):
+        wait_until(lambda: greeting_at(forwards.address_of("worker-2", is_bulk=True)) == b"SSH-")

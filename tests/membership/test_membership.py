@@ -514,6 +514,20 @@ def test_nobody_is_faulty_before_a_broken_link_could_have_been_reported(
     assert (loss.worker, loss.cause) == (1, "link" if is_broken else "faulty")
 
 
+def test_a_worker_that_is_never_heard_leaves_after_another_was_lost() -> None:
+    """The lost one keeps its seat, and repeats no average."""
+    rig = begun(4)
+    rig.kill(3)
+    for waited_s in range(1, 100):
+        rig.now += 1
+        for worker, peer in enumerate((1, 0, 1)):
+            rig.report(worker, repeats=True, in_vain_s=((peer, waited_s),), **IDLE)
+        rig.members.tick(rig.now)
+        if len(rig.members.losses) > 1:
+            break
+    assert [(loss.worker, loss.cause) for loss in rig.members.losses[1:]] == [(1, "faulty")]
+
+
 def test_the_one_that_no_other_reaches_leaves() -> None:
     rig = begun(4)
     told = {f"w{worker}": {"repeats": True, "unreached": (0,)} for worker in (1, 2, 3)}

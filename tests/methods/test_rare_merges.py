@@ -60,6 +60,12 @@ def test_a_merge_takes_the_step_of_pytorchs_sgd(rule, steps, rate, momentum) -> 
     torch.testing.assert_close(point, reference.detach())
 
 
+def test_steps_that_are_not_scaled_get_no_earlier_momentum_for_a_divided_batch() -> None:
+    rule = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=False).starting_early(4)
+    assert rule.outer_values(12) == PLAIN
+    assert rule.outer_values(24) != PLAIN
+
+
 def test_the_momentum_grows_with_the_run_up_to_dilocos() -> None:
     rules = [
         IntervalRule.of_run(4, steps, share_of_long_run=steps / 120_000, is_divided=True)
