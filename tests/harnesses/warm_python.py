@@ -61,7 +61,8 @@ def also_importing(*modules: str) -> Iterator[str]:
         command = [program(), __file__, folder, "--serve", *modules]
         offline = {**os.environ, "HF_HUB_OFFLINE": "1"}  # which is read on import
         with Popen(command, env=offline, stdin=PIPE, stdout=PIPE) as server:
-            assert server.stdout is not None and server.stdout.readline() == b"ready\n"
+            assert server.stdout is not None
+            assert b"ready\n" in server.stdout  # an import may print lines before it
             yield f"{folder}/python"
 
 
