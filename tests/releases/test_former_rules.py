@@ -63,7 +63,7 @@ def test_a_stored_recipe_keeps_its_release(
 def test_another_method_with_scaling_is_stored_with_its_release_only_since_0_8_0() -> None:
     method = build_method("diloco", {"step_factor": "auto"})
     stored = method.identity()
-    assert stored.pop("began_with") == "0.10.0"
+    assert stored.pop("began_with") == "0.11.0"
     resumed = with_former_defaults(method, stored)
     assert resumed.identity() == stored and not resumed.divides_batch
     assert "began_with" not in build_method("diloco", {}).identity()

@@ -52,7 +52,7 @@ def test_a_method_from_before_0_7_leaves_a_later_division_of_the_data_as_it_is()
 def test_a_store_keeps_its_release() -> None:
     assert release_in_store({}) == "0.5.0"
     assert release_in_store(store_marks("0.5.0")) == "0.5.0"
-    assert release_in_store(store_marks("0.10.0")) == "0.10.0"
+    assert release_in_store(store_marks("0.11.0")) == "0.11.0"
 
 
 def test_an_adapter_still_has_the_questions_of_0_7(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,7 +25,7 @@ _NOT_PLAYED: dict[str, tuple[str, str, str]] = {
     "pace": ("timing", "step_time", "1ns"),
 }
 # The release that wrote each format of `config.toml`. Such a file names only an earlier release.
-_WRITERS = {4: "0.8.0", 5: "0.9.0"}
+_WRITERS = {4: "0.8.0", 5: "0.9.0", 6: "0.10.0"}
 _RATES = ("bandwidth", "upload", "download")
 
 _GASLOC_THEN = {"eta", "alpha", "gamma", "form", "weights"}

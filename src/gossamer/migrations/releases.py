@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal, get_args
 
-Release = Literal["0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"]
+Release = Literal["0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"]
 """The releases that differ in such rules, in order. "0.5.0" stands for earlier ones too."""
 
-MethodRelease = Literal["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"]
+MethodRelease = Literal["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"]
 """Those that differ in a method's rules. Here "0.6.0" stands for earlier ones too."""
 
-NEWEST: Release = "0.10.0"
+NEWEST: Release = "0.11.0"
 BEGAN_WITH = "began_with"
 FORMER_RULES = "former_rules"  # 0.7.0 stored it as false, for Decoupled DiLoCo only
 MARKS = (BEGAN_WITH, FORMER_RULES)

@@ -54,7 +54,7 @@ from gossamer.utils.units import WITH_UNITS, units_needed
 S = TypeVar("S", bound=Settings)
 
 _STORED = "# Every setting of the run, as it was understood."  # begins a run's own recipe
-_STORED_FORMAT = 6  # 2 in 0.6.0, and one more in each release; earlier files name none
+_STORED_FORMAT = 7  # 2 in 0.6.0, and one more in each release; earlier files name none
 
 
 class RunSettings(Settings):

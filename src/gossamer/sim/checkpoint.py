@@ -78,8 +78,8 @@ from gossamer.utils.stored_tensors import StoredTensors
 
 # 8 names no release, 7 splits no tensors, 6 has no kinds of merges, 5 no codec's origin, and 4 no
 # update histories.
-SCHEMA_VERSION = 11
-VERSIONS = (1, 4, 5, 6, 7, 8, 9, 10, SCHEMA_VERSION)  # that are read; 2 and 3 were in no release
+SCHEMA_VERSION = 12
+VERSIONS = (1, *range(4, SCHEMA_VERSION + 1))  # that are read; 2 and 3 were in no release
 KEPT = 2  # newest checkpoints that stay on disk
 
 Content = tuple[dict[str, Any], dict[str, Tensor]]  # plain values, and tensors by name
