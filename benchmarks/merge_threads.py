@@ -15,9 +15,9 @@ from types import SimpleNamespace
 import torch
 
 from gossamer.codec.payloads import block_codec_of
-from gossamer.comm.syncers.block_merge import EncodedMean
-from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.outer_step import IntervalOuterStep, Occasion
+from gossamer.comm.syncers.updates.downlink import UpdateSender
+from gossamer.comm.syncers.vectors.block_merge import EncodedMean
 from gossamer.outer.interval_rule import IntervalRule
 from gossamer.outer.rule import OuterValues
 

@@ -20,10 +20,10 @@ from gossamer.codec.kernels import load_kernels
 from gossamer.codec.partial import DENSE, PartialFormat
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers import answers, partial_merge
-from gossamer.comm.syncers.block_merge import EncodedMean
-from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.outer_step import IntervalOuterStep, Occasion
+from gossamer.comm.syncers.updates.downlink import UpdateSender
+from gossamer.comm.syncers.vectors import answers, partial_merge
+from gossamer.comm.syncers.vectors.block_merge import EncodedMean
 from gossamer.mixing.fragments import count_for_size, equal_fragments
 from gossamer.outer.interval_rule import IntervalRule
 from gossamer.outer.rule import OuterValues

@@ -20,9 +20,6 @@ from gossamer.codec import codec_of, kernels
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.answers import AnswerDraft, advance_anchor, encode_answer, merged_weights
-from gossamer.comm.syncers.block_merge import EncodedMean
-from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.former_outer_step import FormerOuterStep
 from gossamer.comm.syncers.messages import WHOLE_RUN
 from gossamer.comm.syncers.outer_step import (
@@ -32,6 +29,14 @@ from gossamer.comm.syncers.outer_step import (
     Occasion,
     OuterStep,
 )
+from gossamer.comm.syncers.updates.downlink import UpdateSender
+from gossamer.comm.syncers.vectors.answers import (
+    AnswerDraft,
+    advance_anchor,
+    encode_answer,
+    merged_weights,
+)
+from gossamer.comm.syncers.vectors.block_merge import EncodedMean
 from gossamer.errors import EncodingError, InvariantViolated, PayloadCorrupt
 from gossamer.outer.interval_rule import IntervalRule
 from gossamer.outer.rule import OuterValues

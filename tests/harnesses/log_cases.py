@@ -11,9 +11,9 @@ from unittest.mock import patch
 
 from torch import Tensor
 
-from gossamer.comm.syncers.downlink import UpdateSender
-from gossamer.comm.syncers.recovery import GlobalWeights, Reply
-from gossamer.comm.syncers.update_log import LogEntry
+from gossamer.comm.syncers.storage.update_log import LogEntry
+from gossamer.comm.syncers.updates.downlink import UpdateSender
+from gossamer.comm.syncers.updates.recovery import GlobalWeights, Reply
 from gossamer.errors import check
 from gossamer.mixing.fragments import Fragment
 from gossamer.sim.faults.settings import Faults

@@ -142,6 +142,8 @@ def merging_during_steps() -> Iterator[list[object]]:
     with (
         patch.object(Exchange, "write", noting),
         patch.object(UserEngine, "check_loop", await_merge),
-        patch("gossamer.comm.syncers.default_learner.deserves_precision", return_value=True),
+        patch(
+            "gossamer.comm.syncers.learners.default_learner.deserves_precision", return_value=True
+        ),
     ):
         yield shifts

@@ -108,7 +108,7 @@ def test_only_the_merge_after_an_outage_and_the_last_are_precise(monkeypatch) ->
         return found
 
     monkeypatch.setattr("gossamer.comm.syncers.messages.codec_of_payload", watched)
-    monkeypatch.setattr("gossamer.comm.syncers.recovery.codec_of_payload", watched)
+    monkeypatch.setattr("gossamer.comm.syncers.updates.recovery.codec_of_payload", watched)
     away = gm.Faults(crashes=[{"worker": 2, "start": 20.5, "return_after": 3 * H}])
     assert error_of_sgd(Slope(), 5, {}, faults=away) < 0.2
     assert sum(precise) == 2 * 4 and all(precise[-4:])  # two answers and two updates each

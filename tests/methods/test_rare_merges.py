@@ -10,8 +10,8 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.comm.syncers.default_learner import DefaultLearner
-from gossamer.comm.syncers.link_estimates import observed_interval
+from gossamer.comm.syncers.learners.default_learner import DefaultLearner
+from gossamer.comm.syncers.learners.link_estimates import observed_interval
 from gossamer.comm.syncers.outer_step import IntervalOuterStep, MergeKind, Occasion
 from gossamer.outer.interval_rule import IntervalRule
 from gossamer.outer.rule import OuterValues

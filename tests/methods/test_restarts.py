@@ -12,7 +12,7 @@ import torch
 import gossamer as gm
 from gossamer.comm import manifest
 from gossamer.comm.segments import TABLE
-from gossamer.comm.syncers.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
+from gossamer.comm.syncers.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.comm.transfers import WEIGHTS_BYTES
 from gossamer.membership.settings import FoundingSettings
 from gossamer.metrics import OVERWRITTEN_STEPS

@@ -25,7 +25,7 @@ from gossamer.cluster.storage.abandoned import newest_record
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.paper_learner import PaperLearner
+from gossamer.comm.syncers.learners.paper_learner import PaperLearner
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.recipe.loading import load_recipe

@@ -8,9 +8,9 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from gossamer.comm.syncers.merge_policy import MergePolicy
 from gossamer.comm.syncers.messages import Report
 from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
+from gossamer.comm.syncers.timing.merge_policy import MergePolicy
 from gossamer.errors import InvariantViolated
 from gossamer.methods import RECOMMENDED
 from gossamer.methods.gasloc import GASLoC

@@ -39,7 +39,7 @@ from gossamer.codec.factor_fit import refined_terms
 from gossamer.codec.partial import PartialFormat
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
-from gossamer.comm.syncers import partial_merge
+from gossamer.comm.syncers.vectors import partial_merge
 from gossamer.comm.tags import Tag
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.launch.recipe_session import LaunchPlan, Measurer

@@ -2,7 +2,7 @@
 
 A new syncer fetches from a learner; a joiner, and a learner that is stale at the run's end, from
 the syncers; a late site from a finished worker. Each fragment comes with its version, so merges go
-on meanwhile. Of the global weights only the missed updates travel (`comm.syncers.recovery`).
+on meanwhile. Of the global weights only missed updates travel (`comm.syncers.updates.recovery`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from gossamer.comm.syncers.messages import (
     read,
     send,
 )
-from gossamer.comm.syncers.recovery import CATCHING_UP, GlobalWeights, is_short
+from gossamer.comm.syncers.updates.recovery import CATCHING_UP, GlobalWeights, is_short
 from gossamer.comm.transfers import WeightTransfer, announced
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
 from gossamer.mixing.fragments import Fragment

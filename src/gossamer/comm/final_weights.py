@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from gossamer.comm.fetch import REPEAT_S, Fetcher
-from gossamer.comm.syncers.downlink import UPDATES, StepReceiver
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.messages import Update
+from gossamer.comm.syncers.updates.downlink import UPDATES, StepReceiver
 from gossamer.errors import PeerLost, TimedOut
 from gossamer.mixing.anchored_average import ROUNDS_KEPT_MAX
 from gossamer.mixing.fragments import Fragment

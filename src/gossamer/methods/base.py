@@ -18,7 +18,7 @@ from gossamer.codec.partial import has_partial_form
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.manifest import Writing
-from gossamer.comm.syncers.share import SyncerShare
+from gossamer.comm.syncers.storage.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.migrations import names
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights

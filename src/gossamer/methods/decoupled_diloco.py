@@ -5,7 +5,7 @@ Best for    most runs, as the preset `recommended`, which is the default. No lea
 
 Source:     "Decoupled DiLoCo", 2026, arXiv:2604.21428v1, Algorithms 1 and 2.
 
-Update      The default rule, without `due_steps` (`gossamer.comm.syncers.merge_policy`):
+Update      The default rule, without `due_steps` (`gossamer.comm.syncers.timing.merge_policy`):
             learner, each step:   theta <- InnerOpt(theta);  now and then, report t to the syncer
                                   when Theta_p arrives, keep the steps that it lacks:
                                   theta_p <- Theta_p + (theta_p - theta_p as pulled)
@@ -57,7 +57,7 @@ Departures  The default rule is not the paper's, which loses work on links that 
             the paper all end together, when the syncer has done T steps (here: `train.tokens`). A
             merge has fewer than K learners where fewer are there, or answer within the deadline.
             Buffers are each learner's. `codec_down` encodes the outer step, which the syncer takes
-            as it is decoded (`gossamer.comm.syncers.downlink`).
+            as it is decoded (`gossamer.comm.syncers.updates.downlink`).
 
 Syncers     one, or several that divide the fragments, also at the sites (`syncers_at`). Or, as in
             the paper, one for each learner: `syncers` = M, `syncers_divide` = "learners", `codec` =
@@ -99,17 +99,17 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.syncers.background import BackgroundLearner
-from gossamer.comm.syncers.default_learner import DefaultLearner
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.background import BackgroundLearner
+from gossamer.comm.syncers.learners.default_learner import DefaultLearner
+from gossamer.comm.syncers.learners.learner import LearnerState
+from gossamer.comm.syncers.learners.paper_learner import PaperLearner
 from gossamer.comm.syncers.letters import LOST, LetterContext, with_letters
 from gossamer.comm.syncers.messages import Answer
-from gossamer.comm.syncers.paper_learner import PaperLearner
-from gossamer.comm.syncers.quorum import SAFETY
 from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.serving.syncer import SyncerFragments, SyncerState
 from gossamer.comm.syncers.shards import LEARNERS_MAX
-from gossamer.comm.syncers.share import SyncerShare
-from gossamer.comm.syncers.syncer import SyncerFragments, SyncerState
+from gossamer.comm.syncers.storage.share import SyncerShare
+from gossamer.comm.syncers.timing.quorum import SAFETY
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from gossamer.codec.partial import RANK_MAX, SLICES_MAX
 from gossamer.comm.coding import Encoding
-from gossamer.comm.syncers.merge_policy import OPEN_SHARE, open_values_max
 from gossamer.comm.syncers.message_size import budget_for, fitting_size, time_of_a_rank
 from gossamer.comm.syncers.precision import answer_widths, deserves_precision, is_worth_waiting
+from gossamer.comm.syncers.timing.merge_policy import OPEN_SHARE, open_values_max
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
@@ -28,7 +28,7 @@ from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
 
-_AWAITED_ROUNDS = 2  # for a slow answer, once half have come (`comm.syncers.merge_policy`)
+_AWAITED_ROUNDS = 2  # for a slow answer, once half have come (`comm.syncers.timing.merge_policy`)
 
 
 @dataclass(frozen=True, slots=True)

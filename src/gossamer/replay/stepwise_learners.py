@@ -7,12 +7,12 @@ from functools import cached_property
 from torch import Tensor
 
 from gossamer.comm.context import Context
-from gossamer.comm.syncers.background import BackgroundLearner
-from gossamer.comm.syncers.fragment_record import Work
-from gossamer.comm.syncers.learner import SENT
+from gossamer.comm.syncers.learners.background import BackgroundLearner
+from gossamer.comm.syncers.learners.learner import SENT
+from gossamer.comm.syncers.learners.paper_learner import PaperLearner
 from gossamer.comm.syncers.messages import Pull, RestoreRequest, Update, read
-from gossamer.comm.syncers.paper_learner import PaperLearner
 from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.updates.fragment_record import Work
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 from gossamer.metrics import OVERWRITTEN_STEPS

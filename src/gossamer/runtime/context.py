@@ -38,8 +38,8 @@ from gossamer.comm.points import prepare_differences
 from gossamer.comm.rules import Rules
 from gossamer.comm.state import keep_private
 from gossamer.comm.syncers.letters import Letter, Mail
-from gossamer.comm.syncers.pending_weights import PendingWeights
-from gossamer.comm.syncers.update_log import UpdateLog
+from gossamer.comm.syncers.storage.pending_weights import PendingWeights
+from gossamer.comm.syncers.storage.update_log import UpdateLog
 from gossamer.comm.tags import DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL

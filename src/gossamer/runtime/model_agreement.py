@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.final_weights import FinalUpdates
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.errors import Interrupted
 from gossamer.membership.protocol import View
 from gossamer.methods.base import Method, state_of

@@ -26,7 +26,7 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.comm.syncers.letters import Mail
 from gossamer.comm.syncers.messages import Metadata, Remainder, read_all
 from gossamer.methods.base import state_of

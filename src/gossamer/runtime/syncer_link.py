@@ -18,13 +18,13 @@ from torch import Tensor
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.fetch import REPEAT_S, Fetcher, serve_global, step_at
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.comm.syncers.letters import LOST, Mail
 from gossamer.comm.syncers.messages import Message, Metadata, Remainder, send
-from gossamer.comm.syncers.recovery import GlobalWeights
+from gossamer.comm.syncers.serving.syncer import SyncerState
 from gossamer.comm.syncers.shards import in_charge
-from gossamer.comm.syncers.share import SyncerShare
-from gossamer.comm.syncers.syncer import SyncerState
+from gossamer.comm.syncers.storage.share import SyncerShare
+from gossamer.comm.syncers.updates.recovery import GlobalWeights
 from gossamer.comm.transfers import QUIET_S, announced
 from gossamer.errors import PeerLost, TimedOut
 from gossamer.membership.protocol import Entry, View

@@ -2,7 +2,7 @@
 
 The syncer of programs cannot build their model. A recipe's syncer fetches too if the processes have
 built different initial weights. If the weights have to cross a link, the default method's syncer
-merges meanwhile (`gossamer.comm.syncers.pending_weights`).
+merges meanwhile (`gossamer.comm.syncers.storage.pending_weights`).
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from torch import Tensor
 from gossamer.comm.checks import check_alike
 from gossamer.comm.context import MethodState
 from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.comm.syncers.messages import M, Metadata, NoWeights, Weights
-from gossamer.comm.syncers.pending_weights import PendingWeights
-from gossamer.comm.syncers.recovery import GlobalWeights, after_update
-from gossamer.comm.syncers.share import SyncerShare
-from gossamer.comm.syncers.syncer import SyncerState
-from gossamer.comm.syncers.update_log import Stamp
+from gossamer.comm.syncers.serving.syncer import SyncerState
+from gossamer.comm.syncers.storage.pending_weights import PendingWeights
+from gossamer.comm.syncers.storage.share import SyncerShare
+from gossamer.comm.syncers.storage.update_log import Stamp
+from gossamer.comm.syncers.updates.recovery import GlobalWeights, after_update
 from gossamer.comm.tasks import in_background
 from gossamer.comm.transfers import announced
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut

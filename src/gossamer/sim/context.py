@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from gossamer.comm.context import MethodState, Outgoing
-from gossamer.comm.syncers.update_log import UpdateLog
+from gossamer.comm.syncers.storage.update_log import UpdateLog
 from gossamer.comm.transfers import Observer
 from gossamer.membership.member_log import MemberLog
 from gossamer.notices import NoticeRecord

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
 from gossamer.comm.syncers.letters import LOST
-from gossamer.comm.syncers.syncer import SyncerState
+from gossamer.comm.syncers.serving.syncer import SyncerState
 from gossamer.comm.tasks import in_background
 from gossamer.errors import RunFailed
 from gossamer.runtime.context import WorkerContext

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from gossamer.comm.syncers.update_log import LogEntry
+from gossamer.comm.syncers.storage.update_log import LogEntry
 from gossamer.mixing.costs import DISK_BYTE_S
 
 

@@ -14,10 +14,10 @@ from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.answers import advance_anchor, encode_answer
-from gossamer.comm.syncers.block_merge import average_payloads
-from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.outer_step import FixedOuterStep
+from gossamer.comm.syncers.updates.downlink import UpdateSender
+from gossamer.comm.syncers.vectors.answers import advance_anchor, encode_answer
+from gossamer.comm.syncers.vectors.block_merge import average_payloads
 from gossamer.outer.rule import OuterValues
 
 NUMEL = 500_000

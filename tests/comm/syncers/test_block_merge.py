@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from gossamer.codec import decoded, encoded
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers import syncer
-from gossamer.comm.syncers.block_merge import merge_by_blocks
+from gossamer.comm.syncers.serving import syncer
+from gossamer.comm.syncers.vectors.block_merge import merge_by_blocks
 from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.migrations.tapes import rules_of

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from gossamer.comm.syncers.fragment_record import FragmentRecord, State, Work
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.comm.syncers.messages import Pull
+from gossamer.comm.syncers.updates.fragment_record import FragmentRecord, State, Work
 from gossamer.errors import InvariantViolated
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from gossamer.comm.syncers.letters import NOTHING, Letter, next_doublings
-from gossamer.comm.syncers.reports import Reports
+from gossamer.comm.syncers.timing.reports import Reports
 
 STEP_S, TRAVEL_S, GRACE = 1.0, 0.3, 0.9
 

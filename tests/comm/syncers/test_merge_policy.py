@@ -8,8 +8,11 @@ from dataclasses import replace
 import pytest
 
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.former_merge_policy import HELD_STEPS_MAX, FormerMergePolicy
-from gossamer.comm.syncers.merge_policy import (
+from gossamer.comm.syncers.messages import LastMergeRequest, Report
+from gossamer.comm.syncers.outer_step import MergeKind
+from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.timing.former_merge_policy import HELD_STEPS_MAX, FormerMergePolicy
+from gossamer.comm.syncers.timing.merge_policy import (
     Action,
     AnswersRead,
     AnswersSeen,
@@ -20,10 +23,7 @@ from gossamer.comm.syncers.merge_policy import (
     Reason,
     Tick,
 )
-from gossamer.comm.syncers.messages import LastMergeRequest, Report
-from gossamer.comm.syncers.outer_step import MergeKind
-from gossamer.comm.syncers.reports import Joined, Left
-from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.timing.reports import Joined, Left
 from gossamer.mixing.schedule import Schedule
 
 H, JITTER = 20, 3

@@ -14,7 +14,7 @@ from gossamer.codec.partial import PartialCodec
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.message_size import MessageSizes
 from gossamer.comm.syncers.messages import Pull
-from gossamer.comm.syncers.partial_merge import tiles_in
+from gossamer.comm.syncers.vectors.partial_merge import tiles_in
 from gossamer.methods import build_method
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.mixing.interval import merge_interval

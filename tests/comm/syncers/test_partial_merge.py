@@ -13,7 +13,7 @@ from gossamer.comm.checks import checksum_of_runs
 from gossamer.comm.syncers.extrapolation import extrapolation
 from gossamer.comm.syncers.message_size import budget_for
 from gossamer.comm.syncers.outer_step import IntervalOuterStep, MergeKind, Occasion
-from gossamer.comm.syncers.partial_merge import (
+from gossamer.comm.syncers.vectors.partial_merge import (
     advance_anchor,
     checked_codec,
     encode_answer,
@@ -22,7 +22,7 @@ from gossamer.comm.syncers.partial_merge import (
     num_masked_values,
     tiles_in,
 )
-from gossamer.comm.syncers.tile_ranks import owners_of
+from gossamer.comm.syncers.vectors.tile_ranks import owners_of
 from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.fragments import equal_fragments
 from gossamer.outer.interval_rule import IntervalRule

@@ -11,9 +11,9 @@ from unittest.mock import AsyncMock
 import pytest
 import torch
 
-from gossamer.comm.syncers import restoring
 from gossamer.comm.syncers.letters import LOST
 from gossamer.comm.syncers.messages import LogRequest, RestoreRequest
+from gossamer.comm.syncers.updates import restoring
 
 NEIGHBOUR = 0
 REMOTE = 1

@@ -20,7 +20,7 @@ print(z.tolist(), v.tolist())
 
 import zlib
 import numpy as np
-from gossamer.comm.syncers.block_merge import merge_by_blocks
+from gossamer.comm.syncers.vectors.block_merge import merge_by_blocks
 *given, out = torch.from_numpy(np.random.default_rng(0).random((4, 900_000), np.float32) - 0.5)
 readers = [vector.__getitem__ for vector in given]
 tensors = [slice(0, 600_001), slice(600_001, 800_001), slice(800_001, 900_000)]

@@ -22,8 +22,8 @@ from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.letters import LOST
 from gossamer.comm.syncers.messages import Weights
-from gossamer.comm.syncers.recovery import CHECKSUMS, GlobalWeights
-from gossamer.comm.syncers.update_log import SNAPSHOT_EVERY, LogEntry, Stamp
+from gossamer.comm.syncers.storage.update_log import SNAPSHOT_EVERY, LogEntry, Stamp
+from gossamer.comm.syncers.updates.recovery import CHECKSUMS, GlobalWeights
 from gossamer.mixing.fragments import Fragment
 from gossamer.utils.run_files import UPDATE_LOG
 

@@ -31,14 +31,14 @@ from gossamer.cluster.storage.selection import read_label
 from gossamer.comm.context import MethodState
 from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve, serve_global
 from gossamer.comm.state import kept_from, set_progress
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.comm.syncers.messages import (
     HasFinalModel,
     Remainder,
     read_all,
     send,
 )
-from gossamer.comm.syncers.recovery import GlobalWeights
+from gossamer.comm.syncers.updates.recovery import GlobalWeights
 from gossamer.comm.tasks import in_background
 from gossamer.comm.transfers import announced
 from gossamer.errors import CheckpointError, PeerLost, TimedOut

@@ -56,9 +56,9 @@ from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
 from gossamer.comm.syncers.messages import Metadata, RoundPassed, Stopping, read, read_all
-from gossamer.comm.syncers.pending_weights import PendingWeights
-from gossamer.comm.syncers.share import SyncerShare
-from gossamer.comm.syncers.syncer import SyncerState
+from gossamer.comm.syncers.serving.syncer import SyncerState
+from gossamer.comm.syncers.storage.pending_weights import PendingWeights
+from gossamer.comm.syncers.storage.share import SyncerShare
 from gossamer.comm.tasks import in_background, uninterrupted
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
 from gossamer.events import Back, Merged, ProcessTotals

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.state import state_tensors
 from gossamer.comm.syncers.precision import precise_codec
-from gossamer.comm.syncers.share import SyncerShare
+from gossamer.comm.syncers.storage.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method

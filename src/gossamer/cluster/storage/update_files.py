@@ -1,4 +1,4 @@
-"""The files of a process's update log (`gossamer.comm.syncers.update_log`).
+"""The files of a process's update log (`gossamer.comm.syncers.storage.update_log`).
 
 Each entry is one file in `.updates-1/`, whose number is the layout's version. Its name is the
 entry's label, and it holds the entry's bytes, followed by the CRC-32 of the name and those bytes.
@@ -21,7 +21,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from gossamer.comm.syncers.update_log import LogEntry, UpdateLog
+from gossamer.comm.syncers.storage.update_log import LogEntry, UpdateLog
 from gossamer.notices import notify_once
 from gossamer.utils.run_files import UPDATE_LOG
 

@@ -4,17 +4,13 @@ The workers are *learners*, and the server is a *syncer*. It *pulls* (requests) 
 the parameters, merges the *answers* that arrive in time, and sends the result as an *update*.
 
 - `messages`: all that learners and syncers send; `letters`: how the runtimes carry it.
-- `learner`, `syncer`: the two sides of Decoupled DiLoCo, with their common `rule`.
-- The default rule: `default_learner`, with a `fragment_record` for each fragment; `merge_policy`,
-  which decides when a syncer pulls and stops waiting, and `overlap`, which carries that out.
-- The paper's rule: `paper_learner` and `background`; `quorum` for the syncer.
-- `reports`: what a syncer knows of its learners; `merge_watch`: warnings when merges stop.
-- `outage`: how a learner that has no data left waits for a syncer that is away.
-- `block_merge`: the mean of the answers; `downlink`: updates under a codec.
-- `outer_step`: a merge's step on the weights; `buffer_merges`: the same for buffers.
+- `rule`: the settings that both sides share; `token_budget`: runs that end by a count of tokens.
 - `shards`: several syncers that divide the fragments or the learners.
-- `share`: the part of the model that one syncer process holds.
-- `token_budget`: runs that end after a number of tokens.
+- `learners/`, `serving/`: the two sides.
+- `timing/`: when a syncer pulls, and when it stops waiting.
+- `updates/`: how the global weights reach a process, also one that has missed merges.
+- `storage/`: what a process keeps for that.
+- `vectors/`: a merge's passes over long vectors.
 
 A syncer's peer id follows those of the planned workers. No worker waits for a syncer at a boundary.
 It restarts from its newest checkpoint, and takes the merges since then back from the learners.

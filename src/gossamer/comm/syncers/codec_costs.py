@@ -9,7 +9,7 @@ from gossamer.codec.kernels import LARGE_VALUES
 from gossamer.codec.partial import PartialFormat
 from gossamer.codec.payloads import has_kernels
 from gossamer.comm.syncers.letters import LetterContext
-from gossamer.comm.syncers.partial_merge import num_masked_values
+from gossamer.comm.syncers.vectors.partial_merge import num_masked_values
 from gossamer.mixing.costs import (
     COMPILED,
     MASK_PRODUCTS,

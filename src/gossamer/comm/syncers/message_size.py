@@ -34,10 +34,10 @@ from gossamer.codec.partial import (
     format_for,
 )
 from gossamer.comm.syncers.letters import LetterContext
-from gossamer.comm.syncers.merge_policy import MergePolicy, Postpone
 from gossamer.comm.syncers.messages import Capacity, Pull, read_all
-from gossamer.comm.syncers.partial_merge import tiles_in
 from gossamer.comm.syncers.relearning import Relearning, RelearningState
+from gossamer.comm.syncers.timing.merge_policy import MergePolicy, Postpone
+from gossamer.comm.syncers.vectors.partial_merge import tiles_in
 from gossamer.migrations.releases import Release, is_before
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.interval import TARGET_STEPS

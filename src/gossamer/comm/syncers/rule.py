@@ -17,7 +17,7 @@ class MergeRule:
 
     Args:
         due_steps: the steps from a pull to its update (the paper's tau). None: as many as the
-            transfers take (`gossamer.comm.syncers.merge_policy`).
+            transfers take (`gossamer.comm.syncers.timing.merge_policy`).
         in_step: learners wait for an update that is late.
         beside: each syncer is at the site of its own learners.
         moves_fragments: see `Method.moves_fragments`.

@@ -47,8 +47,8 @@ from gossamer.comm.syncers.messages import (
     send,
 )
 from gossamer.comm.syncers.outer_step import Occasion, OuterStep
-from gossamer.comm.syncers.partial_merge import checked_codec
 from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.vectors.partial_merge import checked_codec
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.mixing.fragments import Fragment
 from gossamer.outer.zero_pages import clear

@@ -1,7 +1,7 @@
 """The update log: a process's recent updates of the global weights, on its disk.
 
 An update is far smaller than the weights, and decodes to the same bits everywhere. So a process
-that has missed some replays them (`gossamer.comm.syncers.recovery`). Each entry names the weights
+that has missed some replays them (`comm.syncers.updates.recovery`). Each entry names the weights
 that it starts from and those that it leads to, and is used only on the way to weights that a peer
 has now. Entries from before a rollback, or of another run, are therefore never reached.
 

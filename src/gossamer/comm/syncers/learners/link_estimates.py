@@ -6,8 +6,8 @@ import math
 from collections.abc import Sequence
 from statistics import median
 
-from gossamer.comm.syncers.fragment_record import FragmentRecord
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.learner import LearnerState
+from gossamer.comm.syncers.updates.fragment_record import FragmentRecord
 
 _HAND_OFF_STEPS = 2  # from an answer to its update, even on the fastest link
 _START_STEPS = 7  # until a fast link has brought the first updates

@@ -16,10 +16,10 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.learner import LearnerState
+from gossamer.comm.syncers.learners.paper_learner import PaperLearner
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.messages import Answer, Update
-from gossamer.comm.syncers.paper_learner import PaperLearner
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import has_blocks, new_like

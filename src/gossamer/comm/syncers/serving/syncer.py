@@ -22,30 +22,30 @@ from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.coding import Coding
 from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.state import make_room
-from gossamer.comm.syncers.block_merge import (
+from gossamer.comm.syncers.codec_costs import spend_on, spend_on_masks
+from gossamer.comm.syncers.former_outer_step import FormerOuterStep
+from gossamer.comm.syncers.learners.buffer_merges import merge_buffers
+from gossamer.comm.syncers.letters import LOST, LetterContext
+from gossamer.comm.syncers.message_size import MessageSizes, may_be_partial
+from gossamer.comm.syncers.messages import Answer, RestoredWeights
+from gossamer.comm.syncers.outer_step import FixedOuterStep, IntervalOuterStep, MergeKind, OuterStep
+from gossamer.comm.syncers.precision import answer_widths, codec_of_payload
+from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.serving.overlap import OverlappedPulls
+from gossamer.comm.syncers.shards import ByFragment, ByLearner
+from gossamer.comm.syncers.timing.former_merge_policy import FormerMergePolicy
+from gossamer.comm.syncers.timing.merge_policy import MergePolicy
+from gossamer.comm.syncers.timing.reports import Pulled, Reports, warn_of_restoring
+from gossamer.comm.syncers.token_budget import Tally, budget_of
+from gossamer.comm.syncers.updates.downlink import FED_BACK, KEPT_ERROR, UpdateSender, sends_steps
+from gossamer.comm.syncers.updates.restoring import Restorer
+from gossamer.comm.syncers.vectors.block_merge import (
     EncodedMean,
     difference_readers,
     merge_by_blocks,
     payload_readers,
 )
-from gossamer.comm.syncers.buffer_merges import merge_buffers
-from gossamer.comm.syncers.codec_costs import spend_on, spend_on_masks
-from gossamer.comm.syncers.downlink import FED_BACK, KEPT_ERROR, UpdateSender, sends_steps
-from gossamer.comm.syncers.former_merge_policy import FormerMergePolicy
-from gossamer.comm.syncers.former_outer_step import FormerOuterStep
-from gossamer.comm.syncers.letters import LOST, LetterContext
-from gossamer.comm.syncers.merge_policy import MergePolicy
-from gossamer.comm.syncers.message_size import MessageSizes, may_be_partial
-from gossamer.comm.syncers.messages import Answer, RestoredWeights
-from gossamer.comm.syncers.outer_step import FixedOuterStep, IntervalOuterStep, MergeKind, OuterStep
-from gossamer.comm.syncers.overlap import OverlappedPulls
-from gossamer.comm.syncers.partial_merge import refers_to_weights
-from gossamer.comm.syncers.precision import answer_widths, codec_of_payload
-from gossamer.comm.syncers.reports import Pulled, Reports, warn_of_restoring
-from gossamer.comm.syncers.restoring import Restorer
-from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.shards import ByFragment, ByLearner
-from gossamer.comm.syncers.token_budget import Tally, budget_of
+from gossamer.comm.syncers.vectors.partial_merge import refers_to_weights
 from gossamer.migrations.releases import is_before
 from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment

@@ -13,7 +13,6 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from gossamer.codec.partial import PartialFormat
-from gossamer.comm.syncers import quorum
 from gossamer.comm.syncers.letters import LetterContext, next_doublings
 from gossamer.comm.syncers.messages import (
     Answer,
@@ -26,7 +25,8 @@ from gossamer.comm.syncers.messages import (
     send,
 )
 from gossamer.comm.syncers.outer_step import Occasion
-from gossamer.comm.syncers.quorum import Estimate, Quorum, QuorumEvent
+from gossamer.comm.syncers.timing import quorum
+from gossamer.comm.syncers.timing.quorum import Estimate, Quorum, QuorumEvent
 from gossamer.mixing.fragments import Fragment
 
 _Reader = Callable[[int], Awaitable[M | None]]  # takes a learner's newest answer, if one has come

@@ -18,10 +18,8 @@ from torch import Tensor
 
 from gossamer.codec.partial import PartialFormat
 from gossamer.comm.context import OPTIONAL, MethodState
-from gossamer.comm.syncers.downlink import UPDATES, StepReceiver, sends_steps
-from gossamer.comm.syncers.fragment_record import FragmentRecord, Work
+from gossamer.comm.syncers.learners.merge_watch import MergeWatch, Unmerged
 from gossamer.comm.syncers.letters import LetterContext
-from gossamer.comm.syncers.merge_watch import MergeWatch, Unmerged
 from gossamer.comm.syncers.messages import (
     Answer,
     AnswerToRelay,
@@ -40,6 +38,8 @@ from gossamer.comm.syncers.messages import (
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import in_charge, owners_of
 from gossamer.comm.syncers.token_budget import RoundLength
+from gossamer.comm.syncers.updates.downlink import UPDATES, StepReceiver, sends_steps
+from gossamer.comm.syncers.updates.fragment_record import FragmentRecord, Work
 from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import APART_STEPS

@@ -20,8 +20,8 @@ from gossamer.comm.syncers.messages import (
     RestoreRequest,
     read,
 )
-from gossamer.comm.syncers.recovery import CATCHING_UP, GlobalWeights
-from gossamer.comm.syncers.reports import Reports
+from gossamer.comm.syncers.timing.reports import Reports
+from gossamer.comm.syncers.updates.recovery import CATCHING_UP, GlobalWeights
 from gossamer.comm.transfers import announced
 from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment

@@ -25,9 +25,6 @@ from gossamer.codec.payloads import kernels_with
 from gossamer.codec.registry import unshortened
 from gossamer.comm.checks import checksum, checksum_from_sums, checksum_of_runs
 from gossamer.comm.coding import Coding
-from gossamer.comm.syncers import partial_merge
-from gossamer.comm.syncers.block_merge import EncodedMean
-from gossamer.comm.syncers.fragment_record import FragmentRecord
 from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.messages import (
     EmptyUpdate,
@@ -43,18 +40,21 @@ from gossamer.comm.syncers.messages import (
     send,
 )
 from gossamer.comm.syncers.outer_step import OuterStep
-from gossamer.comm.syncers.pending_weights import UNCHECKED, KeptUpdate
 from gossamer.comm.syncers.precision import precise_codec
-from gossamer.comm.syncers.recovery import (
+from gossamer.comm.syncers.relearning import Relearning
+from gossamer.comm.syncers.shards import Merging
+from gossamer.comm.syncers.storage.pending_weights import UNCHECKED, KeptUpdate
+from gossamer.comm.syncers.storage.update_log import Stamp
+from gossamer.comm.syncers.updates.fragment_record import FragmentRecord
+from gossamer.comm.syncers.updates.recovery import (
     CATCHING_UP,
     CHECKSUMS,
     GlobalWeights,
     after_update,
     is_short,
 )
-from gossamer.comm.syncers.relearning import Relearning
-from gossamer.comm.syncers.shards import Merging
-from gossamer.comm.syncers.update_log import Stamp
+from gossamer.comm.syncers.vectors import partial_merge
+from gossamer.comm.syncers.vectors.block_merge import EncodedMean
 from gossamer.comm.transfers import WeightTransfer, announced
 from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.fragments import Fragment

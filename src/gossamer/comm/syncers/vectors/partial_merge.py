@@ -1,6 +1,6 @@
 """The arithmetic of a merge with partial payloads (`gossamer.codec.partial`), tile by tile.
 
-A learner's three passes are those of `gossamer.comm.syncers.answers`. They need memory for one
+A learner's three passes are those of `comm.syncers.vectors.answers`. They need memory for one
 tile, and the syncer's pass for two on each thread. In a site no weights change their rank, but for
 a mask's sake; only an answer's change does (`tile_ranks`). That has the digits of bf16 in any
 process, so payloads do not depend on the number of ranks.
@@ -34,11 +34,11 @@ from gossamer.codec.tile_passes import advance_by, short_difference, take_sent
 from gossamer.codec.tile_values import TilePayload, add_products
 from gossamer.codec.tiles import Tile, TileKind, tiles_of
 from gossamer.comm.checks import checksum
-from gossamer.comm.syncers.answers import memory_for_update, placement_of
 from gossamer.comm.syncers.extrapolation import extrapolation, limit_for_sweep
 from gossamer.comm.syncers.outer_step import Coefficients, OuterStep
 from gossamer.comm.syncers.relearning import Relearning
-from gossamer.comm.syncers.tile_ranks import (
+from gossamer.comm.syncers.vectors.answers import memory_for_update, placement_of
+from gossamer.comm.syncers.vectors.tile_ranks import (
     held_sizes,
     held_spans,
     moved_to_owners,

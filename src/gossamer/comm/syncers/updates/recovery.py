@@ -22,14 +22,14 @@ from torch import Tensor
 from gossamer.codec.partial import DENSE, RANK_MAX, PartialFormat, is_partial
 from gossamer.comm.checks import checked, checksum, checksum_of_runs
 from gossamer.comm.coding import Encoding
-from gossamer.comm.syncers import partial_merge
-from gossamer.comm.syncers.answers import merged_weights, placement_of
 from gossamer.comm.syncers.codec_costs import spend_on
 from gossamer.comm.syncers.letters import NOTHING, LetterContext
 from gossamer.comm.syncers.messages import ExactUpdate, RestoredWeights, Weights, reject
-from gossamer.comm.syncers.pending_weights import UNCHECKED
 from gossamer.comm.syncers.precision import codec_of_payload
-from gossamer.comm.syncers.update_log import LogEntry, Stamp
+from gossamer.comm.syncers.storage.pending_weights import UNCHECKED
+from gossamer.comm.syncers.storage.update_log import LogEntry, Stamp
+from gossamer.comm.syncers.vectors import partial_merge
+from gossamer.comm.syncers.vectors.answers import merged_weights, placement_of
 from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment

@@ -12,10 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from gossamer.comm.syncers import merge_policy
-from gossamer.comm.syncers.downlink import SentReply
 from gossamer.comm.syncers.letters import LetterContext
-from gossamer.comm.syncers.merge_policy import ClosePull, MergePolicy, OpenPull
 from gossamer.comm.syncers.message_size import MessageSizes
 from gossamer.comm.syncers.messages import (
     LastMergeRequest,
@@ -25,8 +22,11 @@ from gossamer.comm.syncers.messages import (
     send,
 )
 from gossamer.comm.syncers.outer_step import Occasion
-from gossamer.comm.syncers.reports import Pulled, Reports
 from gossamer.comm.syncers.shards import ByFragment
+from gossamer.comm.syncers.timing import merge_policy
+from gossamer.comm.syncers.timing.merge_policy import ClosePull, MergePolicy, OpenPull
+from gossamer.comm.syncers.timing.reports import Pulled, Reports
+from gossamer.comm.syncers.updates.downlink import SentReply
 from gossamer.mixing.fragments import Fragment
 
 _log = logging.getLogger(__name__)

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from gossamer.comm.syncers.catch_up import CatchUp, Pair
-from gossamer.comm.syncers.merge_policy import (
+from gossamer.comm.syncers.timing.catch_up import CatchUp, Pair
+from gossamer.comm.syncers.timing.merge_policy import (
     STRAGGLER_MISSES,
     Action,
     Behind,

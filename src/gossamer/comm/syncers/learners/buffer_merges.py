@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.checks import checksum
-from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.messages import Buffers, MergedBuffers, read, read_all, send
 from gossamer.comm.syncers.shards import in_charge

@@ -32,12 +32,12 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.catch_up import CatchUp
 from gossamer.comm.syncers.messages import LastMergeRequest, Report
 from gossamer.comm.syncers.outer_step import MergeKind, Occasion
 from gossamer.comm.syncers.precision import overdue_after
-from gossamer.comm.syncers.reports import Joined, Left
 from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.timing.catch_up import CatchUp
+from gossamer.comm.syncers.timing.reports import Joined, Left
 from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.mixing.merge import APART_STEPS
 from gossamer.mixing.schedule import Schedule

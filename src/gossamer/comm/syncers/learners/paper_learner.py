@@ -10,11 +10,11 @@ from dataclasses import replace
 from torch import Tensor
 
 from gossamer.comm.shown import check_finite
-from gossamer.comm.syncers.downlink import sends_steps
-from gossamer.comm.syncers.learner import Learner, LearnerState
+from gossamer.comm.syncers.learners.learner import Learner, LearnerState
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.messages import Answer, PaperPull, Report, Update, read
 from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.updates.downlink import sends_steps
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, scatter, subtract_from_
 from gossamer.training.replica import TrainReport

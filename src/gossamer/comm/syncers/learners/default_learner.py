@@ -31,22 +31,12 @@ from gossamer.codec.partial import is_partial
 from gossamer.codec.registry import unshortened
 from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
-from gossamer.comm.syncers import partial_merge
-from gossamer.comm.syncers.answers import AnswerDraft, advance_anchor
-from gossamer.comm.syncers.buffer_merges import LearnerBuffers
 from gossamer.comm.syncers.codec_costs import costs_with, spend_on, spend_on_masks, whole_merge_s
-from gossamer.comm.syncers.downlink import UPDATES, sends_steps
-from gossamer.comm.syncers.fragment_record import (
-    FragmentRecord,
-    PendingAnswer,
-    PendingUpdate,
-    State,
-    Work,
-)
-from gossamer.comm.syncers.learner import SENT, Learner, LearnerState, Take
+from gossamer.comm.syncers.learners.buffer_merges import LearnerBuffers
+from gossamer.comm.syncers.learners.learner import SENT, Learner, LearnerState, Take
+from gossamer.comm.syncers.learners.link_estimates import observed_interval, transfer_steps
+from gossamer.comm.syncers.learners.outage import OutageWatch
 from gossamer.comm.syncers.letters import LetterContext
-from gossamer.comm.syncers.link_estimates import observed_interval, transfer_steps
-from gossamer.comm.syncers.merge_policy import ROUNDS_SILENT
 from gossamer.comm.syncers.message_size import link_shortfall, may_be_partial, time_of_a_rank
 from gossamer.comm.syncers.messages import (
     WHOLE_RUN,
@@ -61,7 +51,6 @@ from gossamer.comm.syncers.messages import (
     read,
     send,
 )
-from gossamer.comm.syncers.outage import OutageWatch
 from gossamer.comm.syncers.precision import (
     answer_widths,
     codec_of_payload,
@@ -71,6 +60,17 @@ from gossamer.comm.syncers.precision import (
     precise_codec,
 )
 from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.timing.merge_policy import ROUNDS_SILENT
+from gossamer.comm.syncers.updates.downlink import UPDATES, sends_steps
+from gossamer.comm.syncers.updates.fragment_record import (
+    FragmentRecord,
+    PendingAnswer,
+    PendingUpdate,
+    State,
+    Work,
+)
+from gossamer.comm.syncers.vectors import partial_merge
+from gossamer.comm.syncers.vectors.answers import AnswerDraft, advance_anchor
 from gossamer.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
 from gossamer.migrations.releases import is_before
 from gossamer.mixing.anchored_average import kept_age_max
