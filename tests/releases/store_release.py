@@ -278,8 +278,7 @@ def store_partial_merges(release: Release, target: Path) -> None:
         run = shutil.copytree(release.work / name, target / "partial" / name, ignore=UNWANTED)
         for folder in filter(Path.is_dir, run.iterdir()):
             checkpoints = sorted([*folder.glob("round-*"), *folder.glob("merge-*")])
-            kept = checkpoints[0] if name == "train-partial" else checkpoints[-1]
-            for checkpoint in set(checkpoints) - {kept}:
+            for checkpoint in checkpoints[1:] if name == "train-partial" else checkpoints[:-1]:
                 shutil.rmtree(checkpoint)
 
 

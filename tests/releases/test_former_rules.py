@@ -23,7 +23,8 @@ STORED = Path(__file__).parent / "stored"
 
 def test_the_recipes_and_checkpoints_of_earlier_releases_have_former_rules(tmp_path: Path) -> None:
     runs = [*STORED.glob("*/train-decoupled"), *STORED.glob("*/train-default")]
-    runs = [run for run in runs if run.parent.name not in ("6e5ac9aa", "b6c101ea", "1e1035d4")]
+    since_0_7 = ("6e5ac9aa", "b6c101ea", "1e1035d4", "a3add8f8")
+    runs = [run for run in runs if run.parent.name not in since_0_7]
     assert len(runs) == 8
     for run in runs:
         (tmp_path / "again.toml").write_text(dump_recipe(load_recipe(run / "config.toml")))
@@ -48,6 +49,7 @@ def test_a_run_of_0_7_0_keeps_its_release_and_its_whole_batch(tmp_path: Path) ->
         ("b6c101ea", 'began_with = "0.7.0"', "0.7.0"),
         ("1e1035d4", "", "0.9.0"),
         ("1e1035d4", 'began_with = "0.8.0"', "0.8.0"),
+        ("a3add8f8", "", "0.10.0"),
     ],
 )
 def test_a_stored_recipe_keeps_its_release(

@@ -22,7 +22,13 @@ OF_TODAY = {"method": {"began_with": "0.8.0"}}
 
 @pytest.mark.parametrize(
     ("commit", "release"),
-    [("c930f9e8", "0.6.0"), ("6e5ac9aa", "0.7.0"), ("b6c101ea", "0.8.0"), ("1e1035d4", "0.9.0")],
+    [
+        ("c930f9e8", "0.6.0"),
+        ("6e5ac9aa", "0.7.0"),
+        ("b6c101ea", "0.8.0"),
+        ("1e1035d4", "0.9.0"),
+        ("a3add8f8", "0.10.0"),
+    ],
 )
 def test_a_stored_checkpoint_shows_its_release(commit: str, release: str) -> None:
     checkpoints = complete(STORED / commit / "stopped/worker-000").values()

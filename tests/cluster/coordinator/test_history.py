@@ -255,7 +255,9 @@ def test_a_released_store_keeps_its_content_and_gains_a_history(
     run.store.close()
 
 
-@pytest.mark.parametrize(("release", "version"), [("6e1ad2e7", 2), ("1e1035d4", 5)])
+@pytest.mark.parametrize(
+    ("release", "version"), [("6e1ad2e7", 2), ("1e1035d4", 5), ("a3add8f8", 6)]
+)
 def test_a_store_with_a_history_changes_only_its_version(
     tmp_path: Path, release: str, version: int
 ) -> None:
