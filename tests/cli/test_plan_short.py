@@ -36,6 +36,12 @@ def test_the_answer_is_short_and_ends_with_the_launch(gossamer: Any) -> None:
     understand(words[1:])
 
 
+def test_a_slow_disk_lengthens_the_end(gossamer: Any) -> None:
+    fast, slow = (gossamer(*HEADLINE, "--json", *more).json for more in ([], ["--disk=250MB/s"]))
+    assert slow["time_s"] - fast["time_s"] == pytest.approx(128 - 32, abs=5)
+    assert "a data rate expected" in gossamer(*HEADLINE, "--disk=250").err
+
+
 def test_the_advice_names_each_kind_if_the_factors_differ(gossamer: Any, monkeypatch) -> None:
     monkeypatch.setattr("gossamer.measure.epoch_factor.FIT", Fit(0.5, 1, 0, 0, 0))
     assert "1.5 (fine-tuning) or 2.0 (from scratch)" in gossamer(*HEADLINE).out
@@ -45,7 +51,7 @@ def test_both_plans_agree_with_the_measured_headline_job(gossamer: Any) -> None:
     """Four simulated sites take 372 s for `bert_w128`, and about 1.3 times the epochs."""
     short = gossamer(*HEADLINE, "--fine-tuning", "--json").json
     (same,) = short["same_loss"]
-    assert short["time_s"] == pytest.approx(372, rel=0.1)
+    assert short["time_s"] == pytest.approx(372 + 32, rel=0.1)  # with 32 GB for the disk
     assert same["factors"][0] < 1.3 < same["factors"][1]
     assert short["ddp_s"] == pytest.approx(300 * (2 / 3 + 2 * 3 / 4 * 16 * 8), rel=0.01)
     detailed = gossamer(*DETAILED, "--method=decoupled_diloco", "--fine-tuning", "--json").json

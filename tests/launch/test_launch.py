@@ -105,6 +105,7 @@ UNPLAYED: dict[str, dict[str, Any]] = {
     "timing.syncer_cores": {"timing": {"syncer_cores": 4}},
     "timing.trains_on_cpu": {"timing": {"trains_on_cpu": True}},
     "timing.plain_bf16": {"timing": {"plain_bf16": True}},
+    "timing.disk_rate": {"timing": {"disk_rate": "250MB/s"}},
     "timing.payload_dtype": {"timing": {"payload_dtype": "bf16"}},
     "timing.speeds": {"timing": {"speeds": [1.0, 2.0]}},
     "timing.jitter": {"timing": {"jitter": 0.1}},

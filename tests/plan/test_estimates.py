@@ -219,7 +219,7 @@ def two_sites(**changes: Any) -> Question:
 def test_the_pause_lengthens_each_round(method: str, dtype: str, pause_s: float) -> None:
     planned = estimate(two_sites(payload_dtype=dtype), method)
     assert planned.pause_s == pytest.approx(pause_s, rel=1e-3)
-    assert planned.time_s == pytest.approx(10 * (10 + pause_s) + planned.end_s, rel=0.02)
+    assert planned.time_s == pytest.approx(10 * (10 + pause_s) + planned.ending_s, rel=0.02)
     assert planned.utilization == pytest.approx(100 / planned.time_s, rel=0.02)
     assert planned.pause_share == pytest.approx(pause_s / (10 + pause_s), rel=0.02)
 
@@ -250,11 +250,21 @@ def test_ranks_divide_the_host_memory_of_their_site() -> None:
 
 
 def test_failures_cost_their_time() -> None:
-    calm, rough = question(), question(failures=10.0, failure_time="1h")
-    lost = 10 * 40 / (365 * 24)  # 40 GPUs, an hour each time
-    assert estimate(rough, "diloco").time_s == pytest.approx(
-        estimate(calm, "diloco").time_s * (1 + lost)
+    calm = estimate(two_sites(disk_rate="20MB/s"), "diloco")
+    rough = estimate(two_sites(disk_rate="20MB/s", failures=10.0, failure_time="50min"), "diloco")
+    lost = 10 * 10 / (365 * 24)  # 10 GPUs, and an hour each time with the 10 min for 12 GB
+    training_s = calm.time_s - calm.ending_s
+    assert rough.time_s - calm.time_s == pytest.approx(lost * training_s, rel=1e-3)
+
+
+def test_the_slowest_disk_writes_the_final_model_once_in_fp32() -> None:
+    sites = [{"gpus": "16xH100"}, {"gpus": "32xH100"}]  # of two and four machines
+    slow, fast = (
+        estimate(two_sites(sites=sites, disk_rate=rate, checkpoint_every=0), "diloco")
+        for rate in ("20MB/s", "200MB/s")
     )
+    assert slow.time_s - fast.time_s == pytest.approx(100 - 10, rel=1e-3)
+    assert slow.ending_s - fast.ending_s == pytest.approx(100 - 10, rel=1e-3)
 
 
 def test_all_methods_that_communicate_are_planned() -> None:

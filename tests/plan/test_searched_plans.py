@@ -205,7 +205,7 @@ def test_checkpoints_take_two_percent_unless_an_interval_is_given() -> None:
     )
     assert found.checkpoints and hourly.checkpoints
     size = 5 * 4 * 7e9
-    save_s = size / 8 / rank_costs.CHECKPOINT_COPY_BYTES_PER_S + size / rank_costs.DISK_BYTES_PER_S
+    save_s = size / 8 / rank_costs.CHECKPOINT_COPY_BYTES_PER_S + size / 1e9
     assert save_s / (found.checkpoints.every * found.round_s) == pytest.approx(0.02, rel=0.05)
     assert found.checkpoints.disk == pytest.approx(4 * size)  # two newest, a daily, the next
     assert hourly.checkpoints.every * hourly.round_s == pytest.approx(3600, rel=0.05)

@@ -58,6 +58,7 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "timing.syncer_cores": (4, MODELLED),
     "timing.trains_on_cpu": (True, MODELLED),
     "timing.plain_bf16": (True, MODELLED),
+    "timing.disk_rate": ("250MB/s", MODELLED),
     "timing.step_time": ("1s", MODELLED),
     "timing.speeds": ([1, 1, 2], MODELLED),
     "timing.jitter": (0.1, MODELLED),

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 # The command's parameters, by their names in Python.
 _OF_SHORT_PLAN = ("steps", "step_time", "hosts", "gpus")
-_OF_BOTH_PLANS = ("parameters", "lora", "fine_tuning", "links", "json")
+_OF_BOTH_PLANS = ("parameters", "lora", "fine_tuning", "links", "disk", "json")
 _SHORT_EXAMPLE = "--parameters 8B --steps 300 --step-time 4s --hosts gpu1,gpu2 --link 1Gbit/s"
 
 ParametersOption = Annotated[
@@ -104,6 +104,12 @@ LinkOption = Annotated[
         help="The link of all sites, such as 1Gbit/s, 1Gbit/s,latency=75ms (one way) or "
         "upload=50Mbit/s,download=1Gbit/s; or one --link for each site; or a file of "
         "`gossamer probe`.",
+    ),
+]
+DiskOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="RATE", help="Speed of each machine's disk, such as 250MB/s; default: 1GB/s."
     ),
 ]
 RelayOption = Annotated[
@@ -177,6 +183,7 @@ def plan(
     hosts: HostsOption = None,
     gpus: GpusOption = None,
     links: LinkOption = None,
+    disk: DiskOption = None,
     sites: SiteOption = None,
     relay: RelayOption = None,
     tokens: TokensOption = None,
@@ -214,6 +221,7 @@ def plan(
             )
         return
     given = _set_values(parameters=parameters, lora=lora, fine_tuning=fine_tuning, network=links)
+    given |= _set_values(disk_rate=disk)
     if _asks_for_short_plan(options):
         from gossamer.commands.plan_short import answer_shortly
 

@@ -331,7 +331,7 @@ def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
     memory = [_host_memory(site, rank_bytes) for site, rank_bytes in ranks]
     lines = [
         _rounds_line(shown),
-        *_transfer_lines(shown),
+        *_transfer_lines(question, shown),
         *_traffic_lines(question, shown),
         _listed("Host memory, beyond your program's own", memory),
         *_checkpoint_lines(question, shown),
@@ -358,7 +358,7 @@ def _rounds_line(shown: RunEstimate) -> str:
     return line
 
 
-def _transfer_lines(shown: RunEstimate) -> list[str]:
+def _transfer_lines(question: Question, shown: RunEstimate) -> list[str]:
     transfers = shown.transfers
     lines = []
     if transfers.unseeded_s > QUIET_S:
@@ -376,6 +376,11 @@ def _transfer_lines(shown: RunEstimate) -> list[str]:
             f"End: a best model that only one site has would take about "
             f"{format_duration(transfers.best_model_s)} more, and an EMA "
             f"{format_duration(transfers.ema_s)}."
+        )
+    if transfers.writing_s > QUIET_S:
+        lines.append(
+            f"Writing: {format_duration(transfers.writing_s)} of the time are for writing the "
+            f"final model to a disk of {format_bytes(question.disk_rate)}/s (--disk sets that)."
         )
     if transfers.delivery_s > QUIET_S:
         lines.append(

@@ -146,7 +146,8 @@ class RunEstimate:
             steps of a divided batch.
         merge_size: below 1, partial merges of this size come more often than `effective_steps`.
             No published loss covers them, so `loss_increase` is that of dense ones.
-        transfers: of whole weights. `time_s` includes the delivery, and `num_bytes` their bytes.
+        transfers: of whole weights. `time_s` includes the final model's writing and delivery, and
+            `num_bytes` their bytes.
         merge_pattern: that of the default's frequent merges; None for any other run.
         kind: the question's.
         averages_slices: an all-reduce of slices replaces the preset's gossip on these links.
@@ -199,7 +200,7 @@ class RunEstimate:
     @property
     def ending_s(self) -> float:
         """Return the part of `time_s` after the last step, which more tokens do not lengthen."""
-        return self.end_s + self.transfers.delivery_s
+        return self.end_s + self.transfers.writing_s + self.transfers.delivery_s
 
     def times_with(self, factors: Range) -> Range:
         """Return the duration with so many times the tokens."""
@@ -378,7 +379,7 @@ def estimate(
     round_s = cost.time_s + simulated * pause_s
     transfers = weight_transfers(question, built, network)
     rounds_s = num_rounds * round_s * _failure_stretch(question, built)
-    time_s = rounds_s + cost.end_s + transfers.delivery_s
+    time_s = rounds_s + cost.end_s + transfers.writing_s + transfers.delivery_s
     steps = 1 if built.name in EACH_STEP else built.inner_steps
     effective_steps = steps * cost.rounds_per_merge
     size = question.model().num_parameters

@@ -105,7 +105,7 @@ def checkpoints(
     """Return the checkpoints of a run, whose slowest site decides their interval."""
     every = rounds_between(
         question.checkpoint_every,
-        save_s=max(state.save_s(site.num_gpus, site.machines[0]) for site in question.sites),
+        save_s=max(state.save_s(s.num_gpus, question.disk_rate_of(s)) for s in question.sites),
         round_s=round_s,
         is_large=4 * question.num_trained >= SMALL_MODEL_BYTES,
     )

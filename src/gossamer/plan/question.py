@@ -35,15 +35,16 @@ from gossamer.plan.links import (
 from gossamer.plan.model import PlannedModel, lora_count, planned_model
 from gossamer.runtime.default_syncers import SITES_MIN
 from gossamer.settings import Settings
-from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype, Timing
+from gossamer.sim.compute import BYTES_PER_VALUE, DISK_BYTES_PER_S, PayloadDtype, Timing
 from gossamer.sim.network.settings import Network, PairLink, RelayLink
 from gossamer.training.step_plan import StepPlan
 from gossamer.utils.cores import THREADS_MAX
 from gossamer.utils.limits import PLANNED_SITES_MAX
-from gossamer.utils.units import Count, Duration, Size, format_count
+from gossamer.utils.units import Count, Duration, Rate, Size, format_count
 
 YEAR_S = 365.0 * 86400.0
 _GPUS_OF_A_MACHINE = 8
+_RESTART_BYTES = 12  # that a restart reads for each trained parameter: it and AdamW's two moments
 _STEPS_MIN = 1000  # a short run gets smaller batches rather than fewer steps
 _HOST = re.compile(r"[A-Za-z0-9_.-]*|[0-9A-Fa-f.]*:[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*")
 _UNITLESS_MAX = 1e6  # no GPU has so few bytes or operations per second
@@ -241,11 +242,15 @@ class Question(Settings):
     checkpoint_every: Interval | None = Field(
         None, description="rounds or time between checkpoints; 0: none; if unset: by their cost"
     )
+    disk_rate: Rate = Field(
+        DISK_BYTES_PER_S, gt=0, description="rate at which each machine's disk reads or writes"
+    )
     failures: float = Field(0.0, ge=0, description="number of failures of one GPU in a year")
     failure_time: Duration = Field(
         600.0,
         ge=0,
-        description="time that a site loses in a failure, including the work that it has to repeat",
+        description="time that a site loses in a failure, including the work that it has to "
+        "repeat; reading its state from its disk is added",
     )
     extra_loss: float | None = Field(
         None,
@@ -477,6 +482,7 @@ class Question(Settings):
             syncer_cores=self.syncer_cores,
             trains_on_cpu=any(site.trains_on_cpu for site in self.sites),
             plain_bf16=self.plain_bf16,
+            disk_rate=min(map(self.disk_rate_of, self.sites)),
             step_time=min(times),
             speeds=tuple(min(times) / time for time in times),
         )
@@ -486,9 +492,19 @@ class Question(Settings):
         price = self.price if site.price is None else site.price
         return None if price is None else price * site.num_gpus
 
+    def disk_rate_of(self, site: PlannedSite) -> float:
+        """Return the bytes per second of all a site's disks, as each rank has its own ranges."""
+        num_machines, _ = site.machines
+        return num_machines * self.disk_rate
+
+    def restart_read_s(self, site: PlannedSite) -> float:
+        """Return the seconds in which a site that restarts reads its state."""
+        return _RESTART_BYTES * self.num_trained / self.disk_rate_of(site)
+
     def time_lost(self, site: PlannedSite) -> float:
         """Return the seconds that failures cost a site in each second."""
-        return self.failures * site.num_gpus / YEAR_S * self.failure_time
+        failures_per_s = self.failures * site.num_gpus / YEAR_S
+        return failures_per_s * (self.failure_time + self.restart_read_s(site))
 
 
 def build_question(

@@ -20,9 +20,6 @@ CODEC_PAUSE_FACTOR = 1.3
 METHOD_PAUSE_FACTORS = {"GlobalM1": 0.3}
 """The pause of a preset or a method, as a multiple of DiLoCo's; 1 for all others."""
 
-DISK_BYTES_PER_S = 1e9
-"""The rate at which each machine of a site is assumed to write a checkpoint."""
-
 SHARDED_PAUSE_FACTOR = 1.2
 """The factor on a rank's share of that time in a site of several (`benchmarks/site_cpu.py`)."""
 
@@ -64,9 +61,9 @@ class StateBytes:
         """Return the seconds in which these processes copy it for a checkpoint."""
         return self.saved / CHECKPOINT_COPY_BYTES_PER_S / num_processes
 
-    def save_s(self, num_processes: int, num_machines: int) -> float:
-        """Return the seconds in which they copy a checkpoint and write it."""
-        return self.checkpoint_s(num_processes) + self.saved / DISK_BYTES_PER_S / num_machines
+    def save_s(self, num_processes: int, disk_rate: float) -> float:
+        """Return the seconds in which they copy a checkpoint, and write it at this rate."""
+        return self.checkpoint_s(num_processes) + self.saved / disk_rate
 
 
 def exchange_s(num_parameters: float, num_ranks: int, *, has_codec: bool) -> float:

@@ -1,4 +1,4 @@
-"""The transfers of whole weights that a run has once: at its start, and at its end."""
+"""The transfers and the writing of whole weights that a run has once, at its start or its end."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ class WeightTransfers:
         syncer_s: for a syncer's first weights, while the sites train.
         delivery_s: for the final model, to the coordinator.
         num_bytes: of these two.
+        writing_s: for the final model, to the slowest site's disk.
         unseeded_s: the wait before the first step if the sites build different weights.
         best_model_s: the wait after the last step for a best model that only one site has.
         ema_s: likewise for the mean of the sites' EMAs.
@@ -40,6 +41,7 @@ class WeightTransfers:
     unseeded_s: float = 0.0
     best_model_s: float = 0.0
     ema_s: float = 0.0
+    writing_s: float = 0.0
 
 
 def weight_transfers(question: Question, method: Method, network: Network) -> WeightTransfers:
@@ -66,6 +68,7 @@ def weight_transfers(question: Question, method: Method, network: Network) -> We
         syncer_s=seconds_to(syncers),
         delivery_s=seconds_to(coordinators),
         num_bytes=model_bytes * len(syncers + coordinators),
+        writing_s=model_bytes / min(map(question.disk_rate_of, question.sites)),
         unseeded_s=seconds_to(range(1, question.num_sites)),
         best_model_s=_difference_s(question, paths, copies=1),
         ema_s=_difference_s(question, paths, copies=2 * (1 - 1 / question.num_sites)),

@@ -21,7 +21,7 @@ from gossamer.sim.clock import to_ns
 from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.utils.cores import THREADS_MAX
 from gossamer.utils.seeding import stream
-from gossamer.utils.units import Count, Duration
+from gossamer.utils.units import Count, Duration, Rate
 
 PayloadDtype = Literal["fp64", "fp32", "bf16", "fp16", "int8", "int4", "ternary"]
 
@@ -35,13 +35,16 @@ BYTES_PER_VALUE: dict[PayloadDtype, float] = {
     "ternary": 0.2 + 2 / 320,  # with the scales, which matter at so few bits
 }
 
+DISK_BYTES_PER_S = 1e9
+"""The rate at which a disk reads or writes, unless one is given: that of a local SSD."""
+
 _SPEED_MIN = 1e-6
 _STEPS_PER_BLOCK = 64  # drawn at a time
 _STANDARD_NORMAL = NormalDist()
 
 
 class Timing(Settings):
-    """The simulated time of a step, and the model size for which transfers are timed."""
+    """The simulated time of a step, and the model size for which transfers and disks are timed."""
 
     parameters: Count | None = Field(
         default=None,
@@ -76,6 +79,12 @@ class Timing(Settings):
         description="whether merges through a syncer are timed for bf16 weights without fp32 "
         "master weights, which need further copies; if unset: false",
     )
+    disk_rate: Rate | None = Field(
+        default=None,
+        gt=0,
+        description="rate at which each site's disk reads or writes checkpoints and the update "
+        "log; if unset: 1GB/s",
+    )
     step_time: Annotated[Duration, Scope.PLAYED] = Field(
         default=0.1,
         gt=0,
@@ -107,6 +116,11 @@ class Timing(Settings):
                     f"speeds: each is from {_SPEED_MIN:g} to {1 / _SPEED_MIN:g}; got {speed:g}"
                 )
         return self
+
+    @property
+    def disk_bytes_per_s(self) -> float:
+        """The rate of a site's disk."""
+        return self.disk_rate or DISK_BYTES_PER_S
 
     def with_batch_divisor(self, divisor: int) -> Self:
         """Return the timing of workers that take `divisor` steps on each batch."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from gossamer.comm.syncers.codec_costs import costs_with
-from gossamer.mixing.costs import DISK_BYTE_S, PRODUCT_S, MergeWork, syncer_threads
+from gossamer.mixing.costs import PRODUCT_S, MergeWork, syncer_threads
 from gossamer.mixing.interval import merge_cost_s
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.run_state import RunState
@@ -31,7 +31,7 @@ class MergeClock:
             MergeWork.APPLY: costs.apply_s / ranks,
             MergeWork.FACTORS: PRODUCT_S / cores,
             MergeWork.REPLAY: costs.apply_s / cores,
-            MergeWork.DISK: DISK_BYTE_S,
+            MergeWork.DISK: 1 / timing.disk_bytes_per_s,
         }
         self._loop_s = partial(
             merge_cost_s,

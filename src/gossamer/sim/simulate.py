@@ -59,7 +59,8 @@ EVALUATIONS = (
     "worker_eval_losses",
 )
 DISAGREEMENTS = ("consensus_l2", "consensus_l2_inner", "js_distance", "js_divergence_mway")
-_LATER_TIMING = ("ranks", "syncer_cores", "trains_on_cpu", "plain_bf16")  # older headers lack them
+# Older headers lack these.
+_LATER_TIMING = ("ranks", "syncer_cores", "trains_on_cpu", "plain_bf16", "disk_rate")
 
 
 @dataclass(frozen=True)
