@@ -12,6 +12,7 @@ from gossamer.tasks.toy import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import LOCK
+from gossamer.utils.stored_tensors import StoredTensors
 
 RUN = "1" * 32
 JOB = Job(build_method("diloco", {"inner_steps": 2}), TinyMLP(num_hidden=4), Training(workers=2))
@@ -33,6 +34,21 @@ def save(root: Path, *rounds: int) -> WorkerCheckpoints:
     for completed in rounds:
         checkpoints.save(*trained(completed))
     return checkpoints
+
+
+def damage(path: Path, prefix: str) -> None:
+    """Make a huge number of the first value of the largest tensor whose name begins so."""
+    stored = StoredTensors(path)
+    names = [name for name in stored if name.startswith(prefix)]
+    name = max(names, key=lambda name: stored.form(name)[0].numel())
+    with path.open("r+b") as file:
+        file.seek(stored.offset(name) + 3)
+        file.write(b"\x7e")
+
+
+def bytes_read() -> int:
+    """What this thread has read so far, from the disk or its cache."""
+    return int(Path("/proc/thread-self/io").read_text("utf-8").split()[1])
 
 
 def names(root: Path) -> list[str]:

@@ -194,6 +194,14 @@ class SavedRounds:
         if rounds and record.role == "worker" and record.phase != "waiting":
             self.by_worker[record.worker] = max(rounds)
 
+    def note_failed_start(self, record: MemberRecord) -> None:
+        """Stop counting on the checkpoint that a worker was to load, if it no longer has it."""
+        entry = record.entry
+        if entry is None or entry.start != "checkpoint" or entry.donor is not None:
+            return
+        if all(series.rounds[-1] < entry.round for series in record.kept):
+            self.by_worker.pop(record.worker, None)
+
     def setback(
         self,
         workers: Sequence[MemberRecord],

@@ -411,6 +411,8 @@ class Membership:
         if request.kept is not None:
             record.kept = request.kept
         self.saved.note(record, self.generation)
+        if request.cause == "out_of_sync":
+            self.saved.note_failed_start(record)
         if request.cause == "finished":
             self.accounts.end(record.worker, "finished")
             self.attendance.note(record.worker, self.plan.num_rounds)

@@ -33,8 +33,11 @@ class PartialCrc:
 
     def add(self, offset: int, piece: bytes | memoryview) -> None:
         """Add the piece that begins at `offset`."""
-        end = offset + len(piece)
-        self._crc = self.of_whole(end) ^ zlib.crc32(piece)
+        self.add_checksum(offset + len(piece), zlib.crc32(piece))
+
+    def add_checksum(self, end: int, checksum: int) -> None:
+        """Add a piece that ends at `end`, by its own CRC-32."""
+        self._crc = self.of_whole(end) ^ checksum
         self._end = end
 
     def of_whole(self, num_bytes: int) -> int:

@@ -36,6 +36,10 @@ _REMOVED = ".removed.partial"  # ends the hidden name of a folder while it is de
 _BLOCK_BYTES = 1 << 20
 
 
+class Damaged(CheckpointError):
+    """Raised for a file that is missing, cannot be read, or does not match its checksum."""
+
+
 def complete(root: Path, stem: str = ROUND_PREFIX) -> dict[int, Path]:
     """Return the complete checkpoints in `root` by their numbers, ascending.
 
@@ -114,7 +118,7 @@ def read_sealed(
     """Return what `seal` was given, after reading all files once to see that they are whole.
 
     Without `with_files` only `state.json` is read. The file named `without` may be missing.
-    Raises `CheckpointError`, which names the file that is missing or damaged.
+    Raises `Damaged`, which names the file.
     """
     path = folder / STATE
     try:
@@ -124,15 +128,32 @@ def read_sealed(
             unsealed = read_unsealed(folder, whole)
             if unsealed is not None:
                 return unsealed
-            raise CheckpointError(f"{path} is damaged: its checksum is wrong or missing")
-        document: dict[str, Any] = json.loads(text + b"}")
-        for name, expected in document.pop("files").items():
-            path = folder / name
-            if with_files and name != without and _checksum_of(path) != expected:
-                raise CheckpointError(f"{path} is damaged: its checksum is wrong")
+            raise Damaged(f"{path} is damaged: its checksum is wrong or missing")
     except OSError as error:
-        raise CheckpointError(f"{path} cannot be read: {error}") from None
+        raise Damaged(f"{path} cannot be read: {error}") from None
+    document: dict[str, Any] = json.loads(text + b"}")
+    for name, expected in document.pop("files").items():
+        if with_files and name != without:
+            check_file(folder / name, expected)
     return document
+
+
+def file_checksums(folder: Path) -> dict[str, int]:
+    """Return the checksums that `seal` has written, by file name. Raises `Damaged`."""
+    try:
+        return dict(json.loads((folder / STATE).read_bytes()).get("files", {}))
+    except (OSError, ValueError) as error:
+        raise Damaged(f"{folder / STATE} cannot be read: {error}") from None
+
+
+def check_file(path: Path, expected: int) -> None:
+    """Read a whole file, and raise `Damaged` unless it has this checksum."""
+    try:
+        checksum = _checksum_of(path)
+    except OSError as error:
+        raise Damaged(f"{path} cannot be read: {error}") from None
+    if checksum != expected:
+        raise Damaged(f"{path} is damaged: its checksum is wrong")
 
 
 def _checksum_of(path: Path) -> int:

@@ -17,7 +17,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from gossamer.errors import CheckpointError
+from gossamer.utils.checkpoint_folders import Damaged
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.pieces import PIECE_BYTES
 
@@ -45,7 +45,7 @@ _DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 class StoredTensors(Mapping[str, Tensor]):
     """The tensors of a file. Each look-up reads one into new memory; the file is closed in between.
 
-    Raises `CheckpointError`, as do look-ups, if the file cannot be read or has been replaced.
+    Raises `Damaged`, as do look-ups, if the file cannot be read or has been replaced.
     """
 
     def __init__(self, path: Path) -> None:
@@ -53,13 +53,13 @@ class StoredTensors(Mapping[str, Tensor]):
         try:
             with safe_open(path, framework="numpy"), path.open("rb") as file:  # checks the header
                 header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-                self._start = file.tell()
+                self.header_bytes = file.tell()
                 self._identity = identity_of(file.fileno())
         except (OSError, SafetensorError) as error:
-            raise CheckpointError(f"{path} cannot be read: {error}") from None
+            raise Damaged(f"{path} cannot be read: {error}") from None
         header.pop("__metadata__", None)
         if unknown := {entry["dtype"] for entry in header.values()} - _DTYPES.keys():
-            raise CheckpointError(f"{path} cannot be read: it has tensors of type {min(unknown)}")
+            raise Damaged(f"{path} cannot be read: it has tensors of type {min(unknown)}")
         self._entries = dict(sorted(header.items()))
 
     def __iter__(self) -> Iterator[str]:
@@ -84,7 +84,7 @@ class StoredTensors(Mapping[str, Tensor]):
 
     def offset(self, name: str) -> int:
         """Return where a tensor's values begin in the file."""
-        return self._start + int(self._entries[name]["data_offsets"][0])
+        return self.header_bytes + int(self._entries[name]["data_offsets"][0])
 
     def fits(self, name: str, target: Tensor) -> bool:
         """Return whether a stored tensor has the shape and the type of `target`."""
@@ -97,17 +97,21 @@ class StoredTensors(Mapping[str, Tensor]):
             return
         with self.opened() as file:
             read_values(file, self.offset(name), target.detach().view(-1))
+        self.check(name, target)
+
+    def check(self, name: str, values: Tensor) -> None:
+        """Verify a tensor that was just read; a plain file has no checksums to do that with."""
 
     @contextmanager
     def opened(self) -> Iterator[BufferedReader]:
-        """Yield the open file; an `OSError` in the block becomes a `CheckpointError`."""
+        """Yield the open file; an `OSError` in the block becomes a `Damaged`."""
         try:
             with self.path.open("rb") as file:
                 if identity_of(file.fileno()) != self._identity:
                     raise OSError("it has changed while it was read")
                 yield file
         except OSError as error:
-            raise CheckpointError(f"{self.path} cannot be read: {error}") from None
+            raise Damaged(f"{self.path} cannot be read: {error}") from None
 
 
 def read_values(file: BufferedReader, offset: int, flat: Tensor) -> None:

@@ -173,7 +173,7 @@ class Process(Participant):
     def _offer(self) -> Offer:
         """Return the checkpoints that this process can resume from, to offer to the coordinator.
 
-        Runs in the training thread, as it reads all of them to leave out damaged ones.
+        Runs in the training thread, as it reads the disk.
         """
 
     def _rounds_to_offer(self, offer: Offer) -> tuple[int, ...]:

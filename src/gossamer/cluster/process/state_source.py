@@ -36,7 +36,7 @@ from gossamer.runtime.state_transfer import Donation, Keep, in_memory, pack
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.training.replica import Replica
-from gossamer.utils.checkpoint_folders import remove
+from gossamer.utils.checkpoint_folders import Damaged, remove
 from gossamer.utils.run_files import EMA_STEPS, round_name, worker_name
 
 _LOADING = "loading a checkpoint"
@@ -96,6 +96,7 @@ class StateFetcher:
         """Load this worker's own checkpoint of a round into `replica`.
 
         Returns the method's state, and the settings that have changed since the checkpoint.
+        Raises `OutOfSync` if it is missing or damaged: the worker then joins again without it.
         """
         if self._saved is None:
             raise ConfigError("the run resumes from checkpoints, and this worker has none")
@@ -104,12 +105,15 @@ class StateFetcher:
         job = self._member.job
 
         def load() -> tuple[MethodState, Changes]:
-            if copies is not None and not checkpoints.verify(round_index):
+            if copies is not None and round_index not in checkpoints.numbers():
                 copies.fetch(round_name(round_index))
                 checkpoints.damaged()  # the download may have replaced a damaged checkpoint
-            if not checkpoints.verify(round_index):  # the coordinator's store may be old
+            if round_index not in checkpoints.numbers():  # the coordinator's store may be old
                 raise OutOfSync(f"it has no checkpoint of round {round_index} any more")
-            state = checkpoints.load(round_index, replica, job.method.init(replica))
+            try:
+                state = checkpoints.load(round_index, replica, job.method.init(replica))
+            except Damaged:
+                raise OutOfSync(f"its checkpoint of round {round_index} is damaged") from None
             changes = changes_since(checkpoints.about(round_index), checkpoints.root, job)
             settle(state, replica)  # here, so that the event loop finds nothing left to copy
             if self._program is not None:
@@ -233,7 +237,7 @@ def load_from_bucket(
     checkpoints = WorkerCheckpoints(theirs.folder)
     try:
         copy.fetch(round_name(round_index), without=USER_FILE)
-        if not checkpoints.verify(round_index):
+        if round_index not in checkpoints.numbers():  # the download has verified it
             raise OutOfSync(f"{copy.url} has no whole checkpoint of round {round_index}")
         state = checkpoints.load(round_index, replica, blank)
     finally:

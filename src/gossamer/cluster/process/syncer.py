@@ -82,6 +82,7 @@ from gossamer.runtime.syncer_start import SyncerStart
 from gossamer.training.layout import ParameterLayout, length_of
 from gossamer.training.replica import Replica
 from gossamer.utils.cgroups import usable_cores
+from gossamer.utils.checkpoint_folders import Damaged
 from gossamer.utils.cores import granted_cores, use_share_of_cores
 from gossamer.utils.run_files import syncer_folder
 from gossamer.utils.signals import grace_period_s
@@ -473,8 +474,7 @@ class SyncerProcess(Process):
         except TooLate:
             return None
         if entry.start == "checkpoint":
-            load = partial(self._checkpoints.load, state, self._share)
-            state = await self._in_thread("loading a merge", load)
+            state = await self._in_thread("loading a merge", self._load, state)
             self._events("back", dict(Back(merge=max(self._checkpoints.labels()))))
         else:
             if entry.start == "learners":
@@ -507,6 +507,28 @@ class SyncerProcess(Process):
         if self._newest_view().checkpoints.every:
             self._expect_checkpoints()
         self.progress.rounds_completed = 1  # see `gossamer.membership.records.MemberRecord`
+        return state
+
+    def _load(self, blank: MethodState) -> MethodState:
+        """Return the newest checkpoint's state, without fragments that others have taken over.
+
+        Raises `OutOfSync` if it is damaged: the syncer then joins again without it.
+        """
+        needed = None
+        if self.job.method.moves_fragments:
+            fragments = self.job.method.lent_fragments(self._replica.layout)
+            owners = repeated(self._new_context().owners(), len(fragments))
+            own = compress(fragments, (owner == self.peer_id for owner in owners))
+            slices = [piece for part in own for piece in part.slices]
+            needed = SyncerShare(slices, self._replica.layout.numel)
+        try:
+            state = self._checkpoints.load(blank, self._share, needed)
+        except Damaged:
+            raise OutOfSync("its newest checkpoint is damaged") from None
+        if needed is not None:
+            for part in fragments:
+                if not needed.holds(part.slices):
+                    state_of(SyncerState, state).release(part)
         return state
 
     async def _run_method(self, state: MethodState) -> None:

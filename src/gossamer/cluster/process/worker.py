@@ -66,7 +66,7 @@ from gossamer.cluster.storage.remote import Home
 from gossamer.comm.context import MethodState
 from gossamer.comm.syncers.messages import RoundPassed
 from gossamer.comm.tasks import in_background
-from gossamer.errors import Interrupted, OutOfSync, TooLate
+from gossamer.errors import CheckpointError, Interrupted, OutOfSync, TooLate
 from gossamer.events import Boundary, Joined, SettingsChanged
 from gossamer.membership.protocol import (
     Busy,
@@ -691,6 +691,11 @@ class WorkerProcess(Process, Worker):
         return is_first_step or progress.busy_with() is not None
 
     async def _begin(self) -> MethodState:
+        if self._saved is not None and self._saved.checkpoints.has_read_damage:
+            raise CheckpointError(
+                "the run begins anew, and this process has read a damaged checkpoint into its "
+                "model; start it again"
+            )
         has_one_start = self._newest_view().has_one_start  # in the view that all begin with
         if self.progress.began_s is not None or self._took_donation:
             await self._in_thread("building its model again", self._start_afresh)

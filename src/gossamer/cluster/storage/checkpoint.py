@@ -13,28 +13,35 @@ A syncer of a large model has a file for each fragment. It writes those that wer
 the others over by hard links; its two checkpoints share no file. One of several syncers that divide
 the fragments saves only its own (version 2), and takes only those from a checkpoint of version 1.
 
-`state.json` has a checksum of each file and of itself (`utils.checkpoint_folders`). Damaged
-checkpoints are never offered or loaded.
+`state.json` has a checksum of each file and of itself (`utils.checkpoint_folders`). A small
+checkpoint is verified before it is offered. A large one also has a checksum of each tensor, and
+only what is loaded is verified (`checked_tensors`). One that turns out to be damaged is left out
+from then on. A large one stores no copies of the parameters, such as DiLoCo's anchor.
 """
 
 from __future__ import annotations
 
 import errno
-import json
 import logging
 import shutil
 import time
 import uuid
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from torch import Tensor
 
 from gossamer.cluster.storage.abandoned import move_aside
-from gossamer.cluster.storage.tensor_file import read_into, write_tensors
+from gossamer.cluster.storage.checked_tensors import TENSOR_CHECKSUMS, CheckedTensors
+from gossamer.cluster.storage.tensor_file import (
+    Checksums,
+    read_into,
+    write_tensors,
+    write_with_checksums,
+)
 from gossamer.cluster.storage.user_state import USER_FILE, RankStates, user_tensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
@@ -68,10 +75,12 @@ from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather, length_of
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import (
-    STATE,
+    Damaged,
     FolderLock,
+    check_file,
     check_versions,
     complete,
+    file_checksums,
     read_sealed,
     remove,
     seal,
@@ -81,6 +90,9 @@ from gossamer.utils.checkpoint_folders import (
 from gossamer.utils.profiling import profiled
 from gossamer.utils.run_files import ROUND_PREFIX
 from gossamer.utils.stored_tensors import StoredTensors
+
+T = TypeVar("T")
+Write = Callable[[Path, Mapping[str, Tensor]], Checksums]
 
 SCHEMA_VERSION = 1
 SHARE_VERSION = 2  # of a syncer's checkpoint that has only a part of the model
@@ -94,10 +106,13 @@ CALLS_VERSION = 8  # of a worker's with its schedulers' calls, or a data order t
 SPLIT_VERSION = 8  # of Decoupled DiLoCo, which may split tensors and keep rounding errors
 BATCH_VERSION = 9  # of a run whose settings name its release, or train.global_batch
 RULES_VERSIONS = {"0.9.0": 10, "0.10.0": 11, "0.11.0": 12}  # of a run with that release's rules
+LARGE_VERSION = 12  # of a checkpoint above `SMALL_BYTES`
+SMALL_BYTES = 4 << 20  # verifying so much costs less than joining again with an older checkpoint
 VERSIONS = tuple(range(SCHEMA_VERSION, max(RULES_VERSIONS.values()) + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.anchored_average`
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
+OF_PARAMETERS = "equal_to_parameters"  # in `state.json`: the tensors that are left out for that
 REMAINDER_STEM = "learner-"
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
@@ -148,6 +163,23 @@ class Snapshot(NamedTuple):
         equal = {f"state.{name}": replica.parameters for name in state.equals_parameters}
         return snapshot._replace(tensors=snapshot.tensors | equal)
 
+    @property
+    def num_bytes(self) -> int:
+        """The size of its tensors, each counted once."""
+        files = self.tensors, *self.parts.values()
+        sizes = {id(tensor): tensor.nbytes for file in files for tensor in file.values()}
+        return sum(sizes.values())
+
+    def without_copies(self) -> Snapshot:
+        """Return the snapshot without the further names that the parameters stand for."""
+        parameters = self.tensors.get("parameters")
+        names = [name for name, tensor in self.tensors.items() if tensor is parameters]
+        copies = [name for name in names if name != "parameters"]
+        if not copies:
+            return self
+        tensors = {name: tensor for name, tensor in self.tensors.items() if name not in copies}
+        return self._replace(tensors=tensors, document=self.document | {OF_PARAMETERS: copies})
+
     def with_user_state(self, states: RankStates) -> Snapshot:
         """Return a worker's snapshot with the states of `gm.join(state=...)`, if there are any."""
         if not states:
@@ -192,16 +224,19 @@ class Checkpoints:
         self.settings: Mapping[str, Any] = {}  # the run's configuration, saved with each
         self.data_weights: tuple[float, ...] | None = None  # likewise the sites' shares
         self.generation = 0  # of those that are saved from now on
+        self.has_other_writer = False  # a thread of this process, whose incomplete files must stay
         self._documents: dict[int, dict[str, Any] | None] = {}  # None: damaged
-        self._unverified: set[int] = set()  # whose `state.json` alone was read
+        self._unverified: set[int] = set()  # whose tensors were not read
+        self._suspects: set[int] = set()  # damaged when they were loaded, so verified whole
         self._lock: FolderLock | None = None
         self._token: str | None = None  # since `take_over`
-        self._written: dict[int, dict[str, int]] = {}  # by this process: checksums of their files
+        self._written: dict[int, dict[str, Checksums]] = {}  # by this process, and by file
 
     def numbers(self) -> tuple[int, ...]:
         """Return the numbers of the valid checkpoints, ascending; each is verified only once.
 
-        Of old ones only `state.json` is read, as there may be terabytes of them; see `verify`.
+        Of old ones only `state.json` is read, as there may be terabytes of them, and of large ones
+        also the files' headers; see `verify`.
         """
         found = self._found()
         valid: list[int] = []
@@ -214,8 +249,9 @@ class Checkpoints:
     def verify(self, number: int) -> bool:
         """Return whether a checkpoint is there, and all its files are whole."""
         if number in self.numbers() and number in self._unverified:
-            del self._documents[number]
-            self._is_valid(number)
+            with suppress(Damaged), self._reading(number):
+                read_sealed(self._folder(number))
+                self._unverified.discard(number)
         return number in self.labels()
 
     def labels(self) -> dict[int, dict[str, Any]]:
@@ -244,27 +280,65 @@ class Checkpoints:
         if number not in self._documents:
             try:
                 if with_files:
-                    self._unverified.discard(number)
                     self._documents[number] = self._document(number)
                 else:
                     self._unverified.add(number)
                     self._documents[number] = read_sealed(self._folder(number), with_files=False)
             except CheckpointError as error:
-                self._documents[number] = None
-                notify("checkpoint_damaged", f"{error}; this checkpoint is left out")
+                self._leave_out(number, error)
         return self._documents[number] is not None
 
+    @property
+    def has_read_damage(self) -> bool:
+        """True if damaged values may have been read into a model."""
+        return bool(self._suspects)
+
+    def _leave_out(self, number: int, error: CheckpointError) -> None:
+        self._documents[number] = None
+        notify("checkpoint_damaged", f"{error}; this checkpoint is left out")
+
     def _document(self, number: int) -> dict[str, Any]:
+        """Return a checkpoint's document, after the checks that are cheap. Raises `Damaged`."""
         folder = self._folder(number)
         check_versions([folder], self.versions)
-        return read_sealed(folder)
+        paths = [folder / name for name in file_checksums(folder)]
+        num_bytes = sum(path.stat().st_size for path in paths if path.is_file())
+        if num_bytes <= SMALL_BYTES or number in self._suspects:
+            self._unverified.discard(number)
+            return read_sealed(folder)
+        self._unverified.add(number)
+        document = read_sealed(folder, with_files=False)
+        for path in paths:
+            StoredTensors(path)  # which compares the header with the file's length
+        return document
+
+    @contextmanager
+    def _reading(self, number: int) -> Iterator[None]:
+        """Leave a checkpoint out from now on, if the block raises `Damaged`."""
+        try:
+            yield
+        except Damaged as error:
+            self._suspects.add(number)
+            self._leave_out(number, error)
+            raise
+
+    def _read_newest(self, read: Callable[[int], T], numbers: Sequence[int]) -> T | None:
+        """Return `read` of the last of these checkpoints in which it meets no damage, if any."""
+        for number in reversed(numbers):
+            with suppress(Damaged), self._reading(number):
+                return read(number)
+        return None
+
+    def _tensors(self, number: int, file: str | None = None) -> CheckedTensors:
+        """Return the tensors in a checkpoint's file, by default the main one. Raises `Damaged`."""
+        return CheckedTensors(self._folder(number) / (file or self.file), self.about(number))
 
     def _content(
         self, number: int, blank: MethodState
     ) -> tuple[dict[str, Any], Mapping[str, Tensor]]:
         """Return a checkpoint's document, and the tensors of its main file, in today's layout."""
         document = self._document(number)
-        tensors = StoredTensors(self._folder(number) / self.file)
+        tensors = CheckedTensors(self._folder(number) / self.file, document)
         if not is_unsealed(document):
             return document, tensors
         scalars, named = upgrade_state(type(blank).__name__, document["state"], dict(tensors))
@@ -361,18 +435,43 @@ class Checkpoints:
         another process has taken the folder over.
         """
         self._check_owner()
-        self.sweep()
-        number, tensors, document, parts = snapshot
+        if not self.has_other_writer:
+            self.sweep()
+        is_large = snapshot.num_bytes > SMALL_BYTES
+        if is_large:
+            snapshot = snapshot.without_copies()
+        number = snapshot.number
         folder = self._folder(number)
+        document = self._labelled(snapshot)
+        write = write_with_checksums if is_large else _write_small
+        try:
+            with written_atomically(folder) as temporary:
+                written = {self.file: write(temporary / self.file, snapshot.tensors)}
+                written |= self._write_parts(number, temporary, snapshot.parts, write)
+                if is_large:
+                    document["schema_version"] = max(document["schema_version"], LARGE_VERSION)
+                    document[TENSOR_CHECKSUMS] = {n: sums.tensors for n, sums in written.items()}
+                seal(temporary, document, {name: sums.file for name, sums in written.items()})
+                self._check_owner()  # writing takes long, and longer if the process was frozen
+        except OSError as error:
+            raise OSError(f"cannot write checkpoint {folder}: {error}") from None
+        self._documents[number] = document
+        self._written[number] = written
+        _log.debug("wrote %s", folder)
+        self._prune()
+        return folder
+
+    def _labelled(self, snapshot: Snapshot) -> dict[str, Any]:
+        """Return a snapshot's document with the labels and the version of this run."""
         label: dict[str, Any] = {
             "schema_version": SCHEMA_VERSION,
             "run_id": self.run_id,
-            **self._marks(number),
+            **self._marks(snapshot.number),
             "settings": self.settings,
         }
         if self.data_weights:
             label["data_weights"] = list(self.data_weights)
-        document = {**label, **document}
+        document = {**label, **snapshot.document}
         method = self.settings.get("method", {})
         if is_decoupled(method):
             document["schema_version"] = SPLIT_VERSION
@@ -380,19 +479,7 @@ class Checkpoints:
             document["schema_version"] = BATCH_VERSION
         if method.get(BEGAN_WITH) in RULES_VERSIONS:
             document["schema_version"] = RULES_VERSIONS[method[BEGAN_WITH]]
-        try:
-            with written_atomically(folder) as temporary:
-                known = {self.file: write_tensors(temporary / self.file, tensors)}
-                known |= self._write_parts(number, temporary, parts)
-                checksums = seal(temporary, document, known)
-                self._check_owner()  # writing takes long, and longer if the process was frozen
-        except OSError as error:
-            raise OSError(f"cannot write checkpoint {folder}: {error}") from None
-        self._documents[number] = document
-        self._written[number] = checksums
-        _log.debug("wrote %s", folder)
-        self._prune()
-        return folder
+        return document
 
     def _marks(self, number: int) -> dict[str, Any]:
         """Return a new checkpoint's generation, and its mark if it is or replaces a milestone."""
@@ -414,8 +501,9 @@ class Checkpoints:
                     (temporary / path.name).hardlink_to(path)
                 except OSError:  # the file system has no hard links
                     shutil.copyfile(path, temporary / path.name)
-            seal(temporary, document, json.loads((folder / STATE).read_bytes()).get("files", {}))
+            seal(temporary, document, file_checksums(folder))
         self._documents[number] = document
+        self._unverified.add(number)
 
     def abandon(self, rollbacks: Sequence[Rollback]) -> None:
         """Move the checkpoints aside that the run has gone back from."""
@@ -442,8 +530,8 @@ class Checkpoints:
         self._written.pop(number, None)
 
     def _write_parts(
-        self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]]
-    ) -> dict[str, int]:
+        self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]], write: Write
+    ) -> dict[str, Checksums]:
         """Write the changed parts, hard-link the others, and return the checksums of all.
 
         Links are to the checkpoint that is about to be removed. So those that are kept share
@@ -461,7 +549,7 @@ class Checkpoints:
                     (folder / name).hardlink_to(self._folder(oldest) / name)
                     checksums[name] = self._written[oldest][name]
             if name not in checksums:
-                checksums[name] = write_tensors(folder / name, tensors)
+                checksums[name] = write(folder / name, tensors)
         return checksums
 
 
@@ -483,26 +571,27 @@ class WorkerCheckpoints(Checkpoints):
         return self.write(Snapshot.of_worker(replica, state, left_out))
 
     def _write_parts(
-        self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]]
-    ) -> dict[str, int]:
+        self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]], write: Write
+    ) -> dict[str, Checksums]:
         """Write all parts: unlike a syncer's, they change under the same name."""
-        return {name: write_tensors(folder / name, tensors) for name, tensors in parts.items()}
+        return {name: write(folder / name, tensors) for name, tensors in parts.items()}
 
     def folder_of(self, round_index: int | None = None) -> Path | None:
         """Return the folder of a round's checkpoint, or of the last written; None without one.
 
         That may be one which `set_aside` has renamed: the worker's data had gone on from there.
+        Its file with the user's state is whole.
         """
         rounds = [number for number in self.numbers() if round_index in (None, number)]
-        own = self._folder(rounds[-1]) if rounds else None
+        own = self._read_newest(lambda number: _with_whole_user_file(self._folder(number)), rounds)
         aside = complete(self.root, "abandoned-").values() if round_index is None else ()
         found: list[Path] = [folder for folder in (own, *aside) if folder is not None]
         last = max(found, key=lambda folder: folder.stat().st_mtime_ns, default=None)
         if last is None or last == own:
             return own
         with suppress(CheckpointError):  # it is damaged
-            if read_sealed(last).get("run_id") == self.run_id:
-                return last
+            if read_sealed(last, with_files=False).get("run_id") == self.run_id:
+                return _with_whole_user_file(last)
         return own
 
     def set_aside(self, *, after: int) -> Path | None:
@@ -526,66 +615,77 @@ class WorkerCheckpoints(Checkpoints):
 
         Checkpoints of later rounds are removed, as the run does these again.
 
-        Raises `CheckpointError` if files are damaged or of another model, and `ConfigError` if it
-        is known how the models differ.
+        Raises `Damaged`, after which the replica's values must be replaced; `CheckpointError` if
+        files are of another model, and `ConfigError` if it is known how the models differ.
         """
+        with self._reading(round_index):
+            state = self._load(round_index, replica, blank)
+        for later in [r for r in self._found() if r > round_index]:
+            remove(self._folder(later))  # rounds that the run repeats
+        return state
+
+    def _load(self, round_index: int, replica: Replica, blank: MethodState) -> MethodState:
         document, saved = self._content(round_index, blank)
+        _with_whole_user_file(self._folder(round_index))
         path = self._folder(round_index) / self.file
         check_model(document.get("model") or replica.model, replica.model, str(path), saved)
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors({})  # frees memory for the saved state
         targets = tensors_by_name(replica, state_tensors(blank))
+        copies = [targets.pop(name) for name in document.get(OF_PARAMETERS, ()) if name in targets]
         others = _new_shards(saved, replica, [name for name in saved if name not in targets])
         others |= _read_into(path, saved, targets | others)
+        for copy in copies:
+            copy.copy_(replica.parameters)
         set_progress(replica, document)
         replica.schedule = document.get("schedule") or replica.schedule
         replica.kept = below("kept.", others)
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors(below("moments.", others), copy=False)
-        for later in [r for r in self._found() if r > round_index]:
-            remove(self._folder(later))  # rounds that the run repeats
         tensors = state_tensors(blank) | below("state.", others)
         return _state(path, blank, tensors, document)
 
     def load_anchor(self, replica: Replica) -> Tensor | None:
         """See `gossamer.runtime.syncer_link.SyncerLink`."""
-        rounds = self.numbers()
-        if not rounds:
+
+        def read(number: int) -> Tensor | None:
+            saved = self._tensors(number)
+            with suppress(KeyError):  # then it fetches a snapshot
+                if saved.fits("state.anchor", replica.parameters):
+                    read_into(saved, {"state.anchor": replica.parameters})
+                    return saved["state.versions"]
             return None
-        with suppress(CheckpointError, KeyError):  # then it fetches a snapshot
-            path = self._folder(rounds[-1]) / self.file
-            saved = StoredTensors(path)
-            if saved.fits("state.anchor", replica.parameters):
-                read_into(saved, {"state.anchor": replica.parameters})
-                return saved["state.versions"]
-        return None
+
+        return self._read_newest(read, self.numbers())
 
     def load_ema(self, replica: Replica, round_index: int) -> None:
         """Add the EMA of the newest checkpoint up to a round to `Replica.kept`, if there is one."""
-        rounds = [number for number in self.numbers() if number <= round_index]
-        if rounds and self.verify(rounds[-1]):
-            saved = StoredTensors(self._folder(rounds[-1]) / self.file)
+
+        def read(number: int) -> None:
+            saved = self._tensors(number)
             tensors = _read_new(saved, replica, [n for n in ema_names(replica) if n in saved])
             replica.kept = replica.kept | below("kept.", tensors)
+
+        self._read_newest(read, [number for number in self.numbers() if number <= round_index])
 
     def load_moments(self, replica: Replica) -> int | None:
         """Load only the optimizer state of the newest checkpoint, for a joiner that keeps its own.
 
         Returns the rounds of that checkpoint; None where there is none, and the state is reset.
         """
-        rounds = self.numbers()
-        if replica.optimizer is None:
+        optimizer = replica.optimizer
+        if optimizer is None:
             return None
+
+        def read(number: int) -> int:
+            saved = self._tensors(number)
+            moments = _read_new(saved, replica, [n for n in saved if n.startswith("moments.")])
+            optimizer.load_state_tensors(below("moments.", moments), copy=False)
+            return number
+
         # Those in memory are on no tape, so that a replay could not have them, and need the room.
-        replica.optimizer.load_state_tensors({})
-        if not rounds:
-            return None
-        path = self._folder(rounds[-1]) / self.file
-        saved = StoredTensors(path)
-        names = [name for name in saved if name.startswith("moments.")]
-        moments = _read_new(saved, replica, names)
-        replica.optimizer.load_state_tensors(below("moments.", moments), copy=False)
-        return rounds[-1]
+        optimizer.load_state_tensors({})
+        return self._read_newest(read, self.numbers())
 
 
 class SyncerCheckpoints(Checkpoints):
@@ -673,30 +773,48 @@ class SyncerCheckpoints(Checkpoints):
 
     def load_remainder(self) -> None:
         """Take the `remainder` of the newest checkpoint."""
-        self.remainder = None
-        for number in self.numbers()[-1:]:
-            if saved := self.about(number).get("remainder"):
-                content = StoredTensors(self._folder(number) / saved[1])["content"]
-                self.remainder = Remainder(saved[0], saved[1], content)
 
-    def load(self, blank: MethodState, share: SyncerShare | None = None) -> MethodState:
+        def read(number: int) -> Remainder | None:
+            if not self.about(number).get("remainder"):
+                return None
+            round_index, file = self.about(number)["remainder"]
+            return Remainder(round_index, file, self._tensors(number, file)["content"])
+
+        self.remainder = self._read_newest(read, self.numbers())
+
+    def load(
+        self,
+        blank: MethodState,
+        share: SyncerShare | None = None,
+        needed: SyncerShare | None = None,
+    ) -> MethodState:
         """Return the newest state, whose tensors are `blank`'s; see `snapshot` for `share`.
 
-        Raises `CheckpointError` where files are missing, damaged or of another model.
+        Args:
+            needed: parts outside it may stay unread, so the caller must give them up; None: all.
+
+        Raises `Damaged`, after which `blank` is unusable, and `CheckpointError` if there is no
+        checkpoint or it is of another model.
         """
         numbers = self.numbers()
         if not numbers:
             raise CheckpointError(f"{self.root} holds no checkpoint of a syncer")
-        document, saved = self._content(numbers[-1], blank)
-        path = self._folder(numbers[-1]) / self.file
+        with self._reading(numbers[-1]):
+            return self._load(numbers[-1], blank, share, needed)
+
+    def _load(
+        self, number: int, blank: MethodState, share: SyncerShare | None, needed: SyncerShare | None
+    ) -> MethodState:
+        document, saved = self._content(number, blank)
+        path = self._folder(number) / self.file
         tensors = state_tensors(blank)
         fixed = {n: tensor for n, tensor in tensors.items() if n not in blank.by_learner}
         if "share" in document and (share is None or document["share"] != _bounds(share)):
             raise CheckpointError(f"{path} is of another model, or of another syncer's fragments")
-        files = [path.with_name(name) for name in document.get("parts", ())]
+        files = [self._tensors(number, name) for name in document.get("parts", ())]
         if files or "num_values" in document:
             vectors = {name: fixed.pop(name) for name in blank.in_parts}
-            tensors |= _read_parts(files, vectors, share, document.get("num_values"))
+            tensors |= _read_parts(files, vectors, share, document.get("num_values"), needed)
         elif share is not None and not share.is_whole and "share" not in document:
             saved = {
                 name: _share_of(path, saved[name], share) if name in blank.in_parts else saved[name]
@@ -713,6 +831,18 @@ class SyncerCheckpoints(Checkpoints):
         self._written.clear()
         for number in self._found():
             remove(self._folder(number))
+
+
+def _write_small(path: Path, tensors: Mapping[str, Tensor]) -> Checksums:
+    return Checksums(write_tensors(path, tensors), {})
+
+
+def _with_whole_user_file(folder: Path) -> Path:
+    """Return a checkpoint's folder. Raises `Damaged` if its file with the user's state is."""
+    checksum = file_checksums(folder).get(USER_FILE)
+    if checksum is not None:
+        check_file(folder / USER_FILE, checksum)
+    return folder
 
 
 def _state(path: Path, blank: S, tensors: dict[str, Tensor], document: dict[str, Any]) -> S:
@@ -734,10 +864,11 @@ def _share_of(path: Path, whole: Tensor, share: SyncerShare) -> Tensor:
 
 
 def _read_parts(
-    files: Sequence[Path],
+    files: Sequence[StoredTensors],
     vectors: dict[str, Tensor],
     share: SyncerShare | None,
     num_values: int | None,
+    needed: SyncerShare | None,
 ) -> dict[str, Tensor]:
     """Fill vectors from their parts' files; return the other tensors. Raises `CheckpointError`.
 
@@ -746,26 +877,33 @@ def _read_parts(
     """
     others = {}
     missing = sum(len(vector) if num_values is None else num_values for vector in vectors.values())
-    for path in files:
-        for key, values in StoredTensors(path).items():
-            name, _, offset = key.partition("@")
-            if not offset:
-                others[name] = values
-                continue
-            piece = slice(int(offset), int(offset) + len(values))
+    for file in files:
+        pieces = _pieces_in(file)
+        if needed is not None and pieces and not any(map(needed.local, pieces.values())):
+            missing -= length_of(list(pieces.values()))
+            continue
+        others |= {name: file[name] for name in file if name not in pieces}
+        for key, piece in pieces.items():
+            name = key.partition("@")[0]
             local = piece if share is None else share.local(piece)
             if local is None and share is not None and piece.stop <= share.model_numel:
                 continue  # another syncer's
             target = None
             if local is not None and name in vectors:
                 target = vectors[name][local]
-            if target is None or (target.shape, target.dtype) != (values.shape, values.dtype):
-                raise CheckpointError(f"{path} is of another model")
-            target.copy_(values)
-            missing -= len(values)
+            if target is None or not file.fits(key, target):
+                raise CheckpointError(f"{file.path} is of another model")
+            file.read_into(key, target)
+            missing -= len(target)
     if missing:
-        raise CheckpointError(f"{files[0].parent} is of another model")
+        raise CheckpointError(f"{files[0].path.parent} is of another model")
     return others
+
+
+def _pieces_in(file: StoredTensors) -> dict[str, slice]:
+    """Return the range of the model for each tensor of a file that is named "vector@offset"."""
+    offsets = {key: int(key.partition("@")[2]) for key in file if "@" in key}
+    return {key: slice(start, start + file.form(key)[0].numel()) for key, start in offsets.items()}
 
 
 def _read_new(saved: StoredTensors, replica: Replica, names: list[str]) -> dict[str, Tensor]:

@@ -127,7 +127,7 @@ def _model_ranges(
         record = MergeRecord(*json.loads(file.read(end - start)))
         if not any(record.tokens):  # after a last merge, only the global weights count
             shared = ANCHOR
-    if shared:
+    if shared in stored:  # a large checkpoint leaves out a copy of the parameters
         stored["parameters"] = stored[shared]
     header, ranges, size = {}, [], 0
     for name, entry in stored.items():

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from functools import cache, reduce
 from operator import xor
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -32,19 +33,26 @@ UNSYNCED_BYTES_MAX = 64 << 20  # one wait for the disk to take a whole file woul
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 
 
-def write_shards(path: Path, tensors: Located) -> int:
+class _Part(NamedTuple):
+    """Some of a tensor's bytes: where the tensor lies in a file, and pieces with offsets in it."""
+
+    offset: int
+    num_bytes: int  # of the whole tensor
+    pieces: Iterable[tuple[int, memoryview]]
+
+
+def write_shards(path: Path, tensors: Located) -> list[int]:
     """Write tensors to a file that has its final size, and wait until the disk has them.
 
-    Returns their share of the file's CRC-32; see `PartialCrc`. Raises `OSError`.
+    Returns the CRC-32 of each. Raises `OSError`.
     """
     group, name = tensors[0][1].group, str(path.absolute())
     blind = _blind_ranks(group, name, "r+b")
     shares = group.start(_write_own, name, tensors, blind).result()
     if blind:
-        relayed = _relayed_pieces(tensors, blind)
-        pieces = ((at, raw_bytes(gathered(piece)).numpy().data) for at, piece in relayed)
-        shares.append(_write_pieces(name, pieces))
-    return int(reduce(xor, shares))
+        parts = (_relayed_part(offset, tensor, blind) for offset, tensor in tensors)
+        shares.append(_write_parts(name, parts))
+    return [reduce(xor, of_tensor) for of_tensor in zip(*shares, strict=True)]
 
 
 def read_shards(path: Path, tensors: Located) -> None:
@@ -91,22 +99,32 @@ def _relayed_pieces(tensors: Located, ranks: Sequence[int]) -> Iterator[tuple[in
                 yield offset + start * size, flat[start : min(start + count, run.stop)]
 
 
-def _write_pieces(name: str, pieces: Iterable[tuple[int, memoryview]]) -> int:
-    """Write pieces at their offsets, and return their share of the file's CRC-32."""
-    crc, unsynced = PartialCrc(), 0
+def _relayed_part(offset: int, tensor: ShardedTensor, ranks: Sequence[int]) -> _Part:
+    views = _relayed_pieces([(0, tensor)], ranks)
+    pieces = ((within, raw_bytes(gathered(view)).numpy().data) for within, view in views)
+    return _Part(offset, tensor.nbytes, pieces)
+
+
+def _write_parts(name: str, parts: Iterable[_Part]) -> list[int]:
+    """Write parts of tensors, and return each one's share of its tensor's CRC-32."""
+    shares = []
+    unsynced = 0
     with Path(name).open("r+b") as file:
-        for offset, piece in pieces:
-            with _locked(file.fileno(), offset, len(piece)):
-                file.seek(offset)
-                file.write(piece)
-                file.flush()
-            crc.add(offset, piece)
-            unsynced += len(piece)
-            if unsynced >= UNSYNCED_BYTES_MAX:
-                os.fsync(file.fileno())
-                unsynced = 0
+        for part in parts:
+            crc = PartialCrc()
+            for within, piece in part.pieces:
+                with _locked(file.fileno(), part.offset + within, len(piece)):
+                    file.seek(part.offset + within)
+                    file.write(piece)
+                    file.flush()
+                crc.add(within, piece)
+                unsynced += len(piece)
+                if unsynced >= UNSYNCED_BYTES_MAX:
+                    os.fsync(file.fileno())
+                    unsynced = 0
+            shares.append(crc.of_whole(part.num_bytes))
         os.fsync(file.fileno())
-        return crc.of_whole(os.fstat(file.fileno()).st_size)
+    return shares
 
 
 @contextmanager
@@ -140,15 +158,14 @@ def _identity(group: ShardGroup, name: str, mode: str) -> list[int] | None:
 @on_ranks
 def _write_own(
     group: ShardGroup, name: str, shards: Sequence[tuple[int, LocalShard]], blind: Sequence[int]
-) -> int:
+) -> list[int]:
     if group.rank in blind:
-        return 0
-    pieces = (
-        (offset + within, piece)
+        return [0] * len(shards)
+    parts = (
+        _Part(offset, shard.placement.numel * shard.local.itemsize, own_pieces(shard, group.rank))
         for offset, shard in shards
-        for within, piece in own_pieces(shard, group.rank)
     )
-    return _write_pieces(name, pieces)
+    return _write_parts(name, parts)
 
 
 @on_ranks

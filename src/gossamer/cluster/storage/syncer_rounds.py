@@ -92,10 +92,14 @@ class SyncerRounds(Checkpoints):
             return
         newest = rounds.numbers[-1]
         merge = self.labels()[newest]["merge"]
-        if (rounds.generation, merge) > (merges.generation, max(merges.numbers, default=-1)):
-            self.merges.forget()
-            marks = {"milestone": False, "generation": rounds.generation}
-            self.merges.link(merge, self, newest, marks)
+        if (rounds.generation, merge) <= (merges.generation, max(merges.numbers, default=-1)):
+            return
+        if not self.verify(newest):  # it may share its files with a merge that was damaged
+            self.restore_newest()
+            return
+        self.merges.forget()
+        marks = {"milestone": False, "generation": rounds.generation}
+        self.merges.link(merge, self, newest, marks)
 
     def abandon(self, rollbacks: Sequence[Rollback]) -> None:
         """Also make the merge of the rollback's round the only one, unless that has been done."""

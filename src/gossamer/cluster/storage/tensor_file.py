@@ -11,7 +11,8 @@ import os
 import tempfile
 import uuid
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+import zlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -44,6 +45,13 @@ def storable(tensor: Tensor) -> Tensor:
     return tensor.to(torch.complex64 if tensor.is_complex() else torch.float32)
 
 
+class Checksums(NamedTuple):
+    """The CRC-32 of a whole file, and that of each tensor in it, by name."""
+
+    file: int
+    tensors: Mapping[str, int]
+
+
 def write_tensors(
     path: Path, tensors: Mapping[str, Tensor], values: Callable[[str], Tensor] | None = None
 ) -> int:
@@ -54,44 +62,72 @@ def write_tensors(
 
     Raises `OSError`; part of the file may be there.
     """
+    return write_with_checksums(path, tensors, values).file
+
+
+def write_with_checksums(
+    path: Path, tensors: Mapping[str, Tensor], values: Callable[[str], Tensor] | None = None
+) -> Checksums:
+    """Do as `write_tensors` does, and return the checksums of the tensors too."""
     # Largest elements first, so that each tensor lies at a multiple of its element's size.
-    ordered = sorted(tensors.items(), key=lambda item: -item[1].element_size())
-    header: dict[str, dict[str, object]] = {}
-    offset = 0
-    for name, tensor in ordered:
-        end = offset + tensor.numel() * tensor.element_size()
-        header[name] = {
-            "dtype": DTYPE_NAMES[tensor.dtype],
-            "shape": list(tensor.shape),
-            "data_offsets": [offset, end],
-        }
-        offset = end
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % _ALIGNMENT)
-    text = len(text).to_bytes(8, "little") + text
-    num_bytes = len(text) + offset
-    crc, sharded = PartialCrc(), []
-    crc.add(0, text)
+    ordered = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))
+    header = _header_of(ordered)
+    checksums = dict.fromkeys(ordered, 0)
+    sharded = {}
     with path.open("wb") as file:
-        file.write(text)
+        file.write(header)
         unsynced = 0
-        for name, tensor in ordered:
+        for name, tensor in ordered.items():
             if isinstance(tensor, ShardedTensor):
-                sharded.append((file.tell(), tensor))
+                sharded[name] = file.tell(), tensor
                 file.seek(tensor.nbytes, os.SEEK_CUR)
                 continue
             for piece in host_pieces(values(name) if values and tensor.is_meta else tensor):
-                crc.add(file.tell(), piece)
+                checksums[name] = zlib.crc32(piece, checksums[name])
                 unsynced += file.write(piece)
                 if unsynced >= UNSYNCED_BYTES_MAX:
                     file.flush()
                     os.fsync(file.fileno())
                     unsynced = 0
         if sharded:
-            file.truncate(num_bytes)
+            file.truncate()
         file.flush()
         os.fsync(file.fileno())
-    return crc.of_whole(num_bytes) ^ (write_shards(path, sharded) if sharded else 0)
+    if sharded:
+        checksums.update(zip(sharded, write_shards(path, list(sharded.values())), strict=True))
+    pieces = [(_num_bytes(tensor), checksums[name]) for name, tensor in ordered.items()]
+    return Checksums(file_checksum(header, pieces), checksums)
+
+
+def _num_bytes(tensor: Tensor) -> int:
+    return tensor.numel() * tensor.element_size()
+
+
+def _header_of(tensors: Mapping[str, Tensor]) -> bytes:
+    entries: dict[str, dict[str, object]] = {}
+    offset = 0
+    for name, tensor in tensors.items():
+        end = offset + _num_bytes(tensor)
+        entries[name] = {
+            "dtype": DTYPE_NAMES[tensor.dtype],
+            "shape": list(tensor.shape),
+            "data_offsets": [offset, end],
+        }
+        offset = end
+    text = json.dumps(entries, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % _ALIGNMENT)
+    return len(text).to_bytes(8, "little") + text
+
+
+def file_checksum(header: bytes, tensors: Iterable[tuple[int, int]]) -> int:
+    """Return a file's CRC-32 from its header, and the size and CRC-32 of each tensor in turn."""
+    crc = PartialCrc()
+    crc.add(0, header)
+    end = len(header)
+    for num_bytes, checksum in tensors:
+        end += num_bytes
+        crc.add_checksum(end, checksum)
+    return crc.of_whole(end)
 
 
 def read_into(stored: StoredTensors, targets: Mapping[str, Tensor]) -> None:
@@ -99,15 +135,17 @@ def read_into(stored: StoredTensors, targets: Mapping[str, Tensor]) -> None:
 
     Raises `CheckpointError`.
     """
-    sharded = []
+    sharded = {}
     for name in sorted(targets, key=stored.offset):
         if isinstance(target := targets[name], ShardedTensor):
-            sharded.append((stored.offset(name), target))
+            sharded[name] = stored.offset(name), target
         else:
             stored.read_into(name, target)
     if sharded:
         with stored.opened():
-            read_shards(stored.path, sharded)
+            read_shards(stored.path, list(sharded.values()))
+    for name in sharded:
+        stored.check(name, targets[name])
 
 
 def _close(handle: int) -> None:
