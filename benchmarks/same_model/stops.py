@@ -16,6 +16,7 @@ from unittest.mock import patch
 from gossamer.comm.context import MethodState
 from gossamer.errors import Interrupted
 from gossamer.sim.disks import Disk
+from gossamer.sim.update_store import SimUpdateStore
 from gossamer.sim.worker import SimWorker
 
 T = TypeVar("T")
@@ -62,5 +63,6 @@ def _signalled(
     with (
         patch("gossamer.sim.world.SimWorker", Signalled),
         patch.object(Disk, "load_merge", lambda disk, replica, last: last),  # syncers save too
+        patch.object(SimUpdateStore, "end_process", lambda store: None),  # and logs are flushed
     ):
         yield saved_s

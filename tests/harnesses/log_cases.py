@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from torch import Tensor
 
-from gossamer.comm.syncers.storage.update_log import LogEntry
+from gossamer.comm.syncers.storage.log_index import LogEntry
 from gossamer.comm.syncers.updates.downlink import UpdateSender
 from gossamer.comm.syncers.updates.recovery import GlobalWeights, Reply
 from gossamer.errors import check

@@ -12,6 +12,7 @@ import torch
 import gossamer as gm
 from gossamer.comm import manifest
 from gossamer.comm.segments import TABLE
+from gossamer.comm.syncers.storage.update_log import UpdateLog
 from gossamer.comm.syncers.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.comm.transfers import WEIGHTS_BYTES
 from gossamer.membership.settings import FoundingSettings
@@ -145,7 +146,7 @@ def test_a_site_without_a_log_starts_from_its_checkpoint(monkeypatch) -> None:
 
 
 def test_the_end_does_not_wait_for_a_site_that_fetches_a_snapshot(monkeypatch) -> None:
-    monkeypatch.setattr(SimUpdateStore, "accepts", lambda store, entry: False)
+    monkeypatch.setattr(UpdateLog, "append", lambda *_, **__: None)
     result = run(RESTART, training=gm.Training())
     assert result.workers == (0,)
     assert result.summary["time_s"] < 7 * 30 + 41

@@ -217,6 +217,7 @@ async def serve_global(
             num_bytes = weights.reply_bytes(fragments[p], request.held)
             return NoWeights(step=step, part=p, version=version, num_bytes=num_bytes)
         payload, replay = weights.reply(fragments[p], request.held)
+        weights.note_held(fragments[p], {request.sender: version})
         return Weights(step=step, part=p, version=version, payload=payload, replay=replay)
 
     await _answer_requests(ctx, weights_for, metadata, to_syncers=False)

@@ -62,12 +62,15 @@ _UNTIL_0_8_0: dict[str, Any] = {
 _UNTIL_0_9_0: dict[str, Any] = {
     "logs_updates": False,
 }
+_UNTIL_0_10_0: dict[str, Any] = {
+    "asks_neighbour_first": False,
+}
 
 
 def rules_of(part: Mapping[str, Any]) -> dict[str, Any]:
     """Return all fields of `gossamer.comm.rules.Rules`, from a tape's line about a part."""
     before = _UNTIL_0_2_0 | _UNTIL_0_3_0 | _UNTIL_0_4_0 | _UNTIL_0_5_0 | _UNTIL_0_6_0
-    before |= _UNTIL_0_7_0 | _UNTIL_0_8_0 | _UNTIL_0_9_0
+    before |= _UNTIL_0_7_0 | _UNTIL_0_8_0 | _UNTIL_0_9_0 | _UNTIL_0_10_0
     return {name: part.get(name, former) for name, former in before.items()}
 
 

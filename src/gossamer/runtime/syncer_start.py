@@ -24,9 +24,9 @@ from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve
 from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.comm.syncers.messages import M, Metadata, NoWeights, Weights
 from gossamer.comm.syncers.serving.syncer import SyncerState
+from gossamer.comm.syncers.storage.log_index import Stamp
 from gossamer.comm.syncers.storage.pending_weights import PendingWeights
 from gossamer.comm.syncers.storage.share import SyncerShare
-from gossamer.comm.syncers.storage.update_log import Stamp
 from gossamer.comm.syncers.updates.recovery import GlobalWeights, after_update
 from gossamer.comm.tasks import in_background
 from gossamer.comm.transfers import announced

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from gossamer.comm.context import MethodState, Outgoing
-from gossamer.comm.syncers.storage.update_log import UpdateLog
+from gossamer.comm.syncers.storage.update_log import RULE_UNTIL_0_10_0, UpdateLog
 from gossamer.comm.transfers import Observer
 from gossamer.membership.member_log import MemberLog
 from gossamer.notices import NoticeRecord
@@ -61,13 +61,14 @@ def new_context(
         trains_on_cpu=bool(run.timing.trains_on_cpu),
         plain_bf16=bool(run.timing.plain_bf16),
         logs_updates=not run.method.began_before("0.10.0"),
+        asks_neighbour_first=not run.method.began_before("0.11.0"),
     )
     if ctx.rules.logs_updates and run.method.logs_updates(run.num_workers):
         ctx.fetching_workers = run.joiners
         # A learner's log is read only after a crash or a move, and a simulated disk takes memory.
         faults = run.settings.faults
         if not is_worker or faults.has_crashes or (run.owners and not faults.is_empty):
-            ctx.update_log = UpdateLog(run.disks[peer_id].updates)
+            ctx.update_log = _update_log(run, peer_id)
     ctx.assigned_owners = lambda: run.owners
     if peer_id in run.syncer_sites:
         ctx.peers_here = lambda: (run.syncer_sites[peer_id],)
@@ -76,6 +77,16 @@ def new_context(
     if not run.method.began_before("0.8.0"):  # a stored simulation keeps its clock
         ctx.modelled_work = MergeClock(run, peer_id).spend
     return ctx
+
+
+def _update_log(run: RunState, peer_id: int) -> UpdateLog:
+    store = run.disks[peer_id].updates
+    if run.method.began_before("0.11.0"):
+        return UpdateLog(store, store.memory, RULE_UNTIL_0_10_0)
+    log = UpdateLog(store, store.memory)
+    if peer_id in run.syncer_sites:
+        log.neighbour = lambda: run.disks[run.syncer_sites[peer_id]].updates
+    return log
 
 
 def _observer(run: RunState, peer_id: int) -> Observer:

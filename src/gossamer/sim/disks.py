@@ -23,6 +23,7 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
+from gossamer.comm.syncers.storage.update_log import LogMemory
 from gossamer.membership.lineage import series_of
 from gossamer.membership.protocol import Saving, Series
 from gossamer.membership.records import Offer
@@ -32,6 +33,7 @@ from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 
 _LOG = "updates"
+_UNWRITTEN = "unwritten"
 
 
 @dataclass(frozen=True)
@@ -115,8 +117,10 @@ class Disk:
             for completed, own in self._saved.items()
             for name, tensor in own.tensors.items()
         }
-        if self.updates.contents:
-            plain[_LOG] = {"busy_until_s": self.updates.busy_until_s}
+        if self.updates.contents or self.updates.memory != LogMemory():
+            memory, unwritten = self.updates.memory.saved()
+            plain[_LOG] = {"busy_until_s": self.updates.busy_until_s, "memory": memory}
+            tensors |= {f"{_UNWRITTEN}.{name}": raw for name, raw in unwritten.items()}
             tensors |= {f"{_LOG}.{name}": raw for name, raw in self.updates.contents.items()}
         return plain, tensors
 
@@ -130,6 +134,8 @@ class Disk:
         if _LOG in plain:
             self.updates.busy_until_s = plain[_LOG]["busy_until_s"]
             self.updates.contents = below(f"{_LOG}.", tensors)
+            if memory := plain[_LOG].get("memory"):
+                self.updates.memory = LogMemory.from_saved(memory, below(f"{_UNWRITTEN}.", tensors))
 
     def erase(self) -> None:
         """Lose all files."""

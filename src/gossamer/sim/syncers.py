@@ -79,6 +79,7 @@ class Syncers:
                 self._owners.revise()
             crash = await self._run_process(peer_id, is_new=is_new)
             is_new = crash.loses_disk
+            disk.updates.end_process()
             self._boundaries.abandon_checkpoints()
             run.syncer_absences[peer_id] = Absence(crash.return_ns, "crashed")
             if crash.loses_disk:

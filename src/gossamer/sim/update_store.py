@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from gossamer.comm.syncers.storage.update_log import LogEntry
+from gossamer.comm.syncers.storage.log_index import LogEntry
+from gossamer.comm.syncers.storage.update_log import LogMemory
 from gossamer.mixing.costs import DISK_BYTE_S
 
 
@@ -21,11 +23,24 @@ class SimUpdateStore:
 
     Args:
         size_scale: the size of the model that the run is timed as, over the trained one's.
+        memory: that of the log of the disk's present process.
     """
 
     size_scale: float = 1.0
     busy_until_s: float = 0.0
     contents: dict[str, Tensor] = field(default_factory=dict)  # by the entries' names
+    limit_bytes: float = math.inf
+    memory: LogMemory = field(default_factory=LogMemory)
+
+    def now_s(self) -> float:
+        return _now_s()
+
+    def byte_s(self) -> float:
+        return self.size_scale * DISK_BYTE_S
+
+    def end_process(self) -> None:
+        """Lose what the log has only in memory."""
+        self.memory = LogMemory()
 
     def entries(self) -> list[LogEntry]:
         return list(map(LogEntry.named, self.contents))
@@ -35,7 +50,7 @@ class SimUpdateStore:
         return bool(entry.num_updates) or backlog_s < self._write_s(entry) / 2
 
     def _write_s(self, entry: LogEntry) -> float:
-        return entry.num_bytes * self.size_scale * DISK_BYTE_S
+        return entry.num_bytes * self.byte_s()
 
     def write(self, entry: LogEntry, content: Tensor) -> None:
         self.busy_until_s = max(self.busy_until_s, _now_s()) + self._write_s(entry)

@@ -22,7 +22,8 @@ from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.letters import LOST
 from gossamer.comm.syncers.messages import Weights
-from gossamer.comm.syncers.storage.update_log import SNAPSHOT_EVERY, LogEntry, Stamp
+from gossamer.comm.syncers.storage.log_index import LogEntry, Stamp
+from gossamer.comm.syncers.storage.update_log import SNAPSHOT_EVERY
 from gossamer.comm.syncers.updates.recovery import CHECKSUMS, GlobalWeights
 from gossamer.mixing.fragments import Fragment
 from gossamer.utils.run_files import UPDATE_LOG
@@ -41,11 +42,16 @@ async def compute(work: Callable[..., Any], *args: Any) -> Any:
 class Peer:
     """A process that begins with the run's first weights, and has a log in its folder."""
 
-    def __init__(self, folder: Path, first: float = 1.0) -> None:
+    def __init__(self, folder: Path, first: float = 1.0, beside: Peer | None = None) -> None:
         folder.mkdir(exist_ok=True)
         self.folder = folder
         self.is_connected = True
-        self.files = UpdateFiles(folder, lambda: SNAPSHOT, lambda: self.is_connected)
+        self.files = UpdateFiles(
+            folder,
+            lambda: SNAPSHOT,
+            lambda: self.is_connected,
+            lambda: [beside.folder] if beside else [],
+        )
         ctx = SimpleNamespace(
             update_log=self.files.log,
             encoding=Encoding("ternary", "ternary"),
@@ -236,11 +242,29 @@ def test_refused_updates_cost_only_one_snapshot(site, syncer, monkeypatch) -> No
 
 def test_the_log_leaves_a_full_disk_to_the_checkpoints(site, syncer, monkeypatch, notices) -> None:
     assert syncer.merge(range(3)).paths()
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=4 * SNAPSHOT))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=UPDATE // 2))
     assert not syncer.merge(range(3, 6)).paths()
     assert len(notices.texts("update_log_failed")) == 1
     assert site.fetch_from(syncer) == [SNAPSHOT]
     assert not site.paths()
+    monkeypatch.undo()
+    assert syncer.merge(range(6, 7)).paths()
+
+
+def test_a_full_disk_keeps_the_updates_that_come_during_a_snapshot(site, syncer, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    assert site.fetch_from(syncer.merge(range(9))) == [SNAPSHOT]
+    syncer.weights.note_held(PART, {0: 9})
+    assert site.fetch_from(syncer.merge(range(9, 19))) == [10 * UPDATE]
+
+
+def test_a_syncer_has_no_snapshots_and_restarts_from_its_neighbours(site, syncer, tmp_path) -> None:
+    kept = site.merge(range(30)).paths()
+    beside = Peer(tmp_path / "beside", beside=site).merge(range(30))
+    assert all(LogEntry.named(path.name).num_updates for path in beside.paths())
+    restarted = Peer(beside.folder, first=2.0, beside=site)
+    assert restarted.fetch_from(syncer.merge(range(32))) == [2 * UPDATE]
+    assert site.paths() == kept
 
 
 def test_a_finished_process_removes_its_log(site: Peer) -> None:

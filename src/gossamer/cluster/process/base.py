@@ -84,6 +84,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.utils.cores import use_share_of_cores
 from gossamer.utils.gc_tuning import light_collector
+from gossamer.utils.run_files import worker_folder
 
 Events = Callable[[str, dict[str, Any]], None]
 _log = logging.getLogger(__name__)
@@ -552,9 +553,19 @@ class Process(Participant):
             process_home.folder,
             lambda: self._replica.parameters.nbytes,
             lambda: self._client.connected,
+            partial(self._folders_beside, process_home.folder.parent),
         )
         self._folder = ProcessFolder(home, process_home.folder, copies, updates=updates)
         return process_home.folder
+
+    def _folders_beside(self, run: Path) -> list[Path]:
+        """Return for a syncer the folders that the workers on its machine would have in `run`."""
+        if self.role != "syncer":
+            return []
+        view = self._newest_view()
+        local = view.on_machine_of(self.peer_id)
+        workers = (peer.worker for peer in view.peers if peer.role == "worker")
+        return [worker_folder(run, worker) for worker in workers if worker in local]
 
     def _new_journal(self, root: Path, **more: int) -> Journal:
         job = self.job

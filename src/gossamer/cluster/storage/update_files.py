@@ -8,27 +8,32 @@ A thread writes them, so that no merge waits for the disk.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import shutil
+import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
-from gossamer.comm.syncers.storage.update_log import LogEntry, UpdateLog
+from gossamer.comm.syncers.storage.log_index import LogEntry
+from gossamer.comm.syncers.storage.update_log import KEPT_COPIES, UpdateLog
 from gossamer.notices import notify_once
 from gossamer.utils.run_files import UPDATE_LOG
 
 _CRC_BYTES = 4
 _QUEUED_SHARE = 1 / 16  # of the weights' bytes; one dense update of all fragments is less
 _QUEUED_BYTES_LEAST = 1 << 24
-_CHECKPOINT_SIZE = 5  # in copies of the weights: two of them, two moments, and the rest
+_TIMED_BYTES_LEAST = 1 << 22  # a smaller file's time is mostly the disk's latency
+_ASSUMED_BYTES = 1 << 24  # count as written at the next rate, so that no single write decides
+_ASSUMED_BYTES_PER_S = 5e8
 
 
 def _crc(entry: LogEntry, content: Tensor) -> bytes:
@@ -36,13 +41,42 @@ def _crc(entry: LogEntry, content: Tensor) -> bytes:
     return zlib.crc32(content.numpy().data, of_name).to_bytes(_CRC_BYTES, "little")
 
 
-class UpdateFiles:
-    """A `LogStore` in a process's folder, which leaves the room of a checkpoint free.
+class LogFolder:
+    """The `LogFiles` in a process's folder, which another process may be writing."""
+
+    def __init__(self, root: Path) -> None:
+        self._folder = root / UPDATE_LOG
+
+    def _files(self) -> Iterator[tuple[LogEntry, bool]]:
+        """Yield the entry of each file, and whether the file is complete."""
+        with suppress(OSError):  # there is no log yet
+            for path in self._folder.iterdir():
+                with suppress(ValueError, OSError):  # a file that is not ours, or has just gone
+                    entry = LogEntry.named(path.name)
+                    yield entry, path.stat().st_size == entry.num_bytes + _CRC_BYTES
+
+    def entries(self) -> list[LogEntry]:
+        return [entry for entry, is_complete in self._files() if is_complete]
+
+    def read(self, entry: LogEntry) -> Tensor | None:
+        path = self._folder / entry.name
+        with suppress(OSError), path.open("rb") as file:
+            if path.stat().st_size == entry.num_bytes + _CRC_BYTES:
+                content = torch.empty(entry.num_bytes, dtype=torch.uint8, device="cpu")
+                file.readinto(content.numpy().data)
+                if file.read() == _crc(entry, content):
+                    return content
+        return None
+
+
+class UpdateFiles(LogFolder):
+    """A `LogStore` in a process's own folder, which measures the disk as it writes.
 
     Args:
         model_bytes: returns the size of the weights that the process holds.
         is_connected: returns whether the process hears the coordinator. If not, the run may go on
             without these merges, so the log keeps its snapshots from before them.
+        neighbours: in a syncer, returns the folders of the workers on its machine.
     """
 
     def __init__(
@@ -50,29 +84,40 @@ class UpdateFiles:
         root: Path,
         model_bytes: Callable[[], int],
         is_connected: Callable[[], bool] = lambda: True,
+        neighbours: Callable[[], list[Path]] = list,
     ) -> None:
+        super().__init__(root)
+        self.limit_bytes = math.inf
         self._is_connected = is_connected
-        self._folder = root / UPDATE_LOG
         self._model_bytes = model_bytes
+        self._neighbours = neighbours
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="gossamer-update-log")
         self._queued: dict[LogEntry, Tensor] = {}
+        self._log: UpdateLog | None = None
+        self._timed_bytes = _ASSUMED_BYTES
+        self._timed_s = _ASSUMED_BYTES / _ASSUMED_BYTES_PER_S
+        self._free_bytes_least = 0  # after a failure, the room with which writes begin again
 
-    @cached_property
+    @property
     def log(self) -> UpdateLog:
         """The log in these files."""
-        return UpdateLog(self)
+        if self._log is None:
+            for entry, is_complete in self._files():
+                if not is_complete:
+                    with suppress(OSError):
+                        (self._folder / entry.name).unlink()
+            self._log = UpdateLog(self)
+            self._log.neighbour = self._neighbour
+        return self._log
 
-    def entries(self) -> list[LogEntry]:
-        found = []
-        with suppress(OSError):  # there is no log yet
-            for path in self._folder.iterdir():
-                with suppress(ValueError):  # a file that is not ours
-                    entry = LogEntry.named(path.name)
-                    if path.stat().st_size == entry.num_bytes + _CRC_BYTES:
-                        found.append(entry)
-                    else:  # a torn snapshot must not replace the whole one before it
-                        path.unlink()
-        return found
+    def _neighbour(self) -> LogFolder | None:
+        return next((LogFolder(root) for root in self._neighbours() if root.is_dir()), None)
+
+    def now_s(self) -> float:
+        return time.monotonic()
+
+    def byte_s(self) -> float:
+        return self._timed_s / self._timed_bytes
 
     def accepts(self, entry: LogEntry) -> bool:
         # Snapshots count apart, as the updates that come during a long one must not be dropped.
@@ -80,17 +125,27 @@ class UpdateFiles:
         bytes_max: float = _QUEUED_BYTES_LEAST
         if entry.num_updates:
             bytes_max = max(bytes_max, _QUEUED_SHARE * self._model_bytes())
-        has_time = sum(e.num_bytes for e in alike) < bytes_max
-        if entry.num_updates:
-            return has_time
-        # Updates alone still serve other processes, so a snapshot must not cost them their room.
-        return has_time and self._is_connected() and self._has_room(entry)
+        elif not self._is_connected():
+            return False
+        return sum(e.num_bytes for e in alike) < bytes_max and self._fits(entry)
 
-    def _has_room(self, entry: LogEntry) -> bool:
-        needed = entry.num_bytes + _CHECKPOINT_SIZE * self._model_bytes()
+    def _fits(self, entry: LogEntry) -> bool:
         with suppress(OSError):  # the write then says what is wrong
-            return shutil.disk_usage(self._folder.parent).free >= needed
+            free_bytes = shutil.disk_usage(self._folder.parent).free
+            if free_bytes < entry.num_bytes:
+                self._give_way("the disk is full")
+            return free_bytes >= max(entry.num_bytes, self._free_bytes_least)
         return True
+
+    def _give_way(self, reason: str) -> None:
+        """Remove all files, as checkpoints need the room more; leave it to them from now on."""
+        self._free_bytes_least = (KEPT_COPIES + 1) * self._model_bytes()
+        shutil.rmtree(self._folder, ignore_errors=True)
+        notify_once(
+            "update_log_failed",
+            f"the update log in {self._folder} is dropped ({reason}), so a restart may send the "
+            f"whole model over the links; free some room on that disk",
+        )
 
     def write(self, entry: LogEntry, content: Tensor) -> None:
         self._queued[entry] = content
@@ -104,44 +159,36 @@ class UpdateFiles:
         try:
             self._write_file(entry, self._queued[entry])
         except OSError as error:
-            shutil.rmtree(self._folder, ignore_errors=True)  # checkpoints need the room more
-            notify_once(
-                "update_log_failed",
-                f"the update log in {self._folder} is dropped ({error.strerror or error}), so a "
-                f"restart may send the whole model over the links; free some room on that disk",
-            )
+            self._give_way(str(error.strerror or error))
         finally:
             del self._queued[entry]
 
     def _write_file(self, entry: LogEntry, content: Tensor) -> None:
         self._folder.mkdir(exist_ok=True)
-        if not self._has_room(entry):
-            raise OSError("the next checkpoint needs its room")
+        crc = _crc(entry, content)
+        is_timed = entry.num_bytes >= _TIMED_BYTES_LEAST
+        began_s = self.now_s()
         with (self._folder / entry.name).open("wb") as file:
             file.write(content.numpy().data)
-            file.write(_crc(entry, content))
-            if not entry.num_updates:  # the snapshot before it is removed next
+            file.write(crc)
+            if is_timed or not entry.num_updates:  # the snapshot before it is removed next
                 file.flush()
                 os.fsync(file.fileno())
+        if is_timed:
+            self._timed_s += self.now_s() - began_s
+            self._timed_bytes += entry.num_bytes
 
     def read(self, entry: LogEntry) -> Tensor | None:
         queued = self._queued.get(entry)
-        if queued is not None:
-            return queued
-        path = self._folder / entry.name
-        with suppress(OSError), path.open("rb") as file:
-            if path.stat().st_size == entry.num_bytes + _CRC_BYTES:
-                content = torch.empty(entry.num_bytes, dtype=torch.uint8, device="cpu")
-                file.readinto(content.numpy().data)
-                if file.read() == _crc(entry, content):
-                    return content
-        return None
+        return super().read(entry) if queued is None else queued
 
     def remove(self, entry: LogEntry) -> None:
         self._submit(partial((self._folder / entry.name).unlink, missing_ok=True))
 
     async def close(self, *, keep: bool) -> None:
         """Wait for the writes; remove the files unless the process may return and need them."""
+        if keep and self._log is not None:
+            self._log.flush()
         with suppress(RuntimeError):  # the interpreter is exiting, and has waited for the thread
             await asyncio.wrap_future(self._writer.submit(self._finish, keep=keep))
         self._writer.shutdown(wait=False)

@@ -28,8 +28,9 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Context, Outgoing
+from gossamer.comm.syncers.storage.log_index import UNKNOWN_VERSION
 from gossamer.comm.syncers.storage.pending_weights import PendingWeights
-from gossamer.comm.syncers.storage.update_log import UNKNOWN_VERSION, UpdateLog
+from gossamer.comm.syncers.storage.update_log import UpdateLog
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
 from gossamer.errors import ConfigError, PayloadCorrupt

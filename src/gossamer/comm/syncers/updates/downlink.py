@@ -43,8 +43,8 @@ from gossamer.comm.syncers.outer_step import OuterStep
 from gossamer.comm.syncers.precision import precise_codec
 from gossamer.comm.syncers.relearning import Relearning
 from gossamer.comm.syncers.shards import Merging
+from gossamer.comm.syncers.storage.log_index import Stamp
 from gossamer.comm.syncers.storage.pending_weights import UNCHECKED, KeptUpdate
-from gossamer.comm.syncers.storage.update_log import Stamp
 from gossamer.comm.syncers.updates.fragment_record import FragmentRecord
 from gossamer.comm.syncers.updates.recovery import (
     CATCHING_UP,
@@ -166,6 +166,9 @@ class UpdateSender:
             )
         state.unsent = [base_version, result]
         if base is not None:
+            merged_in = enumerate(state.merged_in[part.index].tolist())
+            held = {peer: version for peer, version in merged_in if peer not in self._ctx.syncers}
+            self.weights.note_held(part, held)
             self.weights.note_update(part, base, Stamp(state.step, result), payload)
 
     def take_partial_step(
@@ -327,6 +330,7 @@ class UpdateSender:
                 part = self._fragments[p]
                 replies[key] = await ctx.compute(self.weights.reply, part, request.held)
             payload, replay = replies[key]
+            self.weights.note_held(self._fragments[p], {learner: version})
             fields = self._fields(learner, p, max(version, request.update_step))
             send(ctx, learner, ExactUpdate(**fields, payload=payload, replay=replay))
             served.append(SentReply(learner, p, ctx.recorded("short", is_short(replay))))

@@ -11,7 +11,7 @@ have missed updates, restarted syncers and late sites all take this way.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -26,8 +26,8 @@ from gossamer.comm.syncers.codec_costs import spend_on
 from gossamer.comm.syncers.letters import NOTHING, LetterContext
 from gossamer.comm.syncers.messages import ExactUpdate, RestoredWeights, Weights, reject
 from gossamer.comm.syncers.precision import codec_of_payload
+from gossamer.comm.syncers.storage.log_index import LogEntry, LogIndex, Stamp
 from gossamer.comm.syncers.storage.pending_weights import UNCHECKED
-from gossamer.comm.syncers.storage.update_log import LogEntry, Stamp
 from gossamer.comm.syncers.vectors import partial_merge
 from gossamer.comm.syncers.vectors.answers import merged_weights, placement_of
 from gossamer.errors import PayloadCorrupt
@@ -185,6 +185,11 @@ class GlobalWeights:
         if self._log is not None:
             self._log.compact(part.index, stamp, self.num_bytes(part), copy)
 
+    def note_held(self, part: Fragment, versions: Mapping[int, int]) -> None:
+        """Note versions that learners have or are sent, so that the log keeps the later updates."""
+        if self._log is not None:
+            self._log.note_held(part.index, versions)
+
     def newest_logged(self, part: Fragment) -> tuple[Tensor, tuple[int, ...]]:
         """Return the payload and the header with which a peer can `adopt_log`."""
         entries = self._log.updates(part.index)[-_HANDED_ENTRIES_MAX:] if self._log else []
@@ -227,11 +232,14 @@ class GlobalWeights:
         if part.index in self._needs_snapshot or self.is_pending(part):
             return ()
         stamps = [self.stamp(part)]
-        if self._log is not None:
-            stamps += self._log.reachable(part.index, stamps[0])
+        for log in self._sources():
+            stamps += log.reachable(part.index, stamps[0])
         # A peer is near the log's end, or near these weights if all have resumed from checkpoints.
         del stamps[_OFFERS_AT_EACH_END:-_OFFERS_AT_EACH_END]
         return tuple(number for stamp in stamps for number in stamp)
+
+    def _sources(self) -> list[LogIndex]:
+        return [] if self._log is None else self._log.sources()
 
     def _missed(self, part: Fragment, held: Sequence[int]) -> list[LogEntry] | None:
         starts = list(map(Stamp, held[::2], held[1::2]))
@@ -239,7 +247,10 @@ class GlobalWeights:
             return None
         if self._log is None:
             return [] if self.stamp(part).find_in(starts) else None
-        return self._log.path(part.index, starts, self.stamp(part))
+        missed = self._log.path(part.index, starts, self.stamp(part))
+        if missed and sum(entry.num_bytes for entry in missed) > self.num_bytes(part):
+            return None
+        return missed
 
     def reply_bytes(self, part: Fragment, held: Sequence[int]) -> int:
         """Return the size that `reply`'s payload would have."""
@@ -358,27 +369,34 @@ class GlobalWeights:
 
         Return None if the log has lost them.
         """
-        own = self.stamp(part)
-        if stamp.find_in([own]):
+        if stamp.find_in([self.stamp(part)]):
             return gather(self.vector, part.slices)
-        if self._log is None:
-            return None
-        snapshot = self._log.snapshot(part.index)
-        path = self._log.path(part.index, [own, snapshot.result] if snapshot else [own], stamp)
+        for log in self._sources():
+            weights = self._rebuilt_from(log, part, stamp, used)
+            if weights is not None:
+                return weights
+        return None
+
+    def _rebuilt_from(
+        self, log: LogIndex, part: Fragment, stamp: Stamp, used: list[LogEntry]
+    ) -> Tensor | None:
+        own = self.stamp(part)
+        snapshot = log.snapshot(part.index)
+        path = log.path(part.index, [own, snapshot.result] if snapshot else [own], stamp)
         if path is None:
             return None
         if snapshot and not (path and path[0].base == own):
             path.insert(0, snapshot)
         weights = gather(self.vector, part.slices)
         for entry in path:
-            content = self._log.read(entry)
+            content = log.read(entry)
             if content is None:
                 return None
             used.append(entry)
             try:
                 weights = self._after_entry(part, weights, entry, content)
             except PayloadCorrupt:  # as after a resume with another codec
-                self._log.discard(entry)
+                log.discard(entry)
                 return None
         return weights
 

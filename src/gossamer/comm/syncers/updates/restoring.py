@@ -45,7 +45,8 @@ class Restorer:
         ahead = max(answers, key=self._suitability)
         request = RestoreRequest(step=ahead.step, fragment=part.index)
         is_lost = int(self.weights.versions[part.index]) == LOST
-        neighbours = self._neighbours() if is_lost else []
+        asks_neighbour = is_lost or self.ctx.rules.asks_neighbour_first
+        neighbours = self._neighbours() if asks_neighbour else []
         if neighbours:
             neighbour = ahead.sender if ahead.sender in neighbours else neighbours[0]
             await self._copy_log(neighbour, part, ahead.step)
