@@ -128,7 +128,7 @@ def test_no_rank_copies_a_model_before_the_run_is_entered() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["get_peft_model", "add_adapter", "inject_adapter_in_model"])
-def test_a_base_is_fetched_only_if_the_model_saves_it(how: str, tmp_path: Path) -> None:
+def test_the_base_below_adapters_is_not_fetched(how: str, tmp_path: Path) -> None:
     peft, transformers = map(pytest.importorskip, ("peft", "transformers"))
     sizes = {"hidden_size": 8, "intermediate_size": 8, "vocab_size": 8}
     config = transformers.LlamaConfig(num_hidden_layers=1, num_attention_heads=2, **sizes)
@@ -139,8 +139,9 @@ def test_a_base_is_fetched_only_if_the_model_saves_it(how: str, tmp_path: Path) 
     else:
         model = getattr(peft, how)(model=model, peft_config=lora)
     state = UserParameters(model, None, ALONE).state_dict(tensors_to_save(model))
-    assert any("k_proj" in name for name in state) == (how == "inject_adapter_in_model")
+    assert not any("k_proj" in name for name in state)
     save_model(tmp_path / "ours", model, state)
-    model.save_pretrained(tmp_path / "own")
-    (own,) = (tmp_path / "own").glob("*.safetensors")
-    torch.testing.assert_close(load_file(tmp_path / "ours" / own.name), load_file(own))
+    saved = load_file(tmp_path / "ours/adapter_model.safetensors")
+    prefix = "" if how == "get_peft_model" else "base_model.model."
+    adapters = peft.get_peft_model_state_dict(model)
+    torch.testing.assert_close(saved, {prefix + name: adapters[name] for name in adapters})

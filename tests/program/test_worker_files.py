@@ -43,7 +43,7 @@ def test_tied_weights_are_saved_once_and_loaded(tmp_path: Path) -> None:
         assert torch.equal(other.state_dict()[name], value), name
 
 
-class Adapted(nn.Linear):
+class PeftModel(nn.Linear):
     """A model with adapters over a quantised base, whose state dict it cannot load itself."""
 
     peft_config = ("default",)
@@ -58,7 +58,7 @@ class Adapted(nn.Linear):
 
 
 def test_adapters_are_saved_from_the_state_that_is_given(tmp_path: Path) -> None:
-    model = Adapted(2, 2)
+    model = PeftModel(2, 2)
     state = {name: value + 1 for name, value in model.state_dict().items()}
     save_model(tmp_path / "model", model, state)
     assert torch.equal(torch.load(tmp_path / "model/adapter.pt")["weight"], state["weight"])

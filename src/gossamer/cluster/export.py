@@ -6,16 +6,18 @@ import json
 import math
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from inspect import signature
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 import torch
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
+from gossamer.cluster.adapters import is_instance, save_adapters, saves_adapters, without_base
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.checkpoint import SHARED_MODEL
 from gossamer.cluster.storage.results import read_summary
@@ -222,9 +224,16 @@ def save_model(out: Path, model: nn.Module, state: dict[str, Tensor], task: obje
 
     Raises `OSError` if the folder cannot be written; no incomplete files are left.
     """
+    with writing_model(out) as folder:
+        write_model(folder, model, state, task)
+
+
+@contextmanager
+def writing_model(out: Path) -> Iterator[Path]:
+    """Yield a new folder, which replaces `out` once it is complete. Raises `OSError`."""
     try:
         with written_atomically(out) as temporary, beating_while_written(temporary):
-            _write_model(temporary, model, state, task)
+            yield temporary
     except (OSError, SafetensorError) as error:  # the library's error for a full disk
         raise OSError(f"cannot write {out}: {error}") from None
 
@@ -250,29 +259,39 @@ def saving_failure(model: nn.Module) -> str | None:
     if not isinstance(model, SavesPretrained):
         return None
     state = small_state(model)
-    if not _takes_state(model):
+    if not (saves_adapters(model) or _takes_state(model)):
         return None if state is None else failure_of(lambda to: model.save_pretrained(str(to)))
-    if state is None and hasattr(model, "peft_config"):
+    if state is None and saves_adapters(model):
         named = model.state_dict().items()
         shapes = {name: [1] * own.dim() for name, own in named if isinstance(own, Tensor)}
         state = {name: torch.zeros(shape, device="cpu") for name, shape in shapes.items()}
     elif state is None and not is_transformers(model):
         return None
     plain = {plain_name(name): value for name, value in (state or {}).items()}
-    return failure_of(lambda folder: _write_model(folder, model, plain, None))
+    return failure_of(lambda folder: write_model(folder, model, plain))
 
 
-def _write_model(folder: Path, model: nn.Module, state: dict[str, Tensor], task: object) -> None:
+def untied(model: nn.Module, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a state with each tied weight once, and in types that files have."""
+    first = {name for name, _ in model.named_parameters()}
+    tied = {name for name, _ in model.named_parameters(remove_duplicate=False)} - first
+    if saves_adapters(model):  # PEFT looks up each module's copy by its own name
+        tied = set()
+    return {name: storable(value) for name, value in state.items() if name not in tied}
+
+
+def write_model(
+    folder: Path, model: nn.Module, state: dict[str, Tensor], task: object = None
+) -> None:
+    """Write a model into an existing folder; see `save_model`."""
     if isinstance(task, Exports):
         task.export(state, folder)
         return
-    first = {name for name, _ in model.named_parameters()}
-    tied = {name for name, _ in model.named_parameters(remove_duplicate=False)} - first
-    if hasattr(model, "peft_config"):  # it looks up each module's copy by its own name
-        tied = set()
-    once = {name: storable(value) for name, value in state.items() if name not in tied}
+    once = untied(model, state)
     if not isinstance(model, SavesPretrained):
         write_tensors(folder / "model.safetensors", once)
+    elif saves_adapters(model):
+        save_adapters(folder, model, {n: gathered(once[n]) for n in without_base(model, once)})
     elif _takes_state(model):
         _save_pretrained(folder, model, once)
     else:
@@ -285,9 +304,7 @@ def _write_model(folder: Path, model: nn.Module, state: dict[str, Tensor], task:
 def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tensor]) -> None:
     is_sharded = any(isinstance(tensor, ShardedTensor) for tensor in state.values())
     groups = [list(state)]
-    if saves_adapters(model):
-        groups = [list(without_base(model, state))]
-    elif is_sharded and is_transformers(model):
+    if is_sharded and is_transformers(model):
         groups = list(_by_file(state))
     if len(groups) == 1:
         model.save_pretrained(str(folder), state_dict={n: gathered(state[n]) for n in groups[0]})
@@ -308,7 +325,7 @@ def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tens
 
 def is_transformers(model: object) -> bool:
     """Return whether a model is a `PreTrainedModel`, without importing Transformers."""
-    return any(kind.__name__ == "PreTrainedModel" for kind in type(model).__mro__)
+    return is_instance(model, "PreTrainedModel")
 
 
 def _by_file(state: Mapping[str, Tensor]) -> Iterator[list[str]]:
@@ -333,34 +350,6 @@ def _by_file(state: Mapping[str, Tensor]) -> Iterator[list[str]]:
     yield names
 
 
-def saves_adapters(model: object) -> bool:
-    """Return whether a model saves only its adapters; one with injected or merged ones does not."""
-    if is_transformers(model):
-        return bool(getattr(model, "_hf_peft_config_loaded", False))
-    return isinstance(model, SavesPretrained) and hasattr(model, "peft_config")
-
-
-def without_base(model: Any, state: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return the tensors that a model may save: of PEFT's, all but the frozen hidden matrices."""
-    if not saves_adapters(model):
-        return state
-    getters = (getattr(model, f"get_{end}_embeddings", None) for end in ("input", "output"))
-    embeddings = [module for get in getters if get is not None and (module := get()) is not None]
-    kept = {id(parameter) for module in embeddings for parameter in module.parameters()}
-    frozen = {
-        plain_name(name)
-        for name, parameter in model.named_parameters()
-        if parameter.dim() > 1 and not parameter.requires_grad and id(parameter) not in kept
-    }
-    base = {name for name in frozen if set(model.peft_config).isdisjoint(name.split("."))}
-    return {name: own for name, own in state.items() if plain_name(name) not in base}
-
-
 def _takes_state(model: SavesPretrained) -> bool:
-    """Return whether `save_pretrained` accepts a state dict.
-
-    PEFT's does, but does not name the argument. It has to be used there, because a quantised base
-    model cannot load its own state dict.
-    """
-    named = signature(model.save_pretrained).parameters
-    return "state_dict" in named or hasattr(model, "peft_config")
+    """Return whether `save_pretrained` accepts a state dict."""
+    return "state_dict" in signature(model.save_pretrained).parameters

@@ -43,3 +43,15 @@ def note_results(
     if results.note:
         line += f"; {results.note}"
     print_note(line)
+    note_loading(results.model)
+
+
+def note_loading(model: Path) -> None:
+    """Print the Python lines that load a program's model from its folder."""
+    from gossamer.cluster.storage.loading import loading_code
+
+    lines = loading_code(model)
+    if lines:
+        print_note("load it in Python:")
+    for line in lines:  # not folded, so that it can be pasted
+        typer.echo(f"    {printable(line)}", err=True)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from gossamer.commands.ending import note_loading
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import ProxyOption, require_cluster_extra
 from gossamer.commands.status import through_ssh
@@ -120,3 +121,4 @@ def _print_export(exported: Exported, out: Path, *, json: bool) -> None:
             typer.echo(line)
     if exported.note is not None:
         print_note(exported.note)
+    note_loading(out)

@@ -21,7 +21,8 @@ from contextlib import suppress
 
 from torch import Tensor, nn
 
-from gossamer.cluster.export import by_folder, saves_adapters
+from gossamer.cluster.adapters import saves_adapters
+from gossamer.cluster.export import by_folder
 from gossamer.cluster.storage.revised_model import save_revised, upload_results
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify

@@ -306,6 +306,8 @@ class AloneRun(Run):
             self._loops.at_exit.register(self._finish_at_exit)
             model = self._whole_model()
             self._first_weights = [Fingerprint(model, self._trained_in(model))]
+            named = named_parameters(model).items()
+            self._results.trained = {name for name, own in named if own.requires_grad}
         try:
             yield
         except GeneratorExit:  # save only after `break`: after an error other ranks may be gone
@@ -366,7 +368,7 @@ class AloneRun(Run):
 
     def save_again(self) -> None:
         """Save the model once more, after a Trainer has changed it."""
-        self._results.save(self._model, self.inputs.tokenizer)
+        self._results.save(self._whole_model(), self.inputs.tokenizer)
         self._watch_weights()
 
     def _watch_weights(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -49,6 +49,7 @@ class AloneResults:
     def __init__(self, folder: Path | str | None, events: Events) -> None:
         self.home = None if folder is None else Home.of(folder)
         self.ema = Ema()
+        self.trained: Collection[str] = ()  # the names of the parameters, at the start
         self.logged = LoggedValues()
         self.summary: dict[str, Any] | None = None
         self.held_out: list[HeldOutLoss] = []
@@ -164,7 +165,7 @@ class AloneResults:
         ) as state:
             if self._is_leader:
                 remove(self.home.folder / UNREVISED_MODEL)
-                save_user_model(self.home.folder / "model", model, state, tokenizer)
+                save_user_model(self.home.folder / "model", model, state, tokenizer, self.trained)
                 write_summary(self.home.folder, self.summary)
                 upload_results(self.home)
 
@@ -197,7 +198,7 @@ class AloneResults:
         )
 
     def _to_save(self, model: nn.Module) -> dict[str, Tensor]:
-        return tensors_to_save(model) | self.ema.tensors()
+        return tensors_to_save(model, self.trained) | self.ema.tensors()
 
     def _gathered(self, model: nn.Module) -> dict[str, Tensor]:
         """Return the full tensors to save, in host memory on rank 0; all ranks must call this."""

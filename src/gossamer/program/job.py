@@ -6,26 +6,29 @@ does. The functions here save the user's model.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
+from gossamer.cluster.adapters import saves_adapters
 from gossamer.cluster.export import (
     SavesPretrained,
     by_folder,
     is_transformers,
     save_model,
-    saves_adapters,
     saving_failure,
 )
 from gossamer.cluster.job import StepEngine, user_configuration
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.workload import program_workload
+from gossamer.cluster.program_model import added_parameters, save_program_model, save_weights
+from gossamer.cluster.storage.loading import OTHER_WEIGHTS
 from gossamer.cluster.storage.results import write_final
 from gossamer.measure.costs import Tally, Workload
 from gossamer.membership.protocol import OwnData, View
@@ -34,15 +37,15 @@ from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import notify
+from gossamer.printing import tensors_named
 from gossamer.program.engine.proxy import EngineProxy
-from gossamer.program.state.models import models_by_folder
+from gossamer.program.state.models import models_by_folder, trained_in
 from gossamer.program.state.parameters import plain_parts, unwrapped
 from gossamer.runtime.data_balance import DatasetSize
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.trial_export import SAVING_ERRORS
 from gossamer.utils.checkpoint_folders import written_atomically
-from gossamer.utils.private import set_private
 from gossamer.utils.run_files import TEMPLATE
 
 
@@ -61,18 +64,26 @@ def saving_warning(model: nn.Module) -> str | None:
 
 
 def save_user_model(
-    out: Path, model: nn.Module, state: dict[str, Tensor], tokenizer: object = None
+    out: Path,
+    model: nn.Module,
+    state: dict[str, Tensor],
+    tokenizer: object = None,
+    trained: Collection[str] = (),
 ) -> None:
     """Save a program's model from the tensors in `state`, and its tokenizer, in `out`.
 
     Several models, EMA weights and parameters outside the model get a subfolder each; see
-    `by_folder`.
+    `by_folder`. For `trained` see `trained_in`.
     """
     models = models_by_folder(model)
     folders = by_folder(state, models)
     with nullcontext(out) if list(folders) == [""] else written_atomically(out) as root:
         for name, tensors in folders.items():
-            _save_part(root / name, models.get(name, nn.Module()), tensors, shown=out / name)
+            if name in models:
+                own = trained_in(models[name], name, trained)
+                _save_part(root / name, models[name], tensors, own, shown=out / name)
+            else:
+                save_model(root / name, nn.Module(), tensors)
     if isinstance(tokenizer, SavesPretrained):
         try:
             tokenizer.save_pretrained(str(out))
@@ -86,30 +97,48 @@ def write_template(engine: EngineProxy, tokenizer: object, root: Path) -> None:
     This is done only for adapters and for Transformers models without frozen parameters, as the
     template must not need frozen base weights.
     """
-    model, state = unwrapped(engine.model, None), {}
+    model = unwrapped(engine.model, None)
     if saves_adapters(model):
-        state = engine.state_dict()
-    elif not (is_transformers(model) and all(p.requires_grad for p in model.parameters())):
-        return
-    save_user_model(root / TEMPLATE, engine.model if state else model, state, tokenizer)
+        trained = engine.replica.layout.names
+        save_user_model(root / TEMPLATE, engine.model, engine.state_dict(), tokenizer, trained)
+    elif is_transformers(model) and all(own.requires_grad for own in model.parameters()):
+        shapes = {slot.name: slot.shape for slot in engine.replica.layout.slots}
+        blank = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
+        with plain_parts(model):
+            is_as_built = added_parameters(model, blank) == []
+        if is_as_built:
+            save_user_model(root / TEMPLATE, model, {}, tokenizer)
 
 
-def _save_part(out: Path, model: nn.Module, state: dict[str, Tensor], shown: Path) -> None:
-    """Save one model; if its `save_pretrained` fails, write only its weights, and warn."""
+def _save_part(
+    out: Path, model: nn.Module, state: dict[str, Tensor], trained: Collection[str], shown: Path
+) -> None:
+    """Save one model, and warn if its class alone cannot load all of it."""
+    kind = type(model).__name__
     with plain_parts(model):
         try:
-            save_model(out, model, state)
+            loading = save_program_model(out, model, state, trained)
         except SAVING_ERRORS as error:
-            bare = nn.Module()
-            set_private(bare, "_modules", model._modules)
-            set_private(bare, "_parameters", model._parameters)
-            save_model(out, bare, state)
+            save_weights(out, model, state)
             notify(
                 "model_saved_bare",
                 f"{shown} has the model's weights alone, because its own `save_pretrained` has "
                 f"failed. The model in your program has the same weights: correct it, and "
                 f"save it again. {type(error).__name__}: {error}",
             )
+            return
+    if loading.others:
+        notify(
+            "model_has_other_weights",
+            f"{kind} does not save or load {tensors_named(loading.others)} itself. Load "
+            f"{OTHER_WEIGHTS} from the model's folder too, with `load_state_dict`",
+        )
+    elif loading.way == "weights" and isinstance(model, SavesPretrained):
+        notify(
+            "model_saved_bare",
+            f"{shown} has the model's weights alone, because the program has replaced layers, "
+            f"which {kind}.from_pretrained would not build. Load them into the program's model",
+        )
 
 
 @dataclass(frozen=True)
@@ -196,6 +225,6 @@ class UserJob:
         """Save the trained model in the worker's folder `root`, with its tensors by name."""
         if replica.ema_shapes or not self.method.workers_agree:  # no checkpoint has the average
             write_final(root, replica)
-        save_user_model(
-            root / self.result, self.engine.model, self.engine.state_dict(), self.tokenizer
-        )
+        state = self.engine.state_dict()
+        trained = replica.layout.names
+        save_user_model(root / self.result, self.engine.model, state, self.tokenizer, trained)

@@ -332,7 +332,7 @@ def test_a_transformers_model_is_gathered_file_by_file(
     assert_equal(loaded.state_dict(), model.state_dict())
 
 
-class Adapted(nn.Module):
+class PeftModel(nn.Module):
     """A frozen matrix with an adapter in use, and one that is not."""
 
     peft_config = ("default", "other")
@@ -348,7 +348,7 @@ class Adapted(nn.Module):
 
 
 def test_the_frozen_matrices_below_adapters_are_not_gathered(tmp_path: Path, sites: Sites) -> None:
-    model = Adapted()
+    model = PeftModel()
     expected = model.state_dict()
     state = {name: by_rows(sites[2][0], value) for name, value in expected.items()}
     export.save_model(tmp_path / "model", model, state)

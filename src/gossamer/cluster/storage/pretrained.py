@@ -9,37 +9,40 @@ from __future__ import annotations
 import math
 import re
 import shutil
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 import torch
 
+from gossamer.cluster.storage.loading import WEIGHTS, Loading
+from gossamer.cluster.storage.read_back import tensor_files
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import CheckpointError
+from gossamer.utils.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
 from gossamer.utils.stored_tensors import StoredTensors
 
-_WEIGHTS = "model.safetensors"
-# PEFT saves a parameter without the name of its adapter.
+_HAS_WEIGHTS = re.compile(r"\.(safetensors|bin|pth?)\b")
+# PEFT saves a parameter without the name of its adapter. This is for folders without a `Loading`.
 _ADAPTER = re.compile(r"(?<=lora_magnitude_vector)\..*|(\.modules_to_save)?\.default\b")
 
 
 def complete_from(template: Path, out: Path, parameters: Iterable[str]) -> None:
     """Complete each model in `out` whose template has a configuration, if their tensors fit."""
-    for path in sorted(out.rglob(_WEIGHTS)):
+    for path in sorted(out.rglob(WEIGHTS)):
         part = path.parent.relative_to(out)
-        if any((template / part).glob("*config.json")):
+        if any((template / part).rglob("*config.json")):
             names = {name.removeprefix(f"{part}.") for name in parameters}
             complete_in_place(template / part, path, names)
 
 
 def saved_tensor(model: Path, name: str) -> torch.Tensor:
-    """Return a program's tensor from the folder of its model. Raises `CheckpointError`."""
-    for path in sorted(model.rglob("*.safetensors")):
-        stored = StoredTensors(path)
-        inner = name.removeprefix(f"{path.parent.relative_to(model)}.")
-        for candidate in (inner, _ADAPTER.sub("", inner)):
-            if candidate in stored:
-                return stored[candidate]
+    """Return a program's tensor from the folder of its models. Raises `CheckpointError`."""
+    part, _, inner = name.partition(".")
+    for folder, wanted in ((model / part, inner), (model, name)):  # one of several models, or not
+        files = tensor_files(folder)
+        for path, names in _program_names(folder, files, [wanted]).items():
+            if names:
+                return files[path][next(iter(names))]
     raise CheckpointError(f"{model} has no tensor {name!r}")
 
 
@@ -49,27 +52,77 @@ def complete_in_place(template: Path, weights: Path, parameters: set[str]) -> bo
     Returns False, and changes nothing, if the template has no place for one of the `parameters`.
     """
     trained = StoredTensors(weights)
-    files = [StoredTensors(path) for path in template.glob("*.safetensors")]
-    sources = {name: (file, name) for file in files for name in file}
-    is_adapter = (template / "adapter_config.json").is_file()
-    renamed = {_ADAPTER.sub("", name) if is_adapter else name: name for name in trained}
-    if all(new in sources for new, name in renamed.items() if name in parameters):
-        sources |= {new: (trained, name) for new, name in renamed.items() if new in sources}
-    elif not is_adapter and _numel(trained) >= sum(map(_numel, files)):  # nothing is frozen
-        sources = {name: (trained, name) for name in trained}
-    else:
+    files = {path: file for path, file in tensor_files(template).items() if _is_of_model(path)}
+    names = _program_names(template, files, trained)
+    placed = {name for of_file in names.values() for name in of_file.values()}
+    if parameters <= placed:
+        written = {}
+        for path, file in files.items():
+            written[path] = (weights.parent / path).with_suffix(".partial")
+            _write_replaced(written[path], file, trained, names[path])
+        weights.unlink()
+        for path, partial in written.items():
+            partial.rename(weights.parent / path)
+    elif not _takes_program_names(template, files, trained):
         return False
-    forms = {new: file.form(name) for new, (file, name) in sources.items()}
-    blank = {new: torch.empty(form[0], dtype=form[1], device="meta") for new, form in forms.items()}
-    written = trained.path.with_suffix(".partial")
-    write_tensors(written, blank, lambda new: sources[new][0][sources[new][1]])
-    trained.path.unlink()
-    name = re.sub(r"-\d+-of-\d+", "", files[0].path.name) if files else _WEIGHTS
-    written.rename(written.with_name(name))
-    for path in template.iterdir():
-        if path.is_file() and not re.search(r"\.(safetensors|bin|pth?)\b", path.name):
-            shutil.copy(path, written.parent)
+    for source in filter(Path.is_file, template.rglob("*")):
+        path = source.relative_to(template).as_posix()
+        is_index = path.endswith(".index.json")
+        is_wanted = parameters <= placed if is_index else not _HAS_WEIGHTS.search(source.name)
+        if is_wanted and _is_of_model(path):
+            (weights.parent / path).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(source, weights.parent / path)
     return True
+
+
+def _is_of_model(path: str) -> bool:
+    return path.partition("/")[0] not in (EMA_WEIGHTS, OUTSIDE_MODEL)
+
+
+def _program_names(
+    folder: Path, files: Mapping[str, StoredTensors], wanted: Collection[str]
+) -> dict[str, dict[str, str]]:
+    """Return, by file and stored name, the `wanted` names of the program that a folder has."""
+    loading = Loading.read(folder)
+    renamed = {} if loading is None else loading.renamed
+    unnamed = {}
+    if loading is None and (folder / "adapter_config.json").is_file():
+        unnamed = {_ADAPTER.sub("", name): name for name in wanted}
+    found = {}
+    for path, file in files.items():
+        known = unnamed | renamed.get(path, {})
+        names = {stored: known.get(stored, stored) for stored in file}
+        found[path] = {stored: name for stored, name in names.items() if name in wanted}
+    return found
+
+
+def _write_replaced(
+    path: Path, file: StoredTensors, trained: StoredTensors, names: Mapping[str, str]
+) -> None:
+    """Write a copy of a file, in which the tensors in `names` have the `trained` values."""
+
+    def values(stored: str) -> torch.Tensor:
+        return trained[names[stored]] if stored in names else file[stored]
+
+    blank = {}
+    for stored in file:
+        shape, dtype = trained.form(names[stored]) if stored in names else file.form(stored)
+        blank[stored] = torch.empty(shape, dtype=dtype, device="meta")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_tensors(path, blank, values)
+
+
+def _takes_program_names(
+    template: Path, files: Mapping[str, StoredTensors], trained: StoredTensors
+) -> bool:
+    """Return whether the `trained` file can replace all of the template's.
+
+    Transformers splits and joins some tensors when it saves them, and also loads them as they were.
+    """
+    has_usual_files = all(re.fullmatch(r"model(-\d+-of-\d+)?\.safetensors", path) for path in files)
+    is_adapter = (template / "adapter_config.json").is_file()
+    is_all_trained = _numel(trained) >= sum(map(_numel, files.values()))
+    return has_usual_files and not is_adapter and is_all_trained
 
 
 def _numel(file: StoredTensors) -> int:

@@ -78,7 +78,8 @@ class Queries:
             case ReadModel():
                 with copying():
                     self.weights.give_current()
-                    return values.state_dict(tensors_to_save(values.model) | setup.ema.tensors())
+                    tensors = tensors_to_save(values.model, values.layout.names)
+                    return values.state_dict(tensors | setup.ema.tensors())
             case ReadBounds():
                 masks = self.zeros.collect(setup.program.site, self.projections.unrecorded_slots)
                 return self.projections.names, masks

@@ -8,14 +8,14 @@ are taken apart again for saving.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.export import without_base
+from gossamer.cluster.adapters import without_base
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, local_part, named_parameters
 from gossamer.program.state.optimizer import parameters_by_optimizer
@@ -81,19 +81,31 @@ def models_by_folder(model: nn.Module) -> dict[str, nn.Module]:
     return {name: part for name, part in model._modules.items() if part is not None}
 
 
-def tensors_to_save(model: nn.Module) -> dict[str, Tensor]:
+def trained_in(part: nn.Module, folder: str, trained: Collection[str]) -> set[str]:
+    """Return the names of a model's parameters that are trained now, or were earlier.
+
+    Args:
+        part, folder: an entry of `models_by_folder`.
+        trained: the names, among all of the program's models, of those that the run began with.
+    """
+    prefix = f"{folder}." if folder else ""
+    earlier = {name.removeprefix(prefix) for name in trained if name.startswith(prefix)}
+    return earlier | {plain_name(n) for n, own in part.named_parameters() if own.requires_grad}
+
+
+def tensors_to_save(model: nn.Module, trained: Collection[str] = ()) -> dict[str, Tensor]:
     """Return the tensors to export: the models', and the trained parameters outside the models.
 
-    Their names lack the prefixes of wrappers such as `torch.compile`.
+    Their names lack the prefixes of wrappers such as `torch.compile`. See `trained_in`.
     """
     parts = models_by_folder(model)
     if isinstance(model, WithOutside):
         parts[OUTSIDE_MODEL] = model.get_submodule(OUTSIDE_MODEL)
-    return {
-        plain_name(f"{folder}.{name}".removeprefix(".")): tensor
-        for folder, part in parts.items()
-        for name, tensor in without_base(part, exported_tensors(part)).items()
-    }
+    tensors = {}
+    for folder, part in parts.items():
+        own = without_base(part, exported_tensors(part), trained_in(part, folder, trained))
+        tensors |= {plain_name(f"{folder}.{name}".removeprefix(".")): own[name] for name in own}
+    return tensors
 
 
 @contextmanager

@@ -1,0 +1,109 @@
+"""Saves a model with PEFT's adapters in PEFT's format, whichever library has added them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from gossamer.training.layout import plain_name
+
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
+_DEFAULT = "default"  # PEFT's name of an unnamed adapter
+
+
+def is_instance(model: object, class_name: str) -> bool:
+    """Return whether a model is of a library's class, without importing that library."""
+    return any(kind.__name__ == class_name for kind in type(model).__mro__)
+
+
+def saves_adapters(model: nn.Module) -> bool:
+    """Return whether a model is saved as adapters, without its frozen base.
+
+    One whose adapters are merged is not. Nor is one without `save_pretrained`, as nothing says
+    that its base is stored anywhere else.
+    """
+    if not (hasattr(model, "peft_config") and hasattr(model, "save_pretrained")):
+        return False
+    return is_instance(model, "PeftModel") or bool(_adapter_layers(model))
+
+
+def _adapter_layers(model: nn.Module) -> list[Any]:
+    return [module for module in model.modules() if is_instance(module, "BaseTunerLayer")]
+
+
+def is_of_adapter(model: Any, name: str) -> bool:
+    """Return whether a tensor belongs to one of a model's adapters, and not to its base."""
+    return not set(model.peft_config).isdisjoint(name.split("."))
+
+
+def without_base(
+    model: Any, state: dict[str, Tensor], trained: Collection[str] = ()
+) -> dict[str, Tensor]:
+    """Return the tensors that a model may save: with adapters, all but the frozen hidden matrices.
+
+    Args:
+        trained: the names of parameters that were trained, even if they are frozen by now.
+    """
+    if not saves_adapters(model):
+        return state
+    getters = (getattr(model, f"get_{end}_embeddings", None) for end in ("input", "output"))
+    embeddings = [module for get in getters if get is not None and (module := get()) is not None]
+    kept = {id(parameter) for module in embeddings for parameter in module.parameters()}
+    frozen = {
+        plain_name(name)
+        for name, parameter in model.named_parameters()
+        if parameter.dim() > 1 and not parameter.requires_grad and id(parameter) not in kept
+    }
+    base = {name for name in frozen if name not in trained and not is_of_adapter(model, name)}
+    return {name: own for name, own in state.items() if plain_name(name) not in base}
+
+
+def stored_name(model: nn.Module, name: str) -> str:
+    """Return the name that a model's tensor has once `PeftModel` has wrapped the model's base."""
+    if not _is_injected(model):
+        return name
+    return f"base_model.{name}" if is_instance(model, "BaseTuner") else f"base_model.model.{name}"
+
+
+def _is_injected(model: nn.Module) -> bool:
+    return "peft_config" in vars(model)  # `PeftModel` has a property
+
+
+def active_adapters(model: Any) -> list[str]:
+    """Return the names of the adapters that a model's outputs depend on."""
+    names = (name for layer in _adapter_layers(model) for name in layer.active_adapters)
+    active = [name for name in dict.fromkeys(names) if name in model.peft_config]
+    if active or _is_injected(model):
+        return active
+    return list(model.active_adapters)  # prompts, which have no layers
+
+
+def adapter_folders(model: Any) -> dict[str, str]:
+    """Return the subfolder of each of a model's adapters, by name; the active ones come first."""
+    names = dict.fromkeys([*active_adapters(model), *model.peft_config])
+    if _is_injected(model) and len(names) == 1:
+        return dict.fromkeys(names, "")
+    return {name: "" if name == _DEFAULT else name for name in names}
+
+
+def save_adapters(folder: Path, model: Any, state: Mapping[str, Tensor]) -> None:
+    """Write a model's adapters from the tensors in `state`."""
+    is_known = is_instance(model, "PreTrainedModel") and vars(model).get("_hf_peft_config_loaded")
+    if not _is_injected(model) or (is_known and len(model.peft_config) == 1):
+        model.save_pretrained(str(folder), state_dict=dict(state))
+        return
+    # Its own `save_pretrained` would write the base too, under names that nothing loads.
+    select = import_module("peft").get_peft_model_state_dict
+    for adapter, subfolder in adapter_folders(model).items():
+        tensors = select(model, state_dict=dict(state), adapter_name=adapter)
+        # Copies, as the format refuses tensors that share memory.
+        named = {
+            stored_name(model, name): own.contiguous().clone() for name, own in tensors.items()
+        }
+        model.peft_config[adapter].save_pretrained(str(folder / subfolder))
+        save_file(named, folder / subfolder / ADAPTER_WEIGHTS, {"format": "pt"})

@@ -1,0 +1,79 @@
+"""Finds a model's tensors in the files that its library has written.
+
+A library may rename tensors, spread them over subfolders, split or join them, or leave some out.
+So each stored tensor is traced to the one that it is a copy of: by its name, or else by its values.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+from torch import Tensor
+
+from gossamer.comm.checks import checksum
+from gossamer.sharding import gathered
+from gossamer.utils.stored_tensors import StoredTensors
+
+
+class ReadBack(NamedTuple):
+    """What a folder has of the tensors that were to be saved.
+
+    Attributes:
+        missing: the required tensors that it lacks.
+        renamed: see `Loading`.
+    """
+
+    missing: list[str]
+    renamed: dict[str, dict[str, str]]
+
+
+def tensor_files(folder: Path) -> dict[str, StoredTensors]:
+    """Return the safetensors files in a folder and below, by their relative paths."""
+    paths = sorted(folder.rglob("*.safetensors"))
+    return {path.relative_to(folder).as_posix(): StoredTensors(path) for path in paths}
+
+
+def read_back(folder: Path, given: Mapping[str, Tensor], required: Collection[str]) -> ReadBack:
+    """Compare a folder with the tensors that were `given` to its writer, one tensor at a time."""
+    files = tensor_files(folder)
+    unfound = dict(given)
+    untraced: list[tuple[str, str]] = []
+    for path, file in files.items():
+        for name in file:
+            if name in unfound and file.form(name)[0] == unfound[name].shape:
+                del unfound[name]
+            else:
+                untraced.append((path, name))
+    shapes = {files[path].form(name)[0] for path, name in untraced}
+    by_values = defaultdict(list)
+    for name, tensor in unfound.items():
+        if tensor.shape in shapes:
+            by_values[_identity(gathered(tensor))].append(name)
+    renamed: dict[str, dict[str, str]] = {}
+    num_untraced = 0  # values
+    for path, stored in untraced:
+        tensor = files[path][stored]
+        equals = by_values[_identity(tensor)]
+        if not equals:
+            num_untraced += tensor.numel()
+            continue
+        name = max(equals, key=lambda name: (_likeness(name, stored), name in required))
+        equals.remove(name)
+        del unfound[name]
+        renamed.setdefault(path, {})[stored] = name
+    is_rearranged = num_untraced == sum(tensor.numel() for tensor in unfound.values())
+    missing = [] if is_rearranged else [name for name in unfound if name in required]
+    return ReadBack(missing, renamed)
+
+
+def _identity(tensor: Tensor) -> tuple[object, ...]:
+    return tuple(tensor.shape), tensor.dtype, checksum(tensor.detach().contiguous().view(-1))
+
+
+def _likeness(name: str, other: str) -> int:
+    """Return how many successive words two names share; it decides among equal tensors."""
+    return len(set(pairwise(name.split("."))) & set(pairwise(other.split("."))))
