@@ -32,6 +32,7 @@ GossamerError
 ├── RunFailed                     the run cannot continue (exit 3)
 │   ├── OtherRun                  the coordinator holds another run (cluster.coordinator.client)
 │   ├── UpdatesRejected           a worker leaves, as its updates are outliers again and again
+│   ├── DiskFull                  a site's disk has no room for the result; it resumes when it has
 │   ├── Spoilt                    it has ended, but its model is not to be trusted
 │   ├── Undelivered               it has finished, but its sound model has stayed at the sites
 │   └── TooLate                   it has ended without this process, which holds no result
@@ -207,6 +208,10 @@ class RunFailed(GossamerError):
 
 class UpdatesRejected(RunFailed):
     """A worker leaves the run, as the update guard has dropped too many of its updates."""
+
+
+class DiskFull(RunFailed):
+    """A site's disk has no room for the run's result, or for a Trainer's checkpoint."""
 
 
 class Spoilt(RunFailed):

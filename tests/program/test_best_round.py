@@ -115,12 +115,15 @@ def test_a_final_model_that_misses_its_bucket_is_a_failure(
         train(2, (folder / "bucket").as_uri())
 
 
-def test_a_large_model_holds_few_rounds_for_a_verdict(tmp_path: Path) -> None:
+def test_the_best_few_rounds_wait_for_a_verdict(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.cluster.process.retention.CANDIDATES_MAX", 2)
     checkpoints = WorkerCheckpoints(tmp_path, "a" * 32)
     for number in range(1, 13):
         checkpoints.write(Snapshot(number, {"x": torch.ones(1)}, {ALL_SITES: number < 3}))
-        keeper = Keeper(checkpoints, None, print)  # as after a restart
-        keeper.hold(number, abs(number - 5.2), model_bytes=2**32)
+        keeper = Keeper(checkpoints, None)  # as after a restart
+        keeper.hold(number, abs(number - 5.2))
     assert checkpoints.numbers() == (2, 5, 6, 10, 11, 12)
     best = BestRound(round=6, loss=1.0, workers=(0,))
     keeper.take_verdict(BestVerdict(generation=0, judged=12, best=best))

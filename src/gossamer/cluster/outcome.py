@@ -7,6 +7,7 @@ for a while. A line is `ENDING[:REASON] MESSAGE`. Only people read the message.
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from contextlib import suppress
@@ -18,6 +19,7 @@ from typing import Literal, NamedTuple, cast, get_args
 from gossamer.errors import (
     ConfigError,
     CoordinatorReplaced,
+    DiskFull,
     GossamerError,
     Interrupted,
     ProgramChanged,
@@ -41,6 +43,7 @@ Ending = Literal[
     "undelivered",  # the run has finished, but its model has stayed at the sites
     "stopped",
     "stranded",  # it has given up on a run whose coordinator is away, so a restart would not help
+    "full",  # its disk has no room for the result or the program's files
     "refused",  # for a mistake of the user
 ]
 Reason = Literal[
@@ -57,6 +60,7 @@ _ERRORS: dict[tuple[Ending, Reason | None], type[GossamerError]] = {  # subclass
     ("refused", None): ConfigError,
     ("stopped", "restart"): Restarting,
     ("stopped", None): Interrupted,
+    ("full", None): DiskFull,
     ("late", None): TooLate,
     ("undelivered", None): Undelivered,
 }
@@ -211,13 +215,19 @@ def supervise_program() -> None:
 
 @cache
 def _shorten_tracebacks() -> None:
-    """Print an uncaught end of the run as one line, since no line of the program has caused it."""
+    """Print an uncaught end of the run as one line, since no line of the program has caused it.
+
+    A program that ends for a full disk also tells its supervisor.
+    """
     former = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         is_end = isinstance(error, RunFailed | Interrupted | ProgramChanged)
         if is_end and error.__cause__ is None:
             error.__traceback__ = trace = None
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            remedy = f"make room there; {resuming_command()} then continues the run"
+            report_outcome("full", f"the program's disk is full ({error}); {remedy}")
         former(kind, error, trace)
 
     sys.excepthook = hook

@@ -37,6 +37,7 @@ from gossamer.integrations.rollouts import (
     ordered_since,
     prepare_rollouts,
 )
+from gossamer.integrations.trainer_files import hugging_face_files
 from gossamer.integrations.trainer_schedules import AnyEpochs, scheduler_hook
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.run import Run
@@ -237,7 +238,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if not compares:
             tokenizer = getattr(collator, "tokenizer", None)
         length = self._wanted or (state.max_steps, None)
-        part.start(*length, tokenizer=tokenizer, compares=compares)
+        files = None if run.is_alone else hugging_face_files(args, state)
+        part.start(*length, tokenizer=tokenizer, compares=compares, files=files)
         self._figures.listen(model, trainer, part.hooks)
         if run.is_alone:
             return

@@ -26,6 +26,7 @@ from gossamer.integrations.lightning_weights import (
     skip_statistics_epoch,
     validate_shared_model,
 )
+from gossamer.integrations.trainer_files import lightning_files
 from gossamer.integrations.trainer_schedules import setup_optimizers
 from gossamer.program.loaders.streams import nodes_of
 from gossamer.program.run import Run
@@ -147,7 +148,8 @@ class LightningCallback:
         if not (run.is_alone or part.began_before("0.7.0")):  # a stored run keeps its length
             skip_statistics_epoch(trainer)
         last_step, epochs = self._length(trainer)
-        part.start(last_step, epochs, tokenizer=getattr(pl_module, "tokenizer", None))
+        tokenizer = getattr(pl_module, "tokenizer", None)
+        part.start(last_step, epochs, tokenizer=tokenizer, files=lightning_files(trainer))
         if not run.is_alone:
             part.schedule.check(last_step, is_constant=not schedulers or trainer.max_steps < 0)
             _share_decisions(part, trainer, partial(self._report, trainer))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import IO, Any
@@ -19,6 +19,7 @@ import torch
 from gossamer.cluster.storage.output_lock import lock_output
 from gossamer.integrations.hooks import wrap
 from gossamer.program.run import Run
+from gossamer.program.trainer_site import is_site
 from gossamer.utils.run_files import worker_folder
 
 _STATE_FILE = "trainer_state.json"  # the last file of a checkpoint
@@ -83,7 +84,8 @@ class OutputFolder:
 
         with self._turn():
             if self._on_leader(make_room):
-                save(*given, **named)
+                with self._run.writing_for_trainer() if is_site(self._run) else nullcontext():
+                    save(*given, **named)
                 self._trainer.accelerator.wait_for_everyone()
 
     def _in_turn(self, save: Callable[..., Any], *given: Any, **named: Any) -> Any:

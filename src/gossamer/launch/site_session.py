@@ -468,7 +468,7 @@ class SiteSession:
         match outcome:
             case Outcome("refused", message):
                 failure = outcome._replace(message=f"{name}: {message}").error()
-            case Outcome("spoilt" | "undelivered" | "stranded"):
+            case Outcome("spoilt" | "undelivered" | "stranded" | "full"):
                 failure = outcome.error()
             case Outcome("finished") if code and not was_asked:
                 failure = RunFailed(

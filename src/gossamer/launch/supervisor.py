@@ -207,6 +207,27 @@ class Supervisor:
         else:
             self._emit(worker, kind, fields)
 
+    def _has_ended_for_good(self, worker: int, outcome: Outcome | None, code: int) -> bool:
+        """Note an end that no restart would cure, and return False for any other.
+
+        Raises `ConfigError` if the run has refused the process.
+        """
+        record = self.workers[worker]
+        match outcome:
+            case Outcome("refused", message):
+                if not record.is_released:
+                    raise ConfigError(f"{self._name(worker)}: {message}")
+                record.state = "given up"
+            case Outcome("full", message):
+                record.state = "given up"
+                died = Died(exit=describe_exit(code), last_words=message)
+                self._emit(worker, "given_up", dict(died))
+            case None if code != 0 and not record.is_released:
+                return False
+            case _:
+                record.state = "finished"
+        return True
+
     async def _run_with_restarts(self, worker: int) -> None:
         loop = asyncio.get_running_loop()
         record = self.workers[worker]
@@ -231,14 +252,7 @@ class Supervisor:
                 self._emit(worker, "says", {"line": line})
             if self._on_end is not None and await self._on_end(worker, process, code):
                 continue
-            outcome = process.outcome
-            if outcome is not None and outcome.ending == "refused":
-                if record.is_released:
-                    record.state = "given up"
-                    return
-                raise ConfigError(f"{self._name(worker)}: {outcome.message}")
-            if outcome is not None or code == 0 or record.is_released:
-                record.state = "finished"
+            if self._has_ended_for_good(worker, process.outcome, code):
                 return
             if self._stopping.is_set():
                 return

@@ -8,6 +8,7 @@ from functools import partial
 from numbers import Real
 from typing import Any, Protocol
 
+from gossamer.cluster.process.needs import TrainerFiles
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import (
     SiteData,
@@ -43,6 +44,7 @@ class ProgramInputs:
     unprepared: object = None  # a Trainer's loader that the run does not divide among sites
     tokenizer: object = None  # a Trainer's, which is saved with the model
     compares_tokenizer: bool = False  # it must be equal at all sites
+    trainer_files: TrainerFiles | None = None
     has_trainer: bool = False  # which owns the loop, and evaluates and saves after its last step
 
 

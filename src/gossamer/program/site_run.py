@@ -68,6 +68,7 @@ from gossamer.program.reservation import Reservation
 from gossamer.program.run import Run
 from gossamer.program.schedule.run_length import RunLength
 from gossamer.program.schedule.schedules import check_pace, length_warning, steps_left_in
+from gossamer.program.sizes import program_sizes
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.models import (
     Models,
@@ -404,6 +405,12 @@ class SiteRun(Run):
             self.engine.conclude(score)
             self.held_out_copy.renew()
             self._raise_failure()
+
+    def writing_for_trainer(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which a Trainer saves a checkpoint, for which it makes room."""
+        if self._process is None:
+            return contextlib.nullcontext()
+        return self._process.writing_for_trainer()
 
     def _whole_model(self) -> nn.Module:
         return self.engine.values.runnable
@@ -890,6 +897,9 @@ class SiteRun(Run):
     def _hooks(self, proxy: EngineProxy) -> ProgramHooks:
         return ProgramHooks(
             notices=self.options.events.notices,
+            sizes=program_sizes(
+                proxy.model, proxy.replica, self.given.program.optimizer, self.inputs.trainer_files
+            ),
             position=self.engine.setup.position,
             loader_length=self.given.state.loader_length(),
             has_own_data=self.sites.has_own_data,

@@ -15,6 +15,7 @@ from typing import Any, cast
 
 from torch import Tensor
 
+from gossamer.cluster.process.needs import TrainerFiles
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import HeldOutLoss
 from gossamer.migrations.releases import Release, is_before
@@ -145,12 +146,15 @@ class TrainerRun:
         *,
         tokenizer: object = None,
         compares: bool = False,
+        files: TrainerFiles | None = None,
     ) -> None:
         """Start the run with the Trainer's length. Raises `ConfigError` if nothing is left.
 
         The `tokenizer` is saved with the model; with `compares`, it must be equal at all sites.
+        The host's budget leaves room for the Trainer's own `files`.
         """
         run = self.run
+        run.inputs.trainer_files = files
         given = self.given_steps
         run.inputs.has_trainer = True
         run.inputs.tokenizer = tokenizer

@@ -18,6 +18,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 
+from gossamer.comm.syncers.storage.update_log import KEPT_COPIES, SERVED_COPIES
 from gossamer.membership.checkpoint_plan import older_kept
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.utils.units import format_bytes
@@ -89,7 +90,7 @@ def log_bytes(weights_bytes: float, *, has_snapshots: bool = True) -> int:
 
     A syncer beside a worker has no snapshots.
     """
-    return round((2 if has_snapshots else 1) * weights_bytes)
+    return round((KEPT_COPIES if has_snapshots else SERVED_COPIES) * weights_bytes)
 
 
 def checkpoints_wanted(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import Tensor, nn
@@ -145,7 +145,7 @@ def plan_memory(
     free = free or free_bytes(device)
     num_workers = num_replicas - num_syncers
     size = layout.numel * layout.dtype.itemsize
-    moments = round(size * _moments_per_value(training))
+    moments = round(size * moments_per_value(training))
     state = _state_bytes(method.init, layout)
     if method.compresses and method.sends is not None and method.sends.points:
         state += size  # the point to which differences are encoded
@@ -189,6 +189,24 @@ def _codec_vectors(method: Method) -> float:
     """Return the vectors [P] that a codec adds to a worker's temporary ones."""
     sends_points = method.sends is not None and method.sends.points
     return 0.5 if method.compresses and sends_points else 0.0  # the payload, beside its values
+
+
+class WorkerStateBytes(NamedTuple):
+    """The bytes of a method's state in a worker's memory, and in its checkpoint."""
+
+    held: int
+    saved: int
+
+
+def worker_state_bytes(layout: ParameterLayout, method: Method) -> WorkerStateBytes:
+    """Return the size of a worker's first state; 0 where it depends on the parameters' values."""
+    try:
+        state = method.init(_blank(layout))
+    except RuntimeError:
+        return WorkerStateBytes(0, 0)
+    sizes = {name: tensor.nbytes for name, tensor in state_tensors(state).items()}
+    saved = (size for name, size in sizes.items() if name not in state.equals_parameters)
+    return WorkerStateBytes(sum(sizes.values()), sum(saved))
 
 
 def syncer_state_bytes(layout: ParameterLayout, method: Method, num_workers: int) -> int:
@@ -244,7 +262,7 @@ def _blank(layout: ParameterLayout) -> Replica:
     return Replica(0, layout, parameters, buffers=none, counters=none, optimizer=None)
 
 
-def _moments_per_value(training: Training) -> float:
+def moments_per_value(training: Training) -> int:
     """Return the number of values that the inner optimizer keeps per parameter, by a trial step."""
     side = 64
     layout = ParameterLayout((Slot("probe", (side, side), 0, torch.float32, decay=True),))

@@ -160,7 +160,7 @@ def test_a_worker_whose_disk_is_full_says_so_and_the_others_go_on(
     warning = run.workers[1].wait("warning", code="checkpoint_failed")
     assert re.match("cannot write checkpoint .* trains on", warning["message"])
     error = run.workers[1].wait("error")
-    assert error["type"] == "OSError" and "cannot write" in error["message"]
+    assert error["type"] == "DiskFull" and "cannot write" in error["message"]
     lost = run.coordinator.wait("lost", worker=1)
     assert lost["cause"] == "error" and "cannot write" in lost["reason"]
     ends = run.finish(0, 2)
@@ -169,7 +169,7 @@ def test_a_worker_whose_disk_is_full_says_so_and_the_others_go_on(
 
 
 async def test_training_goes_on_while_a_disk_is_full_for_a_while(
-    notices: Notices, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    notices: Notices, tmp_path: Path
 ) -> None:
     _, replica, state = trained(job_of(TinyMLP(num_hidden=500)))
     take = partial(Snapshot.of_worker, replica, state)
@@ -184,12 +184,8 @@ async def test_training_goes_on_while_a_disk_is_full_for_a_while(
     await saver.save(take)
     assert WorkerCheckpoints(tmp_path).numbers() == (0,)
     with no_room_beyond(100):
-        with pytest.raises(OSError, match="cannot write checkpoint"):  # nothing makes up for it
-            await saver.save(take, is_last=True)
-        monkeypatch.setattr("gossamer.cluster.process.saving.UNSAVED_AT_MOST_S", 0.0)
-        await saver.save_in_background(take, workers_here=1)
-        with pytest.raises(OSError, match="cannot write checkpoint"):
-            await saver.finish()
+        await saver.save(take, is_last=True)  # of which the stop's own line tells
+    assert len(notices.problems) == 2 and "cannot write checkpoint" in saver.failure
 
 
 async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path: Path) -> None:

@@ -125,5 +125,5 @@ def test_a_program_that_cannot_skip_its_data_is_warned(
         checkpoints.save(*trained(completed + 1))
     rollbacks = [BACK.model_copy(update={"skip_data": True})]
     checkpoints.abandon(rollbacks)
-    Keeper(checkpoints, None, print).skipped_to(rollbacks, has_loader=False)
+    Keeper(checkpoints, None).skipped_to(rollbacks, has_loader=False)
     assert all(fact in line for fact, line in zip(facts, notices.problems, strict=True))

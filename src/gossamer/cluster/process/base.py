@@ -60,7 +60,15 @@ from gossamer.comm.rules import Rules
 from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
 from gossamer.comm.transfers import Observer
-from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate, without_data
+from gossamer.errors import (
+    ConfigError,
+    DiskFull,
+    Interrupted,
+    OutOfSync,
+    RunFailed,
+    TooLate,
+    without_data,
+)
 from gossamer.events import Lost, ProcessTotals
 from gossamer.membership.protocol import Effort, Entry, ProgressReport, Status, View
 from gossamer.membership.records import Offer
@@ -226,10 +234,10 @@ class Process(Participant):
         """Join the run, work until it ends, and return this process's summary.
 
         Raises `ConfigError` if the run refuses this process, `NonFiniteError` if training diverged
-        here, `OSError` if a disk stays full, `CheckpointError` if files are damaged, `RunFailed` if
-        the coordinator is needed and cannot be reached or if the written result is marked as
-        failed, `TooLate` if the run ends before this process could take part, and `CommError` if
-        communication fails for good.
+        here, `DiskFull` if the result does not fit, `CheckpointError` if files are damaged,
+        `RunFailed` if the coordinator is needed and cannot be reached or if the written result is
+        marked as failed, `TooLate` if the run ends before this process could take part, and
+        `CommError` if communication fails for good.
         """
         for thread in (self._thread, self._arithmetic):
             thread.submit(self.notices.enter)
@@ -257,7 +265,7 @@ class Process(Participant):
         """Tell the supervisor (`gossamer start`) of an exit that a restart would not fix."""
         try:
             yield
-        except (TooLate, ConfigError) as error:
+        except (TooLate, ConfigError, DiskFull) as error:
             report_outcome(*Outcome.of(error))
             raise
         except Interrupted as error:

@@ -79,7 +79,7 @@ class Checkpointer:
     @property
     def holds_copies(self) -> bool:
         """True if rounds without a checkpoint are copied to memory, in case of SIGTERM."""
-        return bool(self.every) and self.shutdown.needs_copies
+        return bool(self.every) and self.shutdown.needs_copies and self._may_copy
 
     def is_due(self, ctx: WorkerContext, index: int) -> bool:
         """Return whether round `index` gets a checkpoint.
@@ -109,8 +109,8 @@ class Checkpointer:
                 is_last = self.saver.saved_round == index
         elif not is_first:
             await self._pass_unsaved(ctx, state)
-        if self._folder.keeper is not None:
-            self._folder.keeper.tell_need(ctx.num_rounds, self.every)
+        if self._folder.disk is not None and not is_first:  # its syncer's needs are known by now
+            self._folder.disk.plan(self.member().view(), ctx.num_rounds, self.every)
         return is_last
 
     async def save(
@@ -127,9 +127,10 @@ class Checkpointer:
         if self.saver is None:
             return
         take = partial(self._snapshot, ctx.replica, state, tuple(ctx.left_out))
-        if overlaps:
+        has_place = is_last or await self._has_place()
+        if has_place and overlaps and self._may_copy:
             await self.saver.save_in_background(take, self._workers_here())
-        else:
+        elif has_place:
             await self.saver.save(take, is_last=is_last)
         if self.state_copies is not None:
             sending = self.state_copies.start_sending()
@@ -139,8 +140,7 @@ class Checkpointer:
     def hold(self, ctx: WorkerContext, index: int, loss: float) -> None:
         """Protect an evaluated round's checkpoint, if any, from removal, as it may be the best."""
         if self._folder.keeper is not None and index and self.is_due(ctx, index):
-            layout = ctx.replica.layout
-            self._folder.keeper.hold(index, loss, layout.numel * layout.dtype.itemsize)
+            self._folder.keeper.hold(index, loss)
 
     def upload(self) -> None:
         """Upload the new checkpoint to remote storage if that is due, or if it may be the last."""
@@ -168,6 +168,15 @@ class Checkpointer:
         """Wait for a checkpoint that is being written, and free the memory of its copy."""
         if self.saver is not None:
             await self.saver.close()
+
+    @property
+    def _may_copy(self) -> bool:
+        return self._folder.disk is None or self._folder.disk.room.budget.copies_in_memory
+
+    async def _has_place(self) -> bool:
+        """Return whether the host's budget has a place for a checkpoint."""
+        disk = self._folder.disk
+        return disk is None or await self.member().in_thread("measuring its disk", disk.has_place)
 
     async def _save_template(self) -> None:
         root = self._folder.root

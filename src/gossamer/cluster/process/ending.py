@@ -17,14 +17,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from gossamer.cluster.job import WorkerJob
 from gossamer.cluster.process import late_sites
 from gossamer.cluster.process.data_order import DataOrder
+from gossamer.cluster.process.disk_keeper import DiskKeeper
 from gossamer.cluster.process.evaluation import EVALUATION_S, Evaluator
 from gossamer.cluster.process.final_exchanges import FinalExchanges
 from gossamer.cluster.process.member import Member
@@ -40,6 +42,7 @@ from gossamer.comm.best_model import Bases
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
 from gossamer.membership.protocol import Entry
+from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.model_agreement import agree_on_model
 from gossamer.runtime.state_transfer import digest
@@ -47,6 +50,7 @@ from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, REVISED, UNREVISED_MODEL, round_name
 
+T = TypeVar("T")
 _WRITING = "writing its results"
 
 
@@ -65,6 +69,7 @@ class Ending:
     saver: Saver | None
     offers: CheckpointOffers
     journal: Journal | None
+    disk: DiskKeeper | None = None
     _training_failure: str | None = None
     _data_failure: str | None = None
     _projected: Sequence[str] = ()  # the parameters that the program's loop projects
@@ -177,7 +182,7 @@ class Ending:
 
     async def _write(self) -> dict[str, Any]:
         """Write the model and the summary to the worker's folder, and return the summary."""
-        return await self.member.in_thread(_WRITING, self._write_files)
+        return await self._write_result(self._write_files)
 
     async def _choose_best(self, summary: dict[str, Any]) -> None:
         """Wait for the Trainer's end, and share the model that it offers, if any."""
@@ -213,7 +218,10 @@ class Ending:
         """Write the summary again, with the Trainers' last evaluation."""
         await self.evaluator.await_pooled()
         summary.update(self._held_out())
-        await self.member.in_thread(_WRITING, self.results.write_summary, summary)
+        try:
+            await self.member.in_thread(_WRITING, self.results.write_summary, summary)
+        except OSError as error:
+            notify("summary_not_written", f"{error}; it lacks the last evaluation")
 
     # -------------------------------------------------------------------------------------- helpers
 
@@ -224,6 +232,15 @@ class Ending:
     @property
     def _is_averaged(self) -> bool:
         return ends_with_average(self.member.job, self.ctx.replica)
+
+    async def _write_result(self, write: Callable[[], T]) -> T:
+        """Write files of the result into their reserved room. Raises `DiskFull`."""
+
+        def in_room() -> T:
+            with nullcontext() if self.disk is None else self.disk.writing_result():
+                return write()
+
+        return await self.member.in_thread(_WRITING, in_room)
 
     def _exchanges(self) -> FinalExchanges:
         return FinalExchanges(self.member, self.ctx, self._root)
@@ -239,7 +256,7 @@ class Ending:
         This is needed only without a final average, when that checkpoint would serve as the result.
         """
         if self._root is not None and not self._is_averaged:
-            await self.member.in_thread(_WRITING, write_final, self._root, self.ctx.replica)
+            await self._write_result(partial(write_final, self._root, self.ctx.replica))
 
     def _bases(self) -> Bases:
         """Return the final model on disk, without the parameters whose bounds bear no rounding."""

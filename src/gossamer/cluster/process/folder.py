@@ -12,11 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.process.disk_keeper import DiskKeeper
 from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.process.saving import InThread
 from gossamer.cluster.storage.checkpoint import (
     Checkpoints,
 )
+from gossamer.cluster.storage.disk_room import DiskRoom
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.tape import TAPE, Tape
@@ -35,6 +37,7 @@ class ProcessFolder:
     root: Path | None = None
     copies: UrlCopy | None = None  # uploads `root`, if the folder has a URL
     keeper: Keeper | None = None  # retains the checkpoints that a rollback can go to
+    disk: DiskKeeper | None = None  # keeps them within the host's budget
     journal: Journal | None = None
     checkpoints: Checkpoints | None = None
     updates: UpdateFiles | None = None
@@ -44,7 +47,10 @@ class ProcessFolder:
         self, rounds: Checkpoints, client: Client, emit: Callable[[str, dict[str, Any]], None]
     ) -> None:
         """Apply the run's retention policy to `rounds`, and list them to the coordinator."""
-        self.keeper = Keeper(rounds, self.copies, emit)
+        assert self.root is not None and self.checkpoints is not None and rounds.run_id is not None
+        self.keeper = Keeper(rounds, self.copies)
+        self.disk = DiskKeeper(DiskRoom(self.root, rounds.run_id), rounds, self.updates, emit)
+        self.checkpoints.admit = self.disk.admit
         client.kept = self.keeper.kept
         client.on_verdict = self.keeper.take_verdict
 
@@ -96,5 +102,7 @@ class ProcessFolder:
             await self.updates.close(keep=not has_finished)
         if self.copies is not None:
             await self.copies.settle()
+        if self.disk is not None:
+            self.disk.room.close()
         if self.checkpoints is not None:
             writer.submit(self.checkpoints.release)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from gossamer.cluster.process.needs import ProgramSizes
 from gossamer.cluster.process.position import Position
 from gossamer.comm.held_zeros import Masks
 from gossamer.membership.protocol import UsedRate
@@ -22,6 +23,7 @@ class ProgramHooks(NamedTuple):
     """
 
     notices: Channel | None = None
+    sizes: ProgramSizes | None = None
     position: Position | None = None  # if the program has given its length or its loader
     loader_length: int | None = None  # of a loader in `state=`
     has_own_data: bool = False  # see `Registration.has_own_data`

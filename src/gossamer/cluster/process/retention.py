@@ -7,13 +7,10 @@ rollback has abandoned.
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from functools import cached_property
 from operator import itemgetter
 from pathlib import Path
-from typing import Any
 
 from gossamer.cluster.storage.abandoned import (
     ROLLBACKS,
@@ -26,34 +23,19 @@ from gossamer.cluster.storage.checkpoint import Checkpoints, WorkerCheckpoints
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import abandon_results
 from gossamer.cluster.storage.user_state import has_objects
-from gossamer.membership.checkpoint_plan import OLDER_KEPT
 from gossamer.membership.lineage import Retention, last_generation, series_of
 from gossamer.membership.protocol import BestVerdict, Rollback, Series, View
-from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.notices import notify
+from gossamer.runtime.host_budget import CANDIDATES_MAX
 from gossamer.utils.checkpoint_folders import newest_whole
-from gossamer.utils.units import format_bytes
-
-# Limits on the evaluated checkpoints that wait for the coordinator's verdict on the best round.
-# They pile up while this learner is ahead of the others, or the coordinator is unreachable.
-WAITING_MIN = 2
-WAITING_MAX = 32
-WAITING_BYTES = 2**30  # of their parameters
 
 
 class Keeper:
     """Decides which checkpoints a worker or syncer retains, on its disk and in remote storage."""
 
-    def __init__(
-        self,
-        checkpoints: Checkpoints,
-        copies: UrlCopy | None,
-        emit: Callable[[str, dict[str, Any]], None],
-    ) -> None:
+    def __init__(self, checkpoints: Checkpoints, copies: UrlCopy | None) -> None:
         self._checkpoints = checkpoints
         self._copies = copies
-        self._emit = emit
-        self._told_older = -1  # the number of older checkpoints at the last estimate of disk space
         self._recorded: Sequence[Rollback] = ()
 
     def kept(self) -> tuple[Series, ...]:
@@ -86,14 +68,14 @@ class Keeper:
         ids = (label.get("run_id") for label in checkpoints.labels().values())
         return BestRecord.read(checkpoints.root, next(ids, checkpoints.run_id))
 
-    def hold(self, number: int, loss: float, model_bytes: int) -> None:
+    def hold(self, number: int, loss: float) -> None:
         """Protect round `number`'s checkpoint from removal until the coordinator picks the best.
 
-        If too many checkpoints are waiting, only those with the lowest held-out losses are kept.
+        They pile up while this learner is ahead of the others, or the coordinator is unreachable.
+        If there are too many, or the disk lacks room, those with the lowest losses are kept.
         """
-        most = min(max(WAITING_BYTES // max(1, model_bytes), WAITING_MIN), WAITING_MAX)
         waiting = sorted((self.best.waiting | {number: loss}).items(), key=itemgetter(1))
-        self._note_best(self.best.verdict, dict(waiting[:most]))
+        self._note_best(self.best.verdict, dict(waiting[:CANDIDATES_MAX]))
 
     def take_verdict(self, verdict: BestVerdict | None) -> None:
         """Apply the coordinator's choice of the best round to a worker's checkpoints.
@@ -166,49 +148,3 @@ class Keeper:
             message = f"--skip-data cannot move this program's data: {why}"
             notify("data_not_skipped", f"{message}, so the same batches may come again")
         return newest
-
-    def tell_need(self, num_rounds: int, every: int = 1, *, beside: int = 0) -> None:
-        """Estimate the disk space that the run's checkpoints will need, and warn if it is not free.
-
-        The estimate is also reported if more checkpoints are kept than by default.
-
-        Args:
-            every: rounds between checkpoints.
-            beside: the number of further checkpoints of that size, such as a syncer's latest
-                merges.
-        """
-        checkpoints = self._checkpoints
-        newest, milestone_every, older, best = checkpoints.retention
-        is_reported = self._told_older >= min(len(older), OLDER_KEPT)
-        if is_reported or newest is None:
-            return
-        labels = checkpoints.labels()
-        if not labels:
-            return
-        last = max(labels)
-        milestones = sum(bool(label.get("milestone")) for label in labels.values())
-        if milestone_every:
-            milestones += num_rounds // milestone_every - last // milestone_every
-        to_come = -((last - num_rounds) // every) if every else 0  # with the last round
-        newest_given = newest
-        newest = min(newest, len(labels) + to_come)
-        count = newest + len(older) + milestones + 1  # one is being written
-        if best:
-            count += 1
-        with suppress(OSError):  # the next checkpoint says what is wrong with the disk
-            size = checkpoints.size_of(last)
-            free = shutil.disk_usage(checkpoints.root).free
-            self._told_older = len(older)
-            also = f", {len(older)} older" if older else ""
-            also += ", the best" if best else ""
-            message = (
-                f"checkpoints in {checkpoints.root} need up to "
-                f"{format_bytes((count + beside) * size)} (the newest {newest}{also} and "
-                f"{milestones} milestones, of {format_bytes(size)} each); "
-                f"{format_bytes(free)} are free"
-            )
-            if (count - len(labels)) * size > free:
-                advice = "make room, or change cluster.keep_checkpoints or cluster.milestone_every"
-                notify("disk_too_small", f"{message}: {advice}")
-            elif newest_given > CHECKPOINTS_KEPT or milestone_every:
-                self._emit("disk", {"message": message})

@@ -13,7 +13,6 @@ the state of a recent round between checkpoints, which is written if SIGTERM com
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -29,7 +28,6 @@ from gossamer.utils.units import format_bytes
 
 R = TypeVar("R")
 
-UNSAVED_AT_MOST_S = 600.0  # long enough to make room on a disk
 NOTICEABLE_S = 1.0  # shorter waits for the disk, in all, are not worth a warning
 HOLDING_SHARE = 0.01  # of the time, at most, for copies that only SIGTERM needs
 _COPYING = "copying its state for a checkpoint"
@@ -65,7 +63,6 @@ class Saver:
         self._copies = HostCopies()
         self._writing: asyncio.Task[None] | None = None
         self._afterwards: list[Callable[[], None]] = []
-        self._unsaved_since_s = math.inf  # when the current series of failed checkpoints began
         self._waited_s = 0.0  # for the disk, when the next checkpoint was due
         self._has_warned_of_memory = False
         self._costs_s: deque[float] = deque(maxlen=3)
@@ -74,6 +71,8 @@ class Saver:
         self._next_hold_s = 0.0
         self.saved_round = 0
         """The round of the checkpoint that the worker has last written or loaded."""
+        self.failure = ""
+        """Why the latest checkpoint was not written; empty if it was."""
         self.writing_round: int | None = None
         """The round of the checkpoint that is being written from a copy."""
 
@@ -87,7 +86,7 @@ class Saver:
 
         Args:
             take: returns the state, uncopied.
-            is_last: no later checkpoint makes up for this one, so a failure raises `OSError`.
+            is_last: the worker then stops, and tells of a `failure` in its own last line.
         """
         await self.close()
         self._began_s = time.monotonic()
@@ -211,25 +210,19 @@ class Saver:
     ) -> None:
         """Await a checkpoint write, and record its success or handle its failure.
 
-        Unless `is_last`, a failure is only reported and training continues for a while: by the next
-        checkpoint the disk may have room again, or the file server be back.
+        Training continues after a failure: by the next checkpoint the disk may have room again, or
+        the file server be back.
         """
         try:
             await writing
         except OSError as error:
-            now_s = time.monotonic()
-            self._unsaved_since_s = min(now_s, self._unsaved_since_s)
-            if is_last or now_s - self._unsaved_since_s >= UNSAVED_AT_MOST_S:
-                raise
-            notify(
-                "checkpoint_failed",
-                f"{error}; this worker trains on, tries again at its next checkpoint, and ends if "
-                f"none can be written for {UNSAVED_AT_MOST_S:g} s",
-                severity="error",
-            )
+            self.failure = str(error)
+            if not is_last:
+                text = f"{error}; this worker trains on, and tries again at its next checkpoint"
+                notify("checkpoint_failed", text, severity="error")
             return
         self.saved_round = number
         self._costs_s.append(time.monotonic() - self._began_s)
         self._progress.mark("checkpoint")
-        self._unsaved_since_s = math.inf
+        self.failure = ""
         self._on_saved()

@@ -68,6 +68,7 @@ from gossamer.membership.shares import repeated
 from gossamer.methods.base import state_of
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.host_budget import log_bytes
 from gossamer.runtime.identity.description import (
     check_model,
     describe_layout,
@@ -119,6 +120,7 @@ class SyncerProcess(Process):
     _is_unsaved = False  # its last merge was sent without being saved
     _is_ending = False  # its method is to end after the merge under way
     _share: SyncerShare | None = None  # its part of the model; None: it holds a whole replica
+    _budgeted: tuple[bool, ...] = ()  # the fragments for which its host's budget has room
     _room: int | None = None  # see `Saving`
     _model: nn.Module | None = None  # a recipe's model, until its initial weights are copied
 
@@ -241,6 +243,7 @@ class SyncerProcess(Process):
             self._at_url = SyncerCopies(syncer_home, self._rounds, self._folder.copies)
         self._folder.checkpoints = self._checkpoints
         self._folder.retain(self._rounds, self._client, self._emit)
+        self._saver.disk = self._folder.disk
         self._folder.journal = self._new_journal(root)
 
     def _offer(self) -> Offer:
@@ -489,8 +492,9 @@ class SyncerProcess(Process):
                 )
             self._checkpoints.forget()
             self._checkpoints.remainder = None
-            if not self._pending:
-                await self._saver.save(state, 0)  # so that a restart finds a checkpoint
+        self._note_needs(state)
+        if entry.start != "checkpoint" and not self._pending:
+            await self._saver.save(state, 0)  # so that a restart finds a checkpoint
         await self._in_thread("loading a merge", self._load_remainder)  # after a rollback
         kept = self._checkpoints.remainder
         saved = None
@@ -499,7 +503,7 @@ class SyncerProcess(Process):
         self._remainder = NewestRemainder(self._transport, saved, is_lost=entry.start == "learners")
         self._merges = max(self._checkpoints.labels(), default=0)
         self._has_checkpoint = not self._pending
-        self._is_unsaved = False
+        self._is_unsaved = not (self._pending or self._checkpoints.labels())
         self._is_ending = False
         self._last_event_round = -1
         self._has_entered = True
@@ -576,7 +580,10 @@ class SyncerProcess(Process):
         method.cancel()
         await asyncio.wait([method])
         await self._saver.finish()
-        if self._is_unsaved and method.cancelled() and not self._pending:
+        assert self._folder.disk is not None
+        # Only a stop may exceed the budget: at the run's end the programs need that room.
+        may_save = self._folder.disk.allowed or self._newest_view().phase != "ended"
+        if self._is_unsaved and may_save and method.cancelled() and not self._pending:
             self._note_rounds()
             snapshot = self._snapshot(state, self._merges + 1)
             await self._saver.try_to_save(snapshot, self._rounds.take_due())
@@ -613,6 +620,11 @@ class SyncerProcess(Process):
         if self._is_ending:
             raise asyncio.CancelledError
         self._note_rounds()
+        if self._held(state) != self._budgeted:
+            self._note_needs(state)
+        view = self._newest_view()
+        assert self._folder.disk is not None
+        self._folder.disk.plan(view, self.job.training.rounds, view.checkpoints.every)
         number = self._merges + 1
         self._merges = number
         if self._pending:
@@ -622,8 +634,7 @@ class SyncerProcess(Process):
             self._has_checkpoint = True
             if not self._is_unsaved:  # keep the previous merge: it has less of the next round
                 await self._saver.keep(self._rounds.take_due())
-            await self._saver.save(state, number)
-            self._is_unsaved = False
+            self._is_unsaved = not await self._saver.save(state, number)
         else:
             self._is_unsaved = True
             await self._saver.save_if_due(state, number, self._newest_view().running_workers())
@@ -655,8 +666,25 @@ class SyncerProcess(Process):
         if self._folder.copies is not None:
             every = self._newest_view().checkpoints.upload_every
             self._folder.copies.note_saved(max(self._rounds.labels()), every)
-        if self._folder.keeper is not None:
-            self._folder.keeper.tell_need(self.job.training.rounds, beside=self._checkpoints.kept)
+
+    def _note_needs(self, state: MethodState) -> None:
+        """Enter the checkpoints and the log of the fragments that it holds in its host's budget."""
+        method = self.job.method
+        self._budgeted = self._held(state)
+        size = self._snapshot(state, 0).num_bytes
+        values = self._replica.parameters.numel()
+        if self._budgeted:
+            values = length_of(self._held_slices(state))
+        weights = values * self._replica.layout.dtype.itemsize
+        workers = self._folders_beside(self._rounds.root.parent)
+        log = log_bytes(weights, has_snapshots=not any(map(Path.is_dir, workers)))
+        assert self._folder.disk is not None
+        self._folder.disk.room.revise(
+            syncer_checkpoint=size,
+            syncer_log=log if method.logs_updates(self.job.training.workers) else 0,
+            memory_copy=size if self._is_large else 0,
+        )
+        self._folder.disk.refit()
 
     def totals(self) -> ProcessTotals:
         """Return the cumulative figures for the summary; times are 0: a syncer does not train."""
@@ -685,7 +713,10 @@ class SyncerProcess(Process):
             **self.totals(),
         }
         assert self.root is not None
-        write_summary(self.root, summary)
+        try:
+            write_summary(self.root, summary)
+        except OSError as error:  # the workers have the result
+            notify("summary_not_written", f"{error}; the run's summary lacks this syncer's figures")
         return summary
 
 

@@ -11,6 +11,7 @@ from collections import ChainMap
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 
+from gossamer.cluster.process.disk_keeper import DiskKeeper
 from gossamer.cluster.process.saving import NOTICEABLE_S, InThread
 from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.cluster.storage.host_copies import HostCopies
@@ -29,6 +30,7 @@ class MergeSaver:
     Args:
         snapshot: returns a state as the checkpoint of the merge with the given number, uncopied.
         on_kept: called when a round's checkpoint is ready to be uploaded.
+        disk: keeps the syncer within its host's budget.
     """
 
     rounds: SyncerRounds
@@ -36,23 +38,30 @@ class MergeSaver:
     write: Callable[[Snapshot], None]
     in_thread: InThread
     on_kept: Callable[[], None]
+    disk: DiskKeeper | None = None
     _copies: HostCopies = field(default_factory=HostCopies)
-    _writing: asyncio.Task[None] | None = None
+    _writing: asyncio.Task[bool] | None = None
 
-    async def save(self, state: MethodState, number: int) -> None:
+    async def save(self, state: MethodState, number: int) -> bool:
         """Write the syncer's state, uncopied, as the checkpoint of merge `number`, and wait.
 
-        Raises `OSError`.
+        Returns whether the host's budget and its disk have had room for it.
         """
         await self.finish()
-        await self.in_thread("saving a merge", self.write, self.snapshot(state, number))
+        return await self._has_place() and await self.try_to_save(self.snapshot(state, number), {})
+
+    async def _has_place(self) -> bool:
+        return self.disk is None or await self.in_thread("measuring its disk", self.disk.has_place)
 
     async def keep(self, due: Rounds) -> None:
         """Retain the syncer's latest saved merge as its checkpoint for the rounds in `due`."""
         if not due:
             return
-        if await self.in_thread("keeping a merge", self.rounds.keep, due):
-            self.on_kept()
+        try:
+            if await self.in_thread("keeping a merge", self.rounds.keep, due):
+                self.on_kept()
+        except OSError as error:
+            _tell_failure(error)
 
     async def save_if_due(self, state: MethodState, number: int, running: Collection[int]) -> None:
         """Start a background checkpoint if the `running` workers have ended a round to be saved.
@@ -61,6 +70,8 @@ class MergeSaver:
         Without memory for a copy, the state is written directly.
         """
         if not (due := self.rounds.take_due(running)):
+            return
+        if not await self._has_place():
             return
         is_milestone = any(map(self.rounds.retention.is_milestone, due))
         if not await self.finish(None if is_milestone else NOTICEABLE_S):
@@ -71,6 +82,9 @@ class MergeSaver:
             )
             return
         snapshot = self.snapshot(state, number)
+        if self.disk is not None and not self.disk.room.budget.copies_in_memory:
+            await self.try_to_save(snapshot, due)
+            return
         tensors = dict(ChainMap(snapshot.tensors, *snapshot.parts.values()))
         if shortage := self._copies.shortage(tensors, 1):
             notify(
@@ -86,17 +100,18 @@ class MergeSaver:
         copy = snapshot._replace(tensors=rest, parts=parts)
         self._writing = asyncio.create_task(self.try_to_save(copy, due), name="saving")
 
-    async def try_to_save(self, snapshot: Snapshot, due: Rounds) -> None:
+    async def try_to_save(self, snapshot: Snapshot, due: Rounds) -> bool:
         """Write the syncer's state, and retain it as the checkpoint of the rounds in `due`.
 
-        A disk error is reported to the user, and not raised.
+        Returns False after a disk error, which is reported to the user.
         """
         try:
             await self.in_thread("saving a merge", self.write, snapshot)
-            await self.keep(due)
         except OSError as error:
-            text = f"{error}; after a restart this syncer takes the weights from the workers"
-            notify("checkpoint_failed", text, severity="error")
+            _tell_failure(error)
+            return False
+        await self.keep(due)
+        return True
 
     async def finish(self, timeout_s: float | None = None) -> bool:
         """Wait up to `timeout_s` for any background checkpoint; return False if still writing."""
@@ -106,3 +121,8 @@ class MergeSaver:
                 self._writing = None
                 done.pop().result()
         return self._writing is None
+
+
+def _tell_failure(error: OSError) -> None:
+    text = f"{error}; after a restart this syncer takes the weights from the workers"
+    notify("checkpoint_failed", text, severity="error")

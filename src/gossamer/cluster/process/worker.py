@@ -11,7 +11,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,7 @@ from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.checkpointer import Checkpointer
 from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.data_order import DataOrder
+from gossamer.cluster.process.disk_keeper import DiskKeeper
 from gossamer.cluster.process.early_ending import EarlyEnding
 from gossamer.cluster.process.ending import Ending, ends_with_average, state_digest
 from gossamer.cluster.process.equal_work import EqualWorkWatch
@@ -39,6 +40,7 @@ from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.measurements import Measurements
 from gossamer.cluster.process.member import Member
+from gossamer.cluster.process.needs import worker_needs
 from gossamer.cluster.process.norm_board import StatusNormBoard
 from gossamer.cluster.process.offers import CheckpointOffers
 from gossamer.cluster.process.program_hooks import ProgramHooks
@@ -190,6 +192,18 @@ class WorkerProcess(Process, Worker):
     def worker(self) -> int:
         """Return this worker's index."""
         return self.peer_id
+
+    @property
+    def disk(self) -> DiskKeeper | None:
+        """What keeps this worker's folder within the host's budget, if it has a folder."""
+        return self._folder.disk
+
+    def writing_for_trainer(self) -> AbstractContextManager[None]:
+        """Return the context in which a Trainer saves a checkpoint; see `DiskKeeper`."""
+        sizes = self._program.sizes
+        if self.disk is None or sizes is None or not self.disk.room.needs.program:
+            return nullcontext()
+        return self.disk.writing_for_trainer(sizes.trainer_checkpoint)
 
     @property
     def _model_bytes(self) -> int:
@@ -365,6 +379,8 @@ class WorkerProcess(Process, Worker):
         self.measurements.every = status.measure_every
         if self._home is not None:
             self._open_folder(self._home)
+        if self.disk is not None and status.phase == "gathering":
+            self.disk.room.check()
         self._offers = CheckpointOffers(self._folder, self.results, status)
         self._donor = Donor(self.peer_id, self._pack_in_thread, self._reassign)
 
@@ -374,7 +390,10 @@ class WorkerProcess(Process, Worker):
         checkpoints = WorkerCheckpoints(root, self.run_id)
         folder.checkpoints = checkpoints
         folder.retain(checkpoints, self._client, self._emit)
-        assert folder.keeper is not None
+        assert folder.keeper is not None and folder.disk is not None
+        sizes = self._program.sizes
+        needs = worker_needs(self.job, self._replica, sizes, copies_state=self._is_large)
+        folder.disk.room.expect(needs, sizes.trainer.folder if sizes and sizes.trainer else None)
         self._saved = SavedStates(home, checkpoints, folder.keeper, folder.copies)
         self.results = Results(root, folder.copies)
         upload = self._checkpointer.upload
@@ -419,6 +438,11 @@ class WorkerProcess(Process, Worker):
 
     async def _entry(self) -> Entry:
         entry = await super()._entry()
+        if self.disk is not None and entry.start != "over":
+            # One that returns to a running run trains on: the other sites can keep the model.
+            may_refuse = entry.start != "donor" and self.progress.began_s is None
+            begin = partial(self.disk.begin, may_refuse=may_refuse)
+            await self._in_thread("reserving its disk", begin)
         self._has_reopened = False
         position = self._program.position
         has_loader = position is not None and position.data_plan.has_loader
@@ -551,6 +575,7 @@ class WorkerProcess(Process, Worker):
             saver=self._checkpointer.saver,
             offers=self._offers,
             journal=self._folder.journal,
+            disk=self.disk,
         )
         with ExitStack() as training:
 
@@ -797,7 +822,11 @@ class WorkerProcess(Process, Worker):
             self._changes = {}
         if is_last:
             done = await self._end_in_order(state)
-            if self.root is not None:
+            saver = checkpointer.saver
+            if saver is not None and saver.failure:
+                done.add_note(f"this round is not saved ({saver.failure})")
+                done.add_note(f"{resuming_command()} continues from an earlier one")
+            elif self.root is not None:
                 done.add_note(f"saved in {self.root}; {resuming_command()} rejoins the run")
             raise done
         await self.measurements.pass_boundary(ctx, index)

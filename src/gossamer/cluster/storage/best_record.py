@@ -27,9 +27,9 @@ class BestRecord(Message):
 
     @property
     def rounds(self) -> tuple[int, ...]:
-        """Return the rounds that are the best, or may turn out to be."""
+        """Return the best round, and then those that may turn out to be."""
         best = self.verdict.best if self.verdict else None
-        return (*self.waiting, best.round) if best else tuple(self.waiting)
+        return (best.round, *self.waiting) if best else tuple(self.waiting)
 
     def held_by(self, worker: int) -> BestRecord:
         """Return the record for a copy of the run that has the best round of one worker only."""

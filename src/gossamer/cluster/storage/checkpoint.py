@@ -223,6 +223,7 @@ class Checkpoints:
         self.retention = Retention(self.kept)
         self.settings: Mapping[str, Any] = {}  # the run's configuration, saved with each
         self.data_weights: tuple[float, ...] | None = None  # likewise the sites' shares
+        self.admit: Callable[[Snapshot], None] = lambda _: None  # makes room, or raises `OSError`
         self.generation = 0  # of those that are saved from now on
         self.has_other_writer = False  # a thread of this process, whose incomplete files must stay
         self._documents: dict[int, dict[str, Any] | None] = {}  # None: damaged
@@ -440,6 +441,7 @@ class Checkpoints:
         is_large = snapshot.num_bytes > SMALL_BYTES
         if is_large:
             snapshot = snapshot.without_copies()
+        self.admit(snapshot)
         number = snapshot.number
         folder = self._folder(number)
         document = self._labelled(snapshot)

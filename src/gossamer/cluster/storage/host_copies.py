@@ -10,6 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from gossamer.runtime.host_budget import copies_fit
 from gossamer.runtime.memory import free_host_bytes
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, on_ranks
 from gossamer.utils.forks import private
@@ -37,10 +38,7 @@ class HostCopies:
         self._buffers: dict[str, Tensor] = {}
 
     def shortage(self, tensors: Mapping[str, Tensor], workers_here: int) -> Shortage | None:
-        """Return a shortage if the copies would take more than half of a machine's free memory.
-
-        The other half is for activations and messages, which are freed between rounds.
-        """
+        """Return a shortage if the copies do not fit on one of the machines now (`copies_fit`)."""
         wanted = _distinct(tensors).values()
         group = next((t.group for t in wanted if isinstance(t, ShardedTensor)), None)
         rooms = [_room(None)] if group is None else group.call(_room)
@@ -50,7 +48,7 @@ class HostCopies:
         for machine, free in rooms:
             if free is not None:
                 room = Shortage(workers_here * needed[machine], free + workers_here * held[machine])
-                if 2 * room.needed > room.free:
+                if not copies_fit(*room):
                     return room
         return None
 

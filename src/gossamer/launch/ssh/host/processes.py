@@ -90,6 +90,7 @@ def start(folder: Path, command: Command) -> int:
         variables["GOSSAMER_COORDINATOR_BULK"] = f"127.0.0.1:{bulk_port}"
         if not is_running(folder):  # or the ports of another launcher's start would be forgotten
             words += _fix_member_ports(folder)
+    variables["GOSSAMER_HOST_RUN"] = str(folder.parent)
     if (folder / FORWARDS).exists():
         variables["GOSSAMER_FORWARDS"] = str(folder / FORWARDS)
     words += command["words"]

@@ -1,0 +1,241 @@
+"""Keeps a process's files within its host's budget, and makes room when the disk is full.
+
+`retention` says which checkpoints are worth keeping; where the budget allows fewer, the least
+valuable go first. A milestone is never removed. The newest checkpoint and the best go only if the
+budget has no place for them, and never because something else has filled the disk.
+"""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from safetensors import SafetensorError
+
+from gossamer.cluster.outcome import Outcome, report_outcome, resuming_command
+from gossamer.cluster.storage.checkpoint import Checkpoints, Snapshot
+from gossamer.cluster.storage.disk_room import DiskRoom
+from gossamer.cluster.storage.syncer_rounds import SyncerRounds
+from gossamer.cluster.storage.update_files import UpdateFiles
+from gossamer.errors import DiskFull
+from gossamer.membership.lineage import whole_round
+from gossamer.membership.protocol import View
+from gossamer.membership.settings import CHECKPOINTS_KEPT
+from gossamer.notices import notify
+from gossamer.runtime.host_budget import SMALL_FILES_BYTES, Budget, checkpoints_wanted
+from gossamer.utils.run_files import UPDATE_LOG
+from gossamer.utils.units import format_bytes
+
+
+class _Saved(NamedTuple):
+    """One state on the disk; a syncer's may have several names."""
+
+    remove: Callable[[], None]
+    is_obsolete: bool
+    is_milestone: bool
+
+
+class DiskKeeper:
+    """Admits the checkpoints of a worker, or those of a syncer whose `rounds` these are."""
+
+    def __init__(
+        self,
+        room: DiskRoom,
+        rounds: Checkpoints,
+        updates: UpdateFiles | None = None,
+        emit: Callable[[str, dict[str, Any]], None] = lambda kind, fields: None,
+    ) -> None:
+        self.room = room
+        self._rounds = rounds
+        self._updates = updates
+        self._emit = emit
+        self._is_syncer = isinstance(rounds, SyncerRounds)
+        self._lock = threading.Lock()  # a Trainer makes room in its own thread
+        self._told: Budget | None = None
+        self._has_told_need = False
+
+    @property
+    def allowed(self) -> int:
+        """The most checkpoints that this process may have at once."""
+        budget = self.room.budget
+        return budget.syncer_checkpoints if self._is_syncer else budget.worker_checkpoints
+
+    def begin(self, *, may_refuse: bool) -> None:
+        """Reserve a worker's result. Raises `ConfigError` if it `may_refuse` and lacks room."""
+        self.refit()
+        if may_refuse:
+            self.room.check()
+        self.room.reserve()
+
+    def has_place(self) -> bool:
+        """Fit the budget anew, and return whether it has a place for a checkpoint."""
+        self.refit()
+        return self.allowed > 0
+
+    def refit(self) -> None:
+        """Fit the budget anew, and give the update log its part."""
+        budget = self.room.refit()
+        share = budget.syncer_log_share if self._is_syncer else budget.worker_log_share
+        if self._updates is not None:
+            self._updates.limit_bytes = share * self.room.needs.log
+
+    def plan(self, view: View, num_rounds: int, every: int) -> None:
+        """Note the checkpoints that the run's settings ask for, and say once what does not fit."""
+        wanted = checkpoints_wanted(
+            num_rounds,
+            every,
+            view.checkpoints.round_s,
+            newest=max(view.keep_checkpoints, CHECKPOINTS_KEPT),
+            milestone_every=view.milestone_every,
+        )
+        self.room.revise(checkpoints=wanted)
+        if self._is_syncer and self.room.has_worker:  # which speaks for the host
+            return
+        line = self.room.line()
+        keeps_more = view.keep_checkpoints > CHECKPOINTS_KEPT or view.milestone_every
+        if line is not None and self._has_shrunk():
+            self._told = self.room.budget
+            notify("host_budget", line)
+        elif line is None and keeps_more and not self._has_told_need:
+            self._has_told_need = True
+            need = f"{format_bytes(self.room.host_bytes)} in {self.room.root.parent}"
+            self._emit("disk", {"message": f"this run needs up to {need}"})
+
+    def _has_shrunk(self) -> bool:
+        """Return whether the budget is news: the first, or one that has lost its last place."""
+        if self._told is None:
+            return True
+        return self._told.worker_checkpoints > 0 == self.room.budget.worker_checkpoints
+
+    def admit(self, snapshot: Snapshot) -> None:
+        """Make room for a checkpoint. Raises `OSError` if there is none.
+
+        Without a place in the budget only a stop is saved, which may take any free room.
+        """
+        size = snapshot.num_bytes
+        self.room.revise(**{"syncer_checkpoint" if self._is_syncer else "worker_checkpoint": size})
+        self.refit()
+        needed = size + (self.room.owed_bytes() if self.allowed else 0)
+        places = max(1, self.allowed)
+        with self._lock:
+            saved = self._saved()
+            count = len(saved)
+            for old in saved:
+                lack = needed - self.room.free_bytes()
+                has_no_place = count >= places
+                if old.is_obsolete:
+                    must_go = has_no_place or lack > 0
+                else:
+                    must_go = has_no_place and lack <= size
+                if must_go and not old.is_milestone:
+                    old.remove()
+                    count -= 1
+        self.room.renew_reserve()
+        free = self.room.free_bytes()
+        needed = size + (self.room.owed_bytes() if self.allowed else 0)
+        if free < needed:
+            promised = " beside the room of the run's result" if free >= size else ""
+            raise OSError(
+                f"cannot write a checkpoint of {format_bytes(size)} to {self.room.root}: "
+                f"the disk is full{promised}"
+            )
+
+    def _make_room(self, size: int) -> None:
+        """Remove obsolete files until `size` bytes are free, for something that is worth more."""
+        with self._lock, suppress(OSError):  # the write then says what is wrong
+            if self.room.free_bytes() >= size:
+                return
+            saved = [old for old in self._saved() if not old.is_milestone]
+            removals = [old.remove for old in saved if old.is_obsolete]
+            removals.append(partial(shutil.rmtree, self.room.root / UPDATE_LOG, ignore_errors=True))
+            if not self.allowed:
+                removals += [old.remove for old in saved if not old.is_obsolete]
+            for remove in removals:
+                if self.room.free_bytes() < size:
+                    remove()
+
+    @contextmanager
+    def writing_result(self) -> Iterator[None]:
+        """Give a block the result's room. Raises `DiskFull` if it fails for the disk."""
+        self.room.release()
+        self._make_room(self.room.needs.result)
+        try:
+            yield
+        except OSError as error:
+            raise DiskFull(
+                f"the trained model is not saved: {error}. Make room for "
+                f"{format_bytes(self.room.needs.result)} there; {resuming_command()} then "
+                f"continues the run"
+            ) from None
+
+    @contextmanager
+    def writing_for_trainer(self, size: int) -> Iterator[None]:
+        """Make room for a Trainer's checkpoint. Raises `DiskFull` if it fails for lack of that."""
+        self._make_room(size + SMALL_FILES_BYTES)
+        try:
+            yield
+        except (OSError, RuntimeError, SafetensorError) as error:  # as each library says it
+            if self.room.free_bytes() >= size:
+                raise
+            full = DiskFull(
+                f"the Trainer cannot save its checkpoint, as the disk of {self.room.root.parent} "
+                f"is full ({type(error).__name__}). Make room for {format_bytes(size)} there; "
+                f"{resuming_command()} then continues the run"
+            )
+            report_outcome(*Outcome.of(full))
+            raise full from None
+
+    def _saved(self) -> list[_Saved]:
+        """Return the states on the disk, the least valuable first."""
+        rounds = self._rounds
+        if isinstance(rounds, SyncerRounds):
+            return _merges(rounds)
+        labels = rounds.labels()
+        return [
+            _Saved(partial(rounds.discard, number), is_obsolete, _is_milestone(labels[number]))
+            for number, is_obsolete in _by_value(rounds).items()
+        ]
+
+
+def _is_milestone(label: Mapping[str, Any]) -> bool:
+    return bool(label.get("milestone"))
+
+
+def _by_value(rounds: Checkpoints) -> dict[int, bool]:
+    """Return whether each round's checkpoint is obsolete, the least valuable first."""
+    labels = rounds.labels()
+    retention = rounds.retention
+    best = list(retention.best[:1])
+    lasting = [max(labels, default=None), whole_round(labels), *best]
+    ranked = [*retention.older, *reversed(retention.best[1:]), *lasting]
+    rank = {number: index for index, number in enumerate(ranked)}
+    ordered = sorted(labels, key=lambda number: (rank.get(number, -1), number))
+    return {number: number not in lasting for number in ordered}
+
+
+def _merges(rounds: SyncerRounds) -> list[_Saved]:
+    """Return a syncer's merges, the least valuable first; its rounds are further names of them."""
+    labels = rounds.labels()
+    names: dict[int, list[int]] = {merge: [] for merge in sorted(rounds.merges.labels())}
+    for number in _by_value(rounds):
+        merge = labels[number]["merge"]
+        names[merge] = [*names.pop(merge, ()), number]
+    newest = max(names, default=None)
+
+    def remove(merge: int) -> None:
+        rounds.merges.discard(merge)
+        for number in names[merge]:
+            rounds.discard(number)
+
+    return [
+        _Saved(
+            partial(remove, merge),
+            is_obsolete=merge != newest,
+            is_milestone=any(_is_milestone(labels[number]) for number in names[merge]),
+        )
+        for merge in sorted(names, key=lambda merge: merge == newest)
+    ]

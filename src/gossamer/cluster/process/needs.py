@@ -1,0 +1,79 @@
+"""What a worker needs of its host, as far as that is known before its first step."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from gossamer.cluster.job import Work
+from gossamer.comm.syncers.storage.update_log import MEMORY_SHARE
+from gossamer.runtime.host_budget import SMALL_FILES_BYTES, Needs, log_bytes
+from gossamer.runtime.memory import moments_per_value, worker_state_bytes
+from gossamer.sharding import ShardedTensor
+from gossamer.training.replica import Replica
+
+
+class TrainerFiles(NamedTuple):
+    """The checkpoints that a Trainer saves itself.
+
+    Args:
+        most: the number on the disk at once, with the one that is being written.
+        kept: the number that stay at the end.
+        has_moments: they have the optimizer's state too.
+    """
+
+    folder: Path
+    most: int
+    kept: int
+    has_moments: bool
+
+
+class ProgramSizes(NamedTuple):
+    """The bytes of a program's saved model, and at least those of its optimizer's state."""
+
+    model: int
+    moments: int
+    trainer: TrainerFiles | None = None
+
+    @property
+    def trainer_checkpoint(self) -> int:
+        """The bytes of one of the Trainer's checkpoints."""
+        if self.trainer is not None and self.trainer.has_moments:
+            return self.model + self.moments
+        return self.model
+
+
+def worker_needs(
+    job: Work, replica: Replica, program: ProgramSizes | None, *, copies_state: bool
+) -> Needs:
+    """Return a worker's needs. Its first checkpoint then gives the true size of these.
+
+    Args:
+        program: None for a recipe.
+        copies_state: it writes its checkpoints from a copy in memory.
+    """
+    weights = replica.layout.numel * replica.layout.dtype.itemsize
+    state = worker_state_bytes(replica.layout, job.method)
+    if program is None:
+        program = ProgramSizes(weights, moments_per_value(job.training) * weights)
+    checkpoint = weights + program.moments + state.saved
+    own_checkpoints = 0
+    final_save = program.model
+    if program.trainer is not None:
+        own_checkpoints = program.trainer.most * program.trainer_checkpoint
+        if program.trainer.most > program.trainer.kept:  # which leaves that room
+            final_save = 0
+    has_log = job.method.logs_updates(job.training.workers)
+    memory = state.held + (round(MEMORY_SHARE * weights) if has_log else 0)
+    # A site's ranks may be on several machines; `HostCopies` asks each of them.
+    is_here = not isinstance(replica.parameters, ShardedTensor)
+    is_on_host = is_here and replica.parameters.device.type == "cpu"
+    return Needs(
+        result=program.model + SMALL_FILES_BYTES,
+        program=own_checkpoints,
+        final_save=final_save,
+        worker_checkpoint=checkpoint,
+        worker_log=log_bytes(weights) if has_log else 0,
+        memory=memory if is_on_host else 0,
+        memory_copy=checkpoint if is_here and copies_state else 0,
+    )

@@ -1,0 +1,253 @@
+"""A process's part in its host's budget (`gossamer.runtime.host_budget`).
+
+The processes of a run on one disk find each other's needs in their folders, add them up, and so
+come to the same budget. A worker also holds the room of its result with a file of that size, so
+that a disk which something else fills still gets the model. Both files go when the process ends.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shutil
+import socket
+import threading
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from gossamer.errors import ConfigError
+from gossamer.runtime.host_budget import Budget, Needs, budget_line, fit, refusal, total
+from gossamer.runtime.memory import free_host_bytes
+from gossamer.utils.run_files import NEEDS, RESERVED
+
+HOST_RUN_VARIABLE = "GOSSAMER_HOST_RUN"
+"""A folder whose subfolders NAME/run/ belong to one run, as on a host of `launch --hosts`."""
+
+
+class RoomClaim(BaseModel, frozen=True):
+    """The content of a process's file `NEEDS`.
+
+    Args:
+        program_folder: has a Trainer's own checkpoints, if these are on the same disk.
+    """
+
+    run_id: str
+    needs: Needs = Needs()
+    program_folder: Path | None = None
+    machine: str = socket.gethostname()
+
+
+class DiskRoom:
+    """The budget of the process with the folder `root`; any thread may use it.
+
+    The disk's room is the most that was ever free or held by the run. So a disk that fills up later
+    makes a checkpoint fail, and does not shrink the budget, which would cost the newest one.
+    """
+
+    def __init__(self, root: Path, run_id: str) -> None:
+        self.root = root
+        self.budget = fit(Needs(), 0)
+        self._claim = RoomClaim(run_id=run_id)
+        self._host = Needs()
+        self._disk = 0
+        self._memory = free_host_bytes()
+        self._lock = threading.RLock()
+        self._is_published = False
+        self._awaits_result = False
+
+    @property
+    def needs(self) -> Needs:
+        """This process's own needs."""
+        return self._claim.needs
+
+    @property
+    def has_worker(self) -> bool:
+        """True if a worker has its folder on this disk."""
+        return self._host.result > 0
+
+    def expect(self, needs: Needs, program_folder: Path | None = None) -> None:
+        """Take these needs as this process's own, without writing to the disk."""
+        if program_folder is not None and _device(program_folder) != _device(self.root):
+            needs = replace(needs, program=0, final_save=0)
+            program_folder = None
+        self._claim = self._claim.model_copy(
+            update={"needs": needs, "program_folder": program_folder}
+        )
+
+    def revise(self, **fields: int) -> None:
+        """Change some of this process's `Needs`, and tell the others."""
+        with self._lock:
+            needs = replace(self.needs, **fields)
+            if needs != self.needs:
+                self._claim = self._claim.model_copy(update={"needs": needs})
+                self._is_published = False
+                self.refit()
+
+    def check(self) -> None:
+        """Raise `ConfigError` if the host lacks room for the least that its processes need."""
+        with self._lock:
+            self._add_up()
+            if text := refusal(self._host, self._disk, self._memory, self.root.parent):
+                raise ConfigError(text)
+
+    def refit(self) -> Budget:
+        """Return the budget for the processes' present needs, after telling them its own."""
+        with self._lock:
+            if not self._is_published:
+                with suppress(OSError):  # on a full disk; it is tried again
+                    self.root.mkdir(parents=True, exist_ok=True)
+                    _overwrite(self.root / NEEDS, self._claim.model_dump_json())
+                    self._is_published = True
+            self._add_up()
+            self.budget = fit(self._host, self._disk, self._memory)
+            return self.budget
+
+    def line(self) -> str | None:
+        """Return the line that tells the user what the host does without, if anything."""
+        return budget_line(self._host, self.budget, self._disk, self.root.parent)
+
+    @property
+    def host_bytes(self) -> int:
+        """The disk space that the host's processes would use."""
+        return self._host.disk
+
+    def _add_up(self) -> None:
+        claims = {**self._neighbours(), self.root: self._claim}
+        needs = []
+        program_folders = {}
+        for claim in claims.values():
+            part = claim.needs
+            if claim is not self._claim:  # whose state is allocated, or about to be
+                part = replace(part, memory=0)
+            if claim.machine != self._claim.machine:
+                part = replace(part, memory_copy=0)
+            if claim.program_folder in program_folders:  # sites take turns in one folder
+                part = replace(part, program=0, final_save=0)
+            elif claim.program_folder is not None:
+                program_folders[claim.program_folder] = claim
+            needs.append(part)
+        self._host = total(needs)
+        free = self.free_bytes()
+        self._disk = max(self._disk, free)
+        if self._disk < self._host.disk:  # else there is no need to walk through the folders
+            held = bytes_in(claims) + sum(map(_held_by_program, program_folders.values()))
+            free = min(free, self.free_bytes())  # files may have come or gone meanwhile
+            self._disk = max(self._disk, free + held)
+
+    def _neighbours(self) -> dict[Path, RoomClaim]:
+        """Return the claims of the run's processes on this disk, by their folders."""
+        paths = list(self.root.parent.glob(f"*/{NEEDS}"))
+        if host_run := os.environ.get(HOST_RUN_VARIABLE):
+            paths += Path(host_run).glob(f"*/run/*/{NEEDS}")
+        device = _device(self.root)
+        found = {}
+        for path in paths:
+            with suppress(OSError, ValueError):  # its process is writing it, or has ended
+                claim = RoomClaim.model_validate_json(path.read_bytes())
+                is_own = path.parent.resolve() == self.root.resolve()
+                if claim.run_id == self._claim.run_id and _device(path) == device and not is_own:
+                    found[path.parent.resolve()] = claim
+        return found
+
+    # ----------------------------------------------------------------------------------- free space
+
+    def free_bytes(self) -> int:
+        """Return the free bytes of the disk; those of a vast one if it does not say."""
+        with suppress(OSError):  # a write then says what is wrong
+            usage = shutil.disk_usage(_existing(self.root))
+            if usage.total:  # some FUSE file systems report no size
+                return usage.free
+        return 1 << 62
+
+    def owed_bytes(self) -> int:
+        """Return the free bytes that the result and the Trainer's checkpoints are yet to take."""
+        owed = self.needs.program - _held_by_program(self._claim)
+        if self._awaits_result:
+            owed += max(0, self.needs.result - bytes_in([self.root / RESERVED]))
+        return owed
+
+    def reserve(self) -> None:
+        """Hold the result's room from now on, as far as the disk and its file system allow."""
+        with self._lock:
+            self._awaits_result = True
+            self.renew_reserve()
+
+    def renew_reserve(self) -> None:
+        """Try again to hold the result's room, if the disk was full."""
+        with self._lock:
+            missing = self.needs.result - bytes_in([self.root / RESERVED])
+            if self._awaits_result and 0 < missing <= self.free_bytes():
+                with suppress(OSError):
+                    _allocate(self.root / RESERVED, self.needs.result)
+
+    def release(self) -> None:
+        """Free the result's room, as that is about to be written."""
+        with self._lock, suppress(OSError):
+            self._awaits_result = False
+            (self.root / RESERVED).unlink()
+
+    def close(self) -> None:
+        """Give the process's room up, as it ends."""
+        with self._lock:
+            if self._is_published or self._awaits_result:  # a refused one leaves the folder alone
+                self.release()
+                with suppress(OSError):
+                    (self.root / NEEDS).unlink()
+            self._is_published = True  # a late checkpoint must not write the file again
+
+
+def bytes_in(paths: Iterable[Path]) -> int:
+    """Return the bytes of these files and folders; those with several names count once."""
+    sizes = {}
+    for path in paths:
+        below = (Path(folder, name) for folder, _, names in os.walk(path) for name in names)
+        for file in below if path.is_dir() else [path]:
+            with suppress(OSError):  # it is gone
+                status = file.lstat()
+                sizes[status.st_ino] = status.st_size
+    return sum(sizes.values())
+
+
+def _held_by_program(claim: RoomClaim) -> int:
+    """Return the part of `Needs.program` that is on the disk already."""
+    if claim.program_folder is None:
+        return 0
+    saved = [*claim.program_folder.glob("checkpoint-*"), *claim.program_folder.glob("*.ckpt")]
+    saved += claim.program_folder.glob("worker-*/checkpoint-*")
+    return min(claim.needs.program, bytes_in(saved))
+
+
+def _existing(path: Path) -> Path:
+    """Return a path, or the nearest of its parents that exists."""
+    path = path.absolute()
+    return next(folder for folder in (path, *path.parents) if os.path.exists(folder))  # noqa: PTH110
+
+
+def _device(path: Path) -> int:
+    return _existing(path).stat().st_dev
+
+
+def _overwrite(path: Path, text: str) -> None:
+    """Write a small file in place, which also works on a full disk."""
+    path.touch()
+    with path.open("r+b", buffering=0) as file:
+        file.write(text.encode())
+        file.truncate()
+
+
+def _allocate(path: Path, size: int) -> None:
+    """Make a file that takes `size` bytes of its disk, or none if that cannot be done at once.
+
+    `os.posix_fallocate` would write to each block where the file system cannot allocate them.
+    """
+    fallocate = getattr(ctypes.CDLL(None), "fallocate", None)
+    if fallocate is None:  # not Linux
+        return
+    with path.open("ab") as file:
+        has_failed = fallocate(file.fileno(), 0, ctypes.c_int64(0), ctypes.c_int64(size))
+    if has_failed:
+        path.unlink()
