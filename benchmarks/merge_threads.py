@@ -15,11 +15,10 @@ from types import SimpleNamespace
 import torch
 
 from gossamer.codec.payloads import block_codec_of
-from gossamer.comm.syncers.outer_step import IntervalOuterStep, Occasion
 from gossamer.comm.syncers.updates.downlink import UpdateSender
 from gossamer.comm.syncers.vectors.block_merge import EncodedMean
-from gossamer.outer.interval_rule import IntervalRule
-from gossamer.outer.rule import OuterValues
+from gossamer.merging.outer_step import IntervalRule, Occasion, OuterState
+from gossamer.merging.plan import MergePlan
 
 VALUES, REPETITIONS = 40_000_000, 5
 ENCODING = SimpleNamespace(
@@ -31,21 +30,18 @@ def merge_seconds() -> float:
     codec = block_codec_of("ternary")
     weights = torch.randn(VALUES)
     answers = [codec.encode(torch.randn(VALUES)) for _ in range(2)]
-    plain = OuterValues(1.0, 0.0)
-    step = IntervalOuterStep(
-        weights, torch.zeros(VALUES), plain, Occasion(steps=40), rule=IntervalRule(0.5)
-    )
+    plan = MergePlan(step=IntervalRule(0.5).step(Occasion(steps=40)))
     rules = SimpleNamespace(encodes_differences=True)
     context = SimpleNamespace(
         continues=True, encoding=ENCODING, rules=rules, update_log=None, pending_weights=()
     )
     state = SimpleNamespace(point=weights, residuals={}, versions=[0])
-    sender = UpdateSender(context, state, [], step)
+    sender = UpdateSender(context, state, [], OuterState(weights, torch.zeros(VALUES)))
     fragment = SimpleNamespace(index=0, numel=VALUES, slices=[slice(0, VALUES)])
     times = []
     for _ in range(REPETITIONS):
         began_s = time.perf_counter()
-        sender.take_step(fragment, EncodedMean(answers, [1, 1], codec))
+        sender.take_step(fragment, EncodedMean(answers, [1, 1], codec), plan)
         times.append(time.perf_counter() - began_s)
     return min(times)
 

@@ -20,17 +20,17 @@ from gossamer.codec.kernels import load_kernels
 from gossamer.codec.partial import DENSE, PartialFormat
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.outer_step import IntervalOuterStep, Occasion
 from gossamer.comm.syncers.updates.downlink import UpdateSender
 from gossamer.comm.syncers.vectors import answers, partial_merge
 from gossamer.comm.syncers.vectors.block_merge import EncodedMean
+from gossamer.merging.outer_step import IntervalRule, Occasion, OuterState
+from gossamer.merging.plan import MergePlan
 from gossamer.mixing.fragments import count_for_size, equal_fragments
-from gossamer.outer.interval_rule import IntervalRule
-from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import ParameterLayout
 
 SITES = 4
 FORM = PartialFormat(rank=32, num_slices=40)
+PLAN = MergePlan(step=IntervalRule(0.5).step(Occasion(steps=100)))
 
 
 def new_syncer(numel: int) -> UpdateSender:
@@ -39,8 +39,7 @@ def new_syncer(numel: int) -> UpdateSender:
         encoding=encoding, rules=Rules(), continues=False, update_log=None, pending_weights=()
     )
     state = SimpleNamespace(point=torch.zeros(numel), versions=[0], residuals={})
-    given = state.point, torch.zeros(numel), OuterValues(1, 0), Occasion(steps=100)
-    return UpdateSender(ctx, state, [], IntervalOuterStep(*given, rule=IntervalRule(0.5)))
+    return UpdateSender(ctx, state, [], OuterState(state.point, torch.zeros(numel)))
 
 
 def main() -> None:
@@ -70,8 +69,8 @@ def main() -> None:
         "a copy": lambda: anchor[-part.numel :].copy_(weights),
         "a site, dense": dense_site,
         "a site, partial": partial_site,
-        "the syncer, dense": lambda: syncer.take_step(part, EncodedMean(dense, equal, DENSE)),
-        "the syncer, partial": lambda: syncer.take_partial_step(part, partial, equal),
+        "the syncer, dense": lambda: syncer.take_step(part, EncodedMean(dense, equal, DENSE), PLAN),
+        "the syncer, partial": lambda: syncer.take_partial_step(part, partial, equal, PLAN),
     }
     times = defaultdict(list)
     for name in [*works] * 7:

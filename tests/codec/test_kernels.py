@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
@@ -20,15 +19,6 @@ from gossamer.codec import codec_of, kernels
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.former_outer_step import FormerOuterStep
-from gossamer.comm.syncers.messages import WHOLE_RUN
-from gossamer.comm.syncers.outer_step import (
-    FixedOuterStep,
-    IntervalOuterStep,
-    MergeKind,
-    Occasion,
-    OuterStep,
-)
 from gossamer.comm.syncers.updates.downlink import UpdateSender
 from gossamer.comm.syncers.vectors.answers import (
     AnswerDraft,
@@ -38,7 +28,18 @@ from gossamer.comm.syncers.vectors.answers import (
 )
 from gossamer.comm.syncers.vectors.block_merge import EncodedMean
 from gossamer.errors import EncodingError, InvariantViolated, PayloadCorrupt
-from gossamer.outer.interval_rule import IntervalRule
+from gossamer.merging.former_outer_step import FormerRule
+from gossamer.merging.outer_step import (
+    WHOLE_RUN,
+    FixedRule,
+    IntervalRule,
+    MergeKind,
+    Occasion,
+    OuterRule,
+    OuterState,
+)
+from gossamer.merging.plan import MergePlan
+from gossamer.merging.rounding import Rounding
 from gossamer.outer.rule import OuterValues
 from gossamer.runtime.guard.updates import _distance_of_copy
 from gossamer.sharding import ShardGroup, gathered
@@ -60,10 +61,10 @@ NAMES = [
     "ternary:unshortened",
 ]
 RARE = OuterValues(0.7, 0.9)
-OUTER_STEPS = [
-    partial(FixedOuterStep, portable=True),
-    partial(IntervalOuterStep, rule=IntervalRule(0.9)),
-    partial(FormerOuterStep, run_steps=1000, rare=RARE),
+OUTER_RULES = [
+    FixedRule,
+    lambda values: IntervalRule(0.9, rate=values.outer_learning_rate),
+    lambda values: FormerRule(run_steps=1000, rare=RARE, rate=values.outer_learning_rate),
 ]
 UNENCODABLE = [math.nan, math.inf, -math.inf, 2.0**127]
 
@@ -108,7 +109,7 @@ class Merge:
 
     weights: list[float]
     values: OuterValues
-    outer: Callable[..., OuterStep]
+    outer: Callable[[OuterValues], OuterRule]
     steps: int
     gain_percent_max: int | None
     kind: MergeKind
@@ -120,7 +121,7 @@ merges = st.builds(
     Merge,
     weights=st.lists(st.sampled_from([1.0, 3.0, 0.7]), min_size=1, max_size=8),
     values=st.sampled_from([OuterValues(1.0, 0.0), OuterValues(0.8, 0.0), RARE]),
-    outer=st.sampled_from(OUTER_STEPS),
+    outer=st.sampled_from(OUTER_RULES),
     steps=st.sampled_from([4, 20, 40]),
     gain_percent_max=st.sampled_from([None, 150]),
     kind=st.sampled_from(MergeKind),
@@ -183,7 +184,7 @@ def syncer_merges(case: Case, merge: Merge, spoil: float = 0.0) -> list[Any]:
     weights = case.values(case.size, 0)
     momentum = case.values(case.size, 1)
     momentum[case.slices[0].start] += spoil
-    outer = merge.outer(weights, momentum, merge.values)
+    outer = OuterState(weights, momentum, portable=True)
     codec_down = merge.codec_down or case.name
     encoding = Encoding(codec_down=codec_down, has_points=True, keeps_error_down=merge.keeps_error)
     ctx: Any = SimpleNamespace(
@@ -196,9 +197,11 @@ def syncer_merges(case: Case, merge: Merge, spoil: float = 0.0) -> list[Any]:
     for number, kind in enumerate([MergeKind.USUAL, merge.kind, MergeKind.USUAL]):
         streams = range(10 * number, 10 * number + len(merge.weights))
         answers = [codec.encode(case.values(case.numel, stream)) for stream in streams]
-        outer.occasion = Occasion(kind, merge.steps, WHOLE_RUN // 3, 80, merge.gain_percent_max)
-        sender.is_precise = kind == MergeKind.LAST
-        sender.take_step(part, EncodedMean(answers, merge.weights, codec))
+        occasion = Occasion(kind, merge.steps, WHOLE_RUN // 3, 80, merge.gain_percent_max)
+        is_precise = kind == MergeKind.LAST and merge.keeps_error
+        rounding = Rounding.PRECISE if is_precise else Rounding.USUAL
+        plan = MergePlan(step=merge.outer(merge.values).step(occasion), rounding=rounding)
+        sender.take_step(part, EncodedMean(answers, merge.weights, codec), plan)
         # The sign of a zero in a kept error reaches no payload and no weight.
         errors = state.residuals.get("error.0", torch.zeros(1)) + 0.0
         held.append(bits([weights, momentum, errors, state.residuals["unsent"], state.unsent]))
@@ -216,7 +219,7 @@ def test_a_syncer_has_the_same_bits(case: Case, merge: Merge) -> None:
 def test_the_profiler_shows_a_syncers_outer_step(*, has_kernels: bool) -> None:
     case = Case("ternary", 700, [slice(0, 700)], seed=0)
     merge = Merge(
-        [1.0, 2.0], RARE, OUTER_STEPS[0], 4, None, MergeKind.USUAL, None, keeps_error=True
+        [1.0, 2.0], RARE, OUTER_RULES[0], 4, None, MergeKind.USUAL, None, keeps_error=True
     )
     with using_kernels(has_kernels), torch.profiler.profile(acc_events=True) as profile:
         syncer_merges(case, merge)
@@ -227,7 +230,7 @@ def test_the_profiler_shows_a_syncers_outer_step(*, has_kernels: bool) -> None:
 @given(cases(), st.sampled_from(UNENCODABLE[:3]))
 def test_a_syncer_refuses_the_same_steps(case: Case, value: float) -> None:
     merge = Merge(
-        [1.0, 2.0], RARE, OUTER_STEPS[0], 4, None, MergeKind.USUAL, None, keeps_error=True
+        [1.0, 2.0], RARE, OUTER_RULES[0], 4, None, MergeKind.USUAL, None, keeps_error=True
     )
     assert same_outcome(lambda: syncer_merges(case, merge, value))[0] is EncodingError
 
@@ -242,7 +245,7 @@ def test_work_in_several_calls_has_the_same_bits_and_refusals(
     monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
     case = Case("ternary", 5001, [slice(3, 1700), slice(1900, 5001)], seed=0)
     merge = Merge(
-        [1.0, 2.0], RARE, OUTER_STEPS[0], 4, None, MergeKind.USUAL, None, keeps_error=True
+        [1.0, 2.0], RARE, OUTER_RULES[0], 4, None, MergeKind.USUAL, None, keeps_error=True
     )
     assert len(same_outcome(lambda: learner_merge(case, "int4", torch.clone))) == 4
     assert len(same_outcome(lambda: syncer_merges(case, merge))) == 3

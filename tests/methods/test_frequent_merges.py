@@ -8,12 +8,13 @@ from itertools import accumulate, count
 import pytest
 import torch
 
-from gossamer.comm.syncers.former_outer_step import FormerOuterStep
-from gossamer.comm.syncers.messages import WHOLE_RUN
-from gossamer.comm.syncers.outer_step import Occasion, OuterStep
+from gossamer.merging.former_outer_step import FormerRule
+from gossamer.merging.interval import merge_interval
+from gossamer.merging.outer_step import WHOLE_RUN, Occasion, OuterState
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.mixing.interval import MergeCost, merge_interval
+from gossamer.migrations.tuning import tuning_of
+from gossamer.mixing.costs import MergeCost
 from gossamer.outer.rule import OuterValues
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
@@ -77,20 +78,20 @@ def test_a_full_link_carries_answers_and_updates_at_the_same_time() -> None:
 
 
 def test_a_long_run_merges_less_often() -> None:
-    assert [merge_interval(30, rounds, 0.0) for rounds in (10, 500, 5000)] == [3, 15, 24]
-    assert merge_interval(120, 5000, 0.0) == 24  # with the longer rounds of a divided batch
-    assert merge_interval(120, 5000, 0.0, "0.9.0") == 120
+    today = tuning_of()
+    assert [merge_interval(30, rounds, 0.0, today) for rounds in (10, 500, 5000)] == [3, 15, 24]
+    assert merge_interval(120, 5000, 0.0, today) == 24  # with the longer rounds of a divided batch
+    assert merge_interval(120, 5000, 0.0, tuning_of("0.9.0")) == 120
 
 
 @pytest.mark.parametrize("interval", [2, 10])
 def test_a_stored_runs_trend_moves_the_weights_as_far_at_any_interval(interval: int) -> None:
     point, steps, memory = torch.zeros(1), 1000, 0.15
-    step = FormerOuterStep(
-        point, torch.zeros(1), OuterValues(1.0, 0.0), run_steps=steps, rare=RARE, trend=1.0
-    )
+    rule = FormerRule(run_steps=steps, rare=RARE, trend=1.0)
+    outer = OuterState(point, torch.zeros(1))
     for done in range(interval, steps + 1, interval):
-        step.occasion = Occasion(steps=interval, progress=WHOLE_RUN * done // steps)
-        step([slice(0, 1)], torch.tensor([-interval / steps]))
+        step = rule.step(Occasion(steps=interval, progress=WHOLE_RUN * done // steps))
+        outer.take(step, [slice(0, 1)], torch.tensor([-interval / steps]))
     # The integral of 1 + x (1 - exp(-x / memory)) from 0 to 1.
     expected = 1.5 - memory**2 + memory * (1 + memory) * math.exp(-1 / memory)
     assert float(point) == pytest.approx(expected, rel=0.01)
@@ -118,13 +119,11 @@ def test_a_momentum_of_the_other_outer_step_is_cleared(was: bool, is_frequent: b
 @pytest.mark.parametrize(("steps", "batch_divisor"), [(15, 1), (60, 4)])
 def test_a_stored_runs_frequent_merges_are_plain_averages(steps: int, batch_divisor: int) -> None:
     point, deltas = torch.zeros(3), torch.linspace(-1, 2, 12).view(4, 3)
-    plain = OuterValues(1.0, 0.0)
-    step = FormerOuterStep(
-        point, torch.zeros(3), plain, run_steps=100, rare=RARE, batch_divisor=batch_divisor
-    )
-    step.occasion = Occasion(steps=steps, progress=WHOLE_RUN)
+    rule = FormerRule(run_steps=100, rare=RARE, batch_divisor=batch_divisor)
+    step = rule.step(Occasion(steps=steps, progress=WHOLE_RUN))
+    outer = OuterState(point, torch.zeros(3))
     for delta in deltas:
-        step([slice(0, 3)], delta)
+        outer.take(step, [slice(0, 3)], delta)
     torch.testing.assert_close(point, -deltas.sum(0))
 
 
@@ -141,22 +140,20 @@ def test_a_syncer_has_the_trend_of_its_release_and_the_divisor_of_its_run(
     monkeypatch, release, given, batch_divisor, expected
 ) -> None:
     made = []
-    coefficients = OuterStep.coefficients
-    monkeypatch.setattr(
-        OuterStep, "coefficients", lambda step: made.append(step) or coefficients(step)
-    )
+    step = FormerRule.step
+    monkeypatch.setattr(FormerRule, "step", lambda *given: made.append(given[0]) or step(*given))
     method = DecoupledDiLoCo(inner_steps=4, began_with=release, **AUTO)
     method = method.with_batch_divisor(batch_divisor)
     run(method, workers=2, rounds=1, training=Training(global_batch=given))
-    assert {(step.trend, step.batch_divisor) for step in made} == {expected}
+    assert {(rule.trend, rule.batch_divisor) for rule in made} == {expected}
 
 
 def test_a_stored_runs_rare_merges_take_nesterovs_step() -> None:
     point, reference = torch.zeros(3), torch.zeros(3, requires_grad=True)
     optimizer = torch.optim.SGD([reference], *RARE, nesterov=True)
-    step = FormerOuterStep(point, torch.zeros(3), OuterValues(1.0, 0.0), run_steps=1000, rare=RARE)
-    step.occasion = Occasion(steps=40)
+    step = FormerRule(run_steps=1000, rare=RARE).step(Occasion(steps=40))
+    outer = OuterState(point, torch.zeros(3))
     for reference.grad in torch.linspace(-1, 2, 12).view(4, 3):
-        step([slice(0, 3)], reference.grad)
+        outer.take(step, [slice(0, 3)], reference.grad)
         optimizer.step()
     torch.testing.assert_close(point, reference.detach())

@@ -15,7 +15,8 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.codec.kernels import Kernels
-from gossamer.comm.syncers.precision import codec_of_payload, deserves_precision, is_overdue
+from gossamer.merging.last_merge import deserves_precision, is_overdue
+from gossamer.merging.rounding import codec_of_payload
 from gossamer.training.layout import BLOCK_VALUES
 from harnesses.compiled_kernels import using_kernels
 from harnesses.decoupled_runs import FAST, QUIET

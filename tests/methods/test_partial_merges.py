@@ -188,9 +188,9 @@ def test_a_regression_loses_its_momentum_and_then_its_factors(
     gains: list[int | None] = []
     take_step = UpdateSender.take_partial_step
 
-    def noting_gains(sender: UpdateSender, *given: Any) -> None:
-        gains.append(sender._step.occasion.gain_percent_max)
-        take_step(sender, *given)
+    def noting_gains(sender: UpdateSender, *given: Any) -> Any:
+        gains.append(given[-1].occasion.gain_percent_max)
+        return take_step(sender, *given)
 
     monkeypatch.setattr(UpdateSender, "take_partial_step", noting_gains)
     method = gm.DecoupledDiLoCo(**SETTINGS | {"fragments": 2})
@@ -206,9 +206,9 @@ def test_the_outer_momentum_goes_by_the_steps_of_a_sweep(monkeypatch) -> None:
     steps: list[int] = []
     take_step = UpdateSender.take_partial_step
 
-    def noting_steps(sender: UpdateSender, *given: Any) -> None:
-        steps.append(sender._step.occasion.steps)
-        take_step(sender, *given)
+    def noting_steps(sender: UpdateSender, *given: Any) -> Any:
+        steps.append(given[-1].occasion.steps)
+        return take_step(sender, *given)
 
     monkeypatch.setattr(UpdateSender, "take_partial_step", noting_steps)
     run(rounds=8, numerics="none")

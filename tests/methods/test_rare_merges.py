@@ -12,8 +12,8 @@ import torch
 import gossamer as gm
 from gossamer.comm.syncers.learners.default_learner import DefaultLearner
 from gossamer.comm.syncers.learners.link_estimates import observed_interval
-from gossamer.comm.syncers.outer_step import IntervalOuterStep, MergeKind, Occasion
-from gossamer.outer.interval_rule import IntervalRule
+from gossamer.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
+from gossamer.migrations.tuning import tuning_of
 from gossamer.outer.rule import OuterValues
 from gossamer.outer.zero_pages import lazy_zeros_like
 from gossamer.tasks.toy import TinyMLP
@@ -22,19 +22,19 @@ from gossamer.training.step_factor import Scaling
 from harnesses.decoupled_runs import run
 
 DIVIDED = IntervalRule(0.5, lowers_inner_rate=True)
-EARLY = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=True).starting_early(4)
+EARLY = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=True).tuned(tuning_of(), 4)
 PLAIN = OuterValues(1.0, 0.0)
 LARGE = gm.Timing(step_time=1.0, parameters=8 * 10**9, ranks=8)
 
 
 def moves(rule: IntervalRule, occasions: list[Occasion]) -> list[float]:
     """Return each merge's step, as a multiple of a pseudo-gradient that is steady in time."""
-    step = IntervalOuterStep(torch.zeros(1), torch.zeros(1), PLAIN, rule=rule)
+    outer = OuterState(torch.zeros(1), torch.zeros(1))
     found = []
-    for step.occasion in occasions:
-        step.weights.zero_()
-        step([slice(0, 1)], torch.tensor([-float(step.occasion.steps)]))
-        found.append(float(step.weights) / step.occasion.steps)
+    for occasion in occasions:
+        outer.weights.zero_()
+        outer.take(rule.step(occasion), [slice(0, 1)], torch.tensor([-float(occasion.steps)]))
+        found.append(float(outer.weights) / occasion.steps)
     return found
 
 
@@ -53,15 +53,15 @@ def moves(rule: IntervalRule, occasions: list[Occasion]) -> list[float]:
 def test_a_merge_takes_the_step_of_pytorchs_sgd(rule, steps, rate, momentum) -> None:
     point, reference = torch.zeros(3), torch.zeros(3, requires_grad=True)
     optimizer = torch.optim.SGD([reference], rate, momentum, nesterov=momentum > 0)
-    step = IntervalOuterStep(point, torch.zeros(3), PLAIN, Occasion(steps=steps), rule=rule)
+    outer = OuterState(point, torch.zeros(3))
     for reference.grad in torch.linspace(-1, 2, 12).view(4, 3):
-        step([slice(0, 3)], reference.grad)
+        outer.take(rule.step(Occasion(steps=steps)), [slice(0, 3)], reference.grad)
         optimizer.step()
     torch.testing.assert_close(point, reference.detach())
 
 
 def test_steps_that_are_not_scaled_get_no_earlier_momentum_for_a_divided_batch() -> None:
-    rule = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=False).starting_early(4)
+    rule = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=False).tuned(tuning_of(), 4)
     assert rule.outer_values(12) == PLAIN
     assert rule.outer_values(24) != PLAIN
 
@@ -125,9 +125,9 @@ def test_plain_averages_leave_the_momentum_without_memory() -> None:
 
     weights, delta = torch.ones(2**24), torch.ones(2**24)
     before = resident_bytes()
-    step = IntervalOuterStep(weights, lazy_zeros_like(weights), PLAIN, rule=DIVIDED)
-    for step.occasion in Occasion(steps=5), Occasion(MergeKind.OVERDUE, 500):
-        step([slice(0, 2**24)], delta)
+    outer = OuterState(weights, lazy_zeros_like(weights))
+    for occasion in Occasion(steps=5), Occasion(MergeKind.OVERDUE, 500):
+        outer.take(DIVIDED.step(occasion), [slice(0, 2**24)], delta)
     assert resident_bytes() - before < weights.nbytes / 2
     assert weights[-1] == -1
 

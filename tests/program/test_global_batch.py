@@ -31,8 +31,8 @@ from gossamer.cluster.storage.folder_settings import configurations_in
 from gossamer.errors import ConfigError
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.hugging_face_batch import has_offloaded_optimizer
+from gossamer.merging.outer_step import IntervalRule
 from gossamer.methods import RECOMMENDED, build_method
-from gossamer.outer.interval_rule import IntervalRule
 from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.program.state.offloading import is_offloaded
 from gossamer.training.optimizers import InnerOptimizer

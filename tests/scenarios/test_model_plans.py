@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from gossamer.comm.syncers.messages import Report
-from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
 from gossamer.comm.syncers.timing.merge_policy import MergePolicy
 from gossamer.errors import InvariantViolated
+from gossamer.merging.outer_step import Coefficients, IntervalRule, MergeKind
 from gossamer.methods import RECOMMENDED
 from gossamer.methods.gasloc import GASLoC
 from gossamer.order.account import Account
@@ -215,11 +215,13 @@ def test_an_outage_spoils_no_language_model_unless_its_merge_overshoots(
         random_plan(RECOMMENDED, 0, 5, 30), speeds=(1, 1), faults=Faults(**hub_outage(5, 22))
     )
     assert len(check_losses(plan).ratios) == 2
-    step = OuterStep.__call__
+    step = IntervalRule.step
 
-    def overshoot(own, slices, delta):
-        step(own, slices, delta * (3 if own.occasion.kind == MergeKind.OVERDUE else 1))
+    def overshoot(rule, occasion):
+        if occasion.kind == MergeKind.OVERDUE:
+            return replace(step(rule, occasion), coefficients=Coefficients(3.0))
+        return step(rule, occasion)
 
-    monkeypatch.setattr(OuterStep, "__call__", overshoot)
+    monkeypatch.setattr(IntervalRule, "step", overshoot)
     with pytest.raises(InvariantViolated, match="after a return"):
         check_losses(plan)

@@ -67,7 +67,7 @@ class TilePayload:
         """Write the encoding of all of the tile's fp32 values to `body`. Raises `EncodingError`.
 
         Args:
-            refines: false in a run that began before 0.10.0, which has no masks either.
+            refines: see `Tuning.refines_factors`.
         """
         codec = self.codec
         rest = values[codec.dense]

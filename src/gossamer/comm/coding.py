@@ -29,6 +29,7 @@ from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.checks import Digest, checked
 from gossamer.errors import EncodingError, PayloadCorrupt
+from gossamer.merging.rounding import precise_codec
 from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.notices import notify_once
 from gossamer.sharding import gathered
@@ -117,7 +118,7 @@ class Encoding:
         keeps_error: a learner leaves the rounding error of an answer in its weights.
         keeps_error_down: a syncer adds the rounding error of an update to its next outer step.
         has_partial_merges: slow links get the payloads of `gossamer.codec.partial`.
-        refines_factors: those have masks, and several terms for a direction, as from 0.10.0 on.
+        refines_factors: see `Tuning`; such factors take other times.
     """
 
     codec: str = PLAIN
@@ -137,6 +138,13 @@ class Encoding:
     def is_exact(self) -> bool:
         """Return whether workers and syncers have each other's values as they are."""
         return self.codec == self.codec_down == PLAIN
+
+    def answer_widths(self) -> tuple[float, float]:
+        """Return the bytes per parameter that a learner sends: usually, and at higher precision."""
+        numel = 2**20
+        usual = "fp32" if self.codec == PLAIN else self.codec
+        precise = precise_codec(usual, numel) if self.keeps_error else usual
+        return codec_of(usual).num_bytes(numel) / numel, codec_of(precise).num_bytes(numel) / numel
 
     def syncer_error_bytes(self, weight_bytes: int) -> int:
         """Return the bytes in which a syncer keeps the rounding error of one weight."""

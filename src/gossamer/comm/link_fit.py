@@ -24,10 +24,10 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.link_probe import probe_links
 from gossamer.comm.slice_average import SliceAverage, SliceState
 from gossamer.comm.slow_links import slices_of
+from gossamer.merging.outer_step import IntervalRule
 from gossamer.metrics import EFFECTIVE_STEPS, SLICE_TIMES
 from gossamer.mixing.slice_sizes import SLICE_CODEC, Exchanges, fitting_share
 from gossamer.notices import notify
-from gossamer.outer.interval_rule import IntervalRule
 from gossamer.training.layout import copy_of
 
 PROBED_ROUNDS = 2  # the first one's training may be slow, as when it compiles the model

@@ -23,6 +23,7 @@ from gossamer.errors import ConfigError
 from gossamer.migrations import names
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
 from gossamer.migrations.releases import NEWEST, Release, is_before
+from gossamer.migrations.tuning import Tuning, tuning_of
 from gossamer.mixing.anchored_average import Anchored
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.graphs import MixingGraph, Weights
@@ -225,6 +226,10 @@ class Method(Settings):
         """Return the release whose rules the run follows: the one with which it began."""
         return NEWEST
 
+    @property
+    def _tuning(self) -> Tuning:
+        return tuning_of(self.release)
+
     def began_before(self, release: Release) -> bool:
         """Return whether the run keeps the rules from before a release."""
         return is_before(self.release, release)
@@ -255,12 +260,12 @@ class Method(Settings):
             keeps_error=sends.keeps_error,
             keeps_error_down=sends.keeps_error_down,
             has_partial_merges=self.has_partial_merges,
-            refines_factors=not self.began_before("0.10.0"),
+            refines_factors=self._tuning.refines_factors,
         )
 
     @property
     def has_partial_merges(self) -> bool:
-        """True if slow links get low-rank factors; see `gossamer.comm.syncers.message_size`."""
+        """True if slow links get low-rank factors; see `gossamer.merging.sizes`."""
         return (self.sends or Sends()).fits_links and has_partial_form(self.codec_in_use)
 
     @property
@@ -354,7 +359,7 @@ class Method(Settings):
         return ()
 
     def merges_often(self, num_workers: int) -> bool:
-        """Return whether merges come by `gossamer.mixing.interval`, once `outer` is resolved."""
+        """Return whether merges come by `gossamer.merging.interval`, once `outer` is resolved."""
         return False
 
     @property
@@ -521,14 +526,14 @@ class Method(Settings):
         return ScalingRule(
             is_on=self.scales_steps,
             always=self.always_scales,
-            caps_adapters=not self.began_before("0.7.0"),
-            estimates_whole_batch=not self.began_before("0.9.0"),
+            caps_adapters=self._tuning.caps_adapters,
+            estimates_whole_batch=self._tuning.estimates_whole_batch,
         )
 
     @property
     def divides_batch(self) -> bool:
         """Return whether `train.global_batch` is "auto" where it is unset, and not "grow"."""
-        return self.scales_steps and not self.began_before("0.8.0")
+        return self.scales_steps and self._tuning.divides_batch
 
     def with_batch_divisor(self, divisor: int) -> Self:
         """Return the method for sites that take `divisor` steps on one batch of their program."""

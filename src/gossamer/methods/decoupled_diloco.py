@@ -17,13 +17,12 @@ Update      The default rule, without `due_steps` (`gossamer.comm.syncers.timing
             A learner's last merge, and the first after an outage: Theta_p <- Theta_p - Delta_p
             Changing buffers are averaged once in a round. The final model is Theta.
 
-            The preset has `merge_every` = "auto": the run's length and a merge's cost give an
-            interval of at most H (`gossamer.mixing.interval`), and frequent merges have no momentum
-            (`gossamer.outer.interval_rule`). Its `step_factor` raises the inner rate where
-            learners divide a fixed amount of data (`gossamer.training.step_factor`).
+            The preset has `merge_every` = "auto" (`gossamer.merging`): the run's length and a
+            merge's cost give an interval of at most H, frequent merges have no momentum, and slow
+            links get low-rank factors. Its `step_factor` raises the inner rate where learners
+            divide a fixed amount of data (`gossamer.training.step_factor`).
             Its codecs are "auto": three levels, or int4 with one merge in a round. Learners and
             syncers keep their rounding errors for the next merge; where they cannot, it is int8.
-            Slow links get low-rank factors (`gossamer.comm.syncers.message_size`).
 
             The paper's rule, with `due_steps`, has the same merge and Nesterov step:
             syncer:               wait for K reports, then for a grace window; pull from those M_t
@@ -91,6 +90,7 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any, ClassVar, Literal, Self
 
@@ -106,11 +106,16 @@ from gossamer.comm.syncers.learners.paper_learner import PaperLearner
 from gossamer.comm.syncers.letters import LOST, LetterContext, with_letters
 from gossamer.comm.syncers.messages import Answer
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.serving.syncer import SyncerFragments, SyncerState
+from gossamer.comm.syncers.serving.default_syncer import DefaultSyncer
+from gossamer.comm.syncers.serving.paper_syncer import PaperSyncer
+from gossamer.comm.syncers.serving.syncer import Averaging, SyncerState
 from gossamer.comm.syncers.shards import LEARNERS_MAX
 from gossamer.comm.syncers.storage.share import SyncerShare
 from gossamer.comm.syncers.timing.quorum import SAFETY
 from gossamer.errors import ConfigError
+from gossamer.merging.former_outer_step import FormerRule
+from gossamer.merging.outer_step import FixedRule, IntervalRule, Occasion, OuterRule
+from gossamer.merging.plan import MergePlan, answer_weight
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.migrations.defaults import has_fragments_by_size, with_fragments_marked
@@ -125,12 +130,10 @@ from gossamer.mixing.fragments import (
     fragments_of,
     most_fragments,
 )
-from gossamer.mixing.interval import MERGES_PER_RUN
 from gossamer.mixing.merge import token_weight
 from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
-from gossamer.outer.interval_rule import IntervalRule
-from gossamer.outer.rule import OuterValues
+from gossamer.outer.rule import OuterValues, outer_rule
 from gossamer.outer.zero_pages import lazy_copy, lazy_zeros_like
 from gossamer.settings import Scope
 from gossamer.training.layout import ParameterLayout, Slot
@@ -270,7 +273,7 @@ class DecoupledDiLoCo(OuterMethod):
             averages=True,
             keeps_error=self._may_keep_error(self.codec) and self.codec_in_use != "int8",
             keeps_error_down=self._may_keep_error(self.codec_down) and codec_down != "int8",
-            fits_links=self.codec == self.codec_down == "auto" and not self.began_before("0.9.0"),
+            fits_links=self.codec == self.codec_down == "auto" and self._tuning.has_partial_merges,
         )
 
     @property
@@ -323,7 +326,7 @@ class DecoupledDiLoCo(OuterMethod):
     def moves_fragments(self) -> bool:
         are_spread = self.spreads_syncers and self.syncers > 1
         is_default_rule = self._due_steps(self.quorum) is None
-        return are_spread and is_default_rule and not self.began_before("0.10.0")
+        return are_spread and is_default_rule and self._tuning.moves_fragments
 
     def fixes_workers(self) -> str | None:
         # Copies have a column for each planned learner.
@@ -392,7 +395,7 @@ class DecoupledDiLoCo(OuterMethod):
         """True under the default rule with plain averages, which treat each value alone."""
         is_default_rule = has_fragments_by_size(dict(self, fragments=None))
         is_plain = self.merge == "average" and self.fragmentation == "balanced"
-        keeps_fragments = self.began_before("0.7.0") or self.former_fragments
+        keeps_fragments = self.former_fragments or not self._tuning.splits_tensors
         return is_default_rule and is_plain and not keeps_fragments
 
     def _count(self, layout: ParameterLayout, num_values: float) -> int:
@@ -417,17 +420,6 @@ class DecoupledDiLoCo(OuterMethod):
     def _rule(self, ctx: Context) -> MergeRule:
         is_frequent = self.merges_often(ctx.num_workers)
         limits_outer_step = is_frequent or self.scales_steps
-        batch_divisor = max(self.batch_divisor, ctx.batch_divisor)
-        by_interval = None
-        if is_frequent and not self.began_before("0.9.0"):
-            by_interval = IntervalRule.of_run(
-                ctx.num_workers,
-                ctx.num_rounds * self.inner_steps,
-                share_of_long_run=ctx.num_rounds / MERGES_PER_RUN,
-                is_divided=batch_divisor > 1 and self.scales_steps,
-            )
-            if not self.began_before("0.10.0"):
-                by_interval = by_interval.starting_early(batch_divisor)
         return MergeRule(
             schedule=Schedule(len(self.cut(ctx.replica.layout)), self.inner_steps),
             due_steps=self._due_steps(ctx.num_workers),
@@ -440,23 +432,44 @@ class DecoupledDiLoCo(OuterMethod):
             moves_fragments=self.moves_fragments,
             has_data_weights=ctx.data_weights is not None,
             tells_speedup=self.scales_steps,
-            tells_rates=limits_outer_step and not self.began_before("0.7.0"),
+            tells_rates=limits_outer_step and self._tuning.limits_gain,
             is_frequent=is_frequent,
-            by_interval=by_interval,
-            batch_divisor=batch_divisor,
-            release=self.release,
+            outer=self._outer_rule(ctx),
+            tuning=self._tuning,
         )
+
+    def _outer_rule(self, ctx: Context) -> OuterRule:
+        if not self.merges_often(ctx.num_workers):
+            return FixedRule(OuterValues(self.outer_learning_rate, self.outer_momentum))
+        tuning = self._tuning
+        run_steps = ctx.num_rounds * self.inner_steps
+        batch_divisor = max(self.batch_divisor, ctx.batch_divisor)
+        if not tuning.has_interval_rule:
+            return FormerRule(
+                run_steps=run_steps,
+                rare=outer_rule(ctx.num_workers, ctx.num_rounds, self.inner_steps),
+                trend=tuning.trend,
+                batch_divisor=batch_divisor,
+                rate=self.outer_learning_rate,
+            )
+        rule = IntervalRule.of_run(
+            ctx.num_workers,
+            run_steps,
+            share_of_long_run=ctx.num_rounds / tuning.merges_per_run,
+            is_divided=batch_divisor > 1 and self.scales_steps,
+        )
+        return replace(rule, rate=self.outer_learning_rate).tuned(tuning, batch_divisor)
 
     @property
     def always_scales(self) -> bool:
-        if self.step_factor == "auto" and not self.began_before("0.7.0"):
+        if self.step_factor == "auto" and self._tuning.holds_peak_rate:
             return self.merges_often(self.quorum)
         return super().always_scales
 
     @property
     def divides_batch(self) -> bool:
         if self.merge_every == "auto":
-            return not self.began_before("0.8.0")
+            return self._tuning.divides_batch
         return super().divides_batch
 
     def with_batch_divisor(self, divisor: int) -> Self:
@@ -475,7 +488,8 @@ class DecoupledDiLoCo(OuterMethod):
         return self.merge_every == "auto" and self._due_steps(num_workers) is None
 
     def outer_for(self, num_workers: int, num_rounds: int) -> OuterValues:
-        has_dilocos_step = num_rounds >= MERGES_PER_RUN and self.began_before("0.10.0")
+        tuning = self._tuning
+        has_dilocos_step = num_rounds >= tuning.merges_per_run and not tuning.has_frequent_long_runs
         if self._may_merge_often(num_workers) and not has_dilocos_step:
             return OuterValues(1.0, 0.0)  # see `IntervalRule`
         return super().outer_for(num_workers, num_rounds)
@@ -560,27 +574,61 @@ class DecoupledDiLoCo(OuterMethod):
         return parts
 
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
-        """Run a syncer: the paper's Algorithm 2."""
         ctx = with_letters(ctx)
         state = state_of(SyncerState, state)
-        fragments = self._fragments_in(ctx, state)
-        values = OuterValues(self.outer_learning_rate, self.outer_momentum)
-        syncer = SyncerFragments(ctx, state, self._rule(ctx), fragments, values)
-        shares = ctx.data_weights
+        rule = self._rule(ctx)
+        given = ctx, state, rule, self._fragments_in(ctx, state)
+        syncer = DefaultSyncer(*given) if rule.due_steps is None else PaperSyncer(*given)
         await syncer.repeat_broadcasts()
         with syncer.reusing_memory():
             while True:
-                pulled = await syncer.gather_and_pull()
-                part = pulled.part
-                deltas = await syncer.outer_gradients(pulled)
-                is_plain = [shares is not None or self._is_plain(slot) for slot in part.slots]
-                rows = part.rows if self.merge_norm == "row" else None
-                merge = partial(syncer.merge, part, is_direct=is_plain, rows=rows)
-                merged = await ctx.compute(self._commit, state, part, deltas, merge, shares)
-                del deltas  # before the next answers take up memory
-                if syncer.conclude(pulled, merged):
-                    await syncer.save(part)  # on disk before the broadcast, if each merge is saved
-                    await syncer.broadcast(part)
+                if isinstance(syncer, PaperSyncer):
+                    await self._paper_merge(ctx, state, syncer, rule.outer)
+                else:
+                    await self._default_merge(ctx, state, syncer)
+
+    async def _paper_merge(
+        self, ctx: LetterContext, state: SyncerState, syncer: PaperSyncer, outer: OuterRule
+    ) -> None:
+        """Do one merge of the paper's Algorithm 2.
+
+        at the next step t with t mod H = t_p:
+            M_t      = the first K learners to report, and those within the grace window
+            Delta_m  = Theta_p - theta_m,p                      pulled from each m in M_t
+            Delta_p  = Merge({Delta_m}, {c_tokens^2 / c_steps})
+            v_p     <- mu v_p + Delta_p
+            Theta_p <- Theta_p - lr (Delta_p + mu v_p);  broadcast Theta_p
+        """
+        part, step = await syncer.next_due()
+        learners = await syncer.quorum(step)
+        pulled = await syncer.pull(learners, part, step)
+        if not await syncer.begin_merge(pulled):
+            return
+        answers = await syncer.outer_gradients(pulled)
+        nesterov = MergePlan(step=outer.step(Occasion()))
+
+        def merge(deltas: list[Tensor], weights: list[float]) -> None:
+            delta = syncer.mean_of(part, deltas, weights, self._averaging(ctx, part))
+            syncer.take_step(part, delta, nesterov)
+
+        merged = await ctx.compute(self._commit, state, part, answers, merge, ctx.data_weights)
+        del answers  # before the update takes up memory
+        await syncer.publish(pulled, merged, nesterov)
+
+    async def _default_merge(
+        self, ctx: LetterContext, state: SyncerState, syncer: DefaultSyncer
+    ) -> None:
+        """Do one merge of the default rule; `gossamer.merging` has the equations."""
+        pulled = await syncer.pull()
+        if not await syncer.begin_merge(pulled):
+            return
+        part = pulled.part
+        answers = await syncer.outer_gradients(pulled)
+        plan = syncer.plan(pulled, answers)
+        merge = partial(syncer.merge, part, plan=plan, how=self._averaging(ctx, part))
+        merged = await ctx.compute(self._commit, state, part, answers, merge, ctx.data_weights)
+        del answers  # before the update takes up memory
+        await syncer.publish(pulled, merged, plan)
 
     def _commit(
         self,
@@ -603,16 +651,14 @@ class DecoupledDiLoCo(OuterMethod):
         weights = list[float]()
         merged: dict[int, tuple[int, int]] = {}
         for answer in answers:
-            steps = answer.steps
-            tokens = answer.tokens
-            weight = token_weight(tokens, steps)
+            learner = answer.sender
+            has_work = token_weight(answer.tokens, answer.steps) > 0
             # A learner that has not received the last merge it was in would be counted twice.
-            if weight > 0 and answer.version >= int(state.merged_in[p, answer.sender]):
+            if has_work and answer.version >= int(state.merged_in[p, learner]):
                 deltas.append(answer.payload)
-                if shares is not None:
-                    weight = shares[answer.sender] / steps
-                weights.append(weight)
-                merged[answer.sender] = tokens, steps
+                share = None if shares is None else shares[learner]
+                weights.append(answer_weight(answer.tokens, answer.steps, share))
+                merged[learner] = answer.tokens, answer.steps
         if not any(weights):
             return []
         for learner, (tokens, _) in merged.items():
@@ -621,6 +667,10 @@ class DecoupledDiLoCo(OuterMethod):
         merge(deltas, weights)
         state.versions[p] = state.step
         return list(merged.values())
+
+    def _averaging(self, ctx: Context, part: Fragment) -> Averaging:
+        is_direct = [ctx.data_weights is not None or self._is_plain(slot) for slot in part.slots]
+        return Averaging(is_direct, part.rows if self.merge_norm == "row" else None)
 
     def _is_plain(self, slot: Slot) -> bool:
         """Return whether a tensor is merged by the plain weighted average."""

@@ -10,8 +10,11 @@ part that falls with a fragment's size, and that other threads do. The other cos
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
+from statistics import median_low
 
 from gossamer.utils.cores import THREADS_MAX
 
@@ -22,6 +25,7 @@ _COPIES_S = 0.5e-9  # for each value, between a GPU and its host in both directi
 # Plain bf16 weights are updated with their fp32 copy, so 14 bytes travel in place of 8. The loop
 # also copies that one into pinned memory, in 0.5 ns.
 _PLAIN_BF16_COPIES_S = _COPIES_S * 14 / 8 + 0.5e-9
+_COSTS_KEPT = 4
 
 
 class MergeWork(Enum):
@@ -121,3 +125,50 @@ def loop_s(num_values: float, num_fragments: int, ranks: int, *, plain_bf16: boo
 def syncer_threads(cores: int) -> int:
     """Return how many of its machine's cores a syncer uses."""
     return min(cores, THREADS_MAX)
+
+
+def merge_cost_s(
+    num_values: float,
+    num_fragments: int,
+    *,
+    ranks: int = 1,
+    is_on_cpu: bool = False,
+    plain_bf16: bool = False,
+    costs: MergeCosts = NOT_COMPILED,
+) -> float:
+    """Return the estimated time that one merge of all fragments takes from a site's loop."""
+    seconds = loop_s(num_values, num_fragments, ranks, plain_bf16=plain_bf16)
+    if is_on_cpu:  # the loop also shares its cores with the codecs
+        seconds += costs.learner_s(num_values) / ranks
+    return seconds
+
+
+class MergeCost:
+    """The `seconds` that a merge of all fragments takes from a loop: the median of recent merges.
+
+    Messages count with a constant. Their thread also does steady work, such as reports, so its time
+    would grow with the interval, and lengthen that in turn.
+
+    Args:
+        overhead_s: returns the running total of the time for copies and arithmetic. If it stands
+            still, the estimate stays.
+    """
+
+    def __init__(self, estimate_s: float, num_fragments: int, overhead_s: Callable[[], float]):
+        self.seconds = estimate_s
+        self._recent = deque([estimate_s], maxlen=_COSTS_KEPT)
+        self._num_fragments = num_fragments
+        self._num_updates = 0
+        self._overhead_s = overhead_s
+        self._total_s = overhead_s()
+
+    def count_update(self) -> None:
+        """Count one fragment's update, and take a measurement after a whole model's."""
+        self._num_updates += 1
+        if self._num_updates % self._num_fragments == 0:
+            before_s = self._total_s
+            self._total_s = self._overhead_s()
+            if self._total_s > before_s:
+                messages_s = self._num_fragments * FRAGMENT_S
+                self._recent.append(self._total_s - before_s + messages_s)
+                self.seconds = median_low(self._recent)  # disturbances only ever add time

@@ -10,7 +10,6 @@ from typing import Literal
 import torch
 
 from gossamer.comm.context import MethodState
-from gossamer.comm.syncers.precision import answer_widths
 from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES, older_kept, rounds_between
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.methods.base import Method
@@ -139,7 +138,7 @@ def syncer_needs(
     encoded = question.payload_bytes / (4 * question.num_trained)
     encoding = method.encoding(MethodState())
     if encoding.keeps_error:  # the precise answers of a last merge have to fit
-        _, precise_width = answer_widths(encoding)
+        _, precise_width = encoding.answer_widths()
         encoded = precise_width / 4
     unevenness = 1 if getattr(method, "splits_tensors", False) else 2  # by a whole embedding
     largest = min(share, unevenness / num_fragments(question, method))

@@ -16,8 +16,7 @@ from gossamer.comm.syncers.codec_costs import costs_with
 from gossamer.errors import ConfigError, nearest
 from gossamer.measure.epoch_factor import Kind
 from gossamer.membership.settings import Interval
-from gossamer.mixing.costs import MergeCosts
-from gossamer.mixing.interval import merge_cost_s
+from gossamer.mixing.costs import MergeCosts, merge_cost_s
 from gossamer.notices import notify_once
 from gossamer.plan.hardware import GPUS, Gpu, parse_gpus
 from gossamer.plan.links import (

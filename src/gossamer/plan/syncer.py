@@ -15,14 +15,15 @@ from typing import NamedTuple
 
 from gossamer.codec.partial import RANK_MAX, SLICES_MAX
 from gossamer.comm.coding import Encoding
-from gossamer.comm.syncers.message_size import budget_for, fitting_size, time_of_a_rank
-from gossamer.comm.syncers.precision import answer_widths, deserves_precision, is_worth_waiting
 from gossamer.comm.syncers.timing.merge_policy import OPEN_SHARE, open_values_max
+from gossamer.merging.interval import merge_interval
+from gossamer.merging.last_merge import deserves_precision, is_worth_waiting
+from gossamer.merging.sizes import budget_for, fitting_size, time_of_a_rank
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
+from gossamer.migrations.tuning import tuning_of
 from gossamer.mixing.costs import MergeCosts, partial_costs, syncer_threads
-from gossamer.mixing.interval import merge_interval
 from gossamer.plan.question import Question
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
@@ -82,7 +83,8 @@ def wanted_interval(question: Question, method: Method, step_s: float) -> int:
         return method.inner_steps
     count = num_fragments(question, method)
     cost_s = max(question.merge_pause_s(site, count) for site in question.sites)
-    return merge_interval(method.inner_steps, _num_rounds(question, method), cost_s / step_s)
+    num_rounds = _num_rounds(question, method)
+    return merge_interval(method.inner_steps, num_rounds, cost_s / step_s, tuning_of())
 
 
 def syncer_shares(question: Question, method: Method) -> list[float]:
@@ -161,12 +163,13 @@ def _pulls_s(transfer_s: float, step_s: float, opened: float) -> float:
 
 
 def _partial_size(question: Question, method: Method, transfer_s: float, step_s: float) -> float:
-    """Return a merge's size as a share of a dense one, as `gossamer.comm.syncers.message_size`."""
+    """Return a merge's size as a share of a dense one, as `gossamer.merging.sizes`."""
     if question.is_partly_frozen:  # adapters stay dense
         return 1.0
     is_sharded = all(site.num_gpus > 1 for site in question.sites)
     costs = partial_costs(question.merge_costs(), RANK_MAX, SLICES_MAX, is_sharded=is_sharded)
     size, _ = budget_for(
+        tuning_of(),
         wanted_steps=wanted_interval(question, method, step_s),
         step_s=step_s,
         dense_s=transfer_s,
@@ -183,7 +186,7 @@ def merge_cycle(
     Args:
         encoding: that of the planned run, as `method` has no codec.
     """
-    usual_width, precise_width = answer_widths(encoding)
+    usual_width, precise_width = encoding.answer_widths()
     precise_size = precise_width / usual_width
     merges = num_fragments(question, method) / len(_syncer_hosts(question, method))
     times = _transfer_times(question, method, network, merges)

@@ -198,7 +198,7 @@ class Registration:
         if plan.batch_divisor == 1:
             return plan
         method = with_former_defaults(self.method, self._reservation.settings().former_defaults)
-        is_former = self.began_before("0.9.0") or method.began_before("0.9.0")
+        is_former = self.began_before("0.9.0") or not method.scaling_rule.estimates_whole_batch
         return replace(plan, estimates_whole_batch=not is_former)
 
     def _begin_counts(self, plan: StepPlan) -> None:

@@ -15,7 +15,6 @@ from gossamer.comm.state import check_state, state_tensors
 from gossamer.comm.syncers.timing.merge_policy import open_values_max
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
-from gossamer.migrations.releases import NEWEST, Release
 from gossamer.runtime.guard.updates import needs_copy
 from gossamer.training.batches import cut, moved
 from gossamer.training.layout import ParameterLayout, Slot
@@ -222,16 +221,16 @@ def syncer_peak_bytes(
     fragment: float,
     encoded: float,
     num_workers: int,
-    release: Release = NEWEST,
+    by_bytes: bool = True,
 ) -> float:
     """Return the memory that a syncer's process needs; a copy for checkpoints is optional.
 
     Args:
         state, share, fragment: the bytes of its state, its weights, and their largest fragment.
         encoded: the size of a learner's answer, relative to its fragment.
-        release: see `open_values_max`.
+        by_bytes: see `open_values_max`.
     """
-    further = 4 * open_values_max(share / 4, num_workers, 4 * encoded, release=release)
+    further = 4 * open_values_max(share / 4, num_workers, 4 * encoded, by_bytes=by_bytes)
     answers = num_workers * min(share, fragment + further)
     reused = min(2 * fragment * (1 + (num_workers + 1) * encoded), _REUSED_BYTES_MAX)
     return PROCESS_BYTES + state + _FRAGMENT_COPIES * fragment + answers * encoded + reused

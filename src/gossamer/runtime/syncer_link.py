@@ -29,6 +29,7 @@ from gossamer.comm.transfers import QUIET_S, announced
 from gossamer.errors import PeerLost, TimedOut
 from gossamer.membership.protocol import Entry, View
 from gossamer.methods.base import Method
+from gossamer.migrations.tuning import tuning_of
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.remainder import (
     Loan,
@@ -141,7 +142,7 @@ class SyncerLink:
 
     def _sends_ema(self, ctx: WorkerContext) -> bool:
         """Return whether remainders have the EMA; a large one would cost what the log saves."""
-        if not self._has_log(ctx) or self.method.began_before("0.10.0"):
+        if not (self._has_log(ctx) and tuning_of(self.method.release).logs_updates):
             return True
         return _ema_bytes(ctx.replica) <= _SMALL_BYTES / 2
 

@@ -11,6 +11,7 @@ from gossamer.comm.context import MethodState, Outgoing
 from gossamer.comm.syncers.storage.update_log import RULE_UNTIL_0_10_0, UpdateLog
 from gossamer.comm.transfers import Observer
 from gossamer.membership.member_log import MemberLog
+from gossamer.migrations.tuning import tuning_of
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.patience import Patience
@@ -54,14 +55,15 @@ def new_context(
         training=run.engine.training,
         data_weights=run.engine.data_weights,
     )
+    tuning = tuning_of(run.method.release)
     ctx.rules = replace(
         ctx.rules,
         ranks=run.timing.ranks or 1,
         size_scale=run.size_scale,
         trains_on_cpu=bool(run.timing.trains_on_cpu),
         plain_bf16=bool(run.timing.plain_bf16),
-        logs_updates=not run.method.began_before("0.10.0"),
-        asks_neighbour_first=not run.method.began_before("0.11.0"),
+        logs_updates=tuning.logs_updates,
+        asks_neighbour_first=tuning.asks_neighbour_first,
     )
     if ctx.rules.logs_updates and run.method.logs_updates(run.num_workers):
         ctx.fetching_workers = run.joiners
@@ -74,14 +76,14 @@ def new_context(
         ctx.peers_here = lambda: (run.syncer_sites[peer_id],)
     ctx.transfers.observer = _observer(run, peer_id)
     ctx.measured_rate = lambda sender: run.letters.link_rate(sender, peer_id)
-    if not run.method.began_before("0.8.0"):  # a stored simulation keeps its clock
+    if tuning.models_merge_time:  # a stored simulation keeps its clock
         ctx.modelled_work = MergeClock(run, peer_id).spend
     return ctx
 
 
 def _update_log(run: RunState, peer_id: int) -> UpdateLog:
     store = run.disks[peer_id].updates
-    if run.method.began_before("0.11.0"):
+    if not tuning_of(run.method.release).paces_log:
         return UpdateLog(store, store.memory, RULE_UNTIL_0_10_0)
     log = UpdateLog(store, store.memory)
     if peer_id in run.syncer_sites:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from gossamer.comm.syncers.codec_costs import costs_with
-from gossamer.mixing.costs import PRODUCT_S, MergeWork, syncer_threads
-from gossamer.mixing.interval import merge_cost_s
+from gossamer.mixing.costs import PRODUCT_S, MergeWork, merge_cost_s, syncer_threads
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.run_state import RunState
 from gossamer.utils.cores import THREADS_MAX

@@ -6,6 +6,7 @@ import fnmatch
 import threading
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from itertools import accumulate, pairwise
@@ -318,6 +319,15 @@ def concatenated(parts: Sequence[Tensor]) -> Tensor:
 def in_one_piece(parts: Sequence[Tensor]) -> Tensor:
     """Return the values that `concatenated` gives, only to be read: a single part as it is."""
     return parts[0] if len(parts) == 1 else concatenated(parts)
+
+
+@contextmanager
+def as_one_piece(parts: Sequence[Tensor]) -> Iterator[Tensor]:
+    """Yield `in_one_piece`, whose changes reach the parts."""
+    values = in_one_piece(parts)
+    yield values
+    if len(parts) > 1:
+        torch._foreach_copy_(list(parts), torch.split(values, [part.numel() for part in parts]))
 
 
 @as_one_call

@@ -14,10 +14,11 @@ from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.outer_step import FixedOuterStep
 from gossamer.comm.syncers.updates.downlink import UpdateSender
 from gossamer.comm.syncers.vectors.answers import advance_anchor, encode_answer
 from gossamer.comm.syncers.vectors.block_merge import average_payloads
+from gossamer.merging.outer_step import FixedRule, Occasion, OuterState
+from gossamer.merging.plan import MergePlan
 from gossamer.outer.rule import OuterValues
 
 NUMEL = 500_000
@@ -61,8 +62,8 @@ def test_a_syncer_adds_its_error_to_the_next_step(name: str, slices: tuple[slice
     )
     state: Any = SimpleNamespace(point=expected.clone(), versions=[0], residuals={})
     part: Any = SimpleNamespace(index=0, slices=slices, numel=len(indices))
-    plain = OuterValues(1.0, 0.0)
-    outer = FixedOuterStep(state.point, torch.zeros(NUMEL), plain)
+    plan = MergePlan(step=FixedRule(OuterValues(1.0, 0.0)).step(Occasion()))
+    outer = OuterState(state.point, torch.zeros(NUMEL))
     sender = UpdateSender(ctx, state, [part], outer)
     error = torch.zeros(len(indices))
     for seed in (1, 2):
@@ -70,7 +71,7 @@ def test_a_syncer_adds_its_error_to_the_next_step(name: str, slices: tuple[slice
         step = before - (before - delta) + error
         expected[indices] -= rounded(step, name)
         error = (step - rounded(step, name)).bfloat16()
-        sender.take_step(part, delta)
+        sender.take_step(part, delta, plan)
         assert torch.equal(state.point, expected)
         assert torch.equal(state.residuals["error.0"], error)
         assert torch.equal(state.residuals["unsent"], encoded(step, name))

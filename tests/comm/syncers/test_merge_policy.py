@@ -9,7 +9,6 @@ import pytest
 
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.messages import LastMergeRequest, Report
-from gossamer.comm.syncers.outer_step import MergeKind
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.timing.former_merge_policy import HELD_STEPS_MAX, FormerMergePolicy
 from gossamer.comm.syncers.timing.merge_policy import (
@@ -24,6 +23,8 @@ from gossamer.comm.syncers.timing.merge_policy import (
     Tick,
 )
 from gossamer.comm.syncers.timing.reports import Joined, Left
+from gossamer.merging.outer_step import MergeKind
+from gossamer.migrations.tuning import tuning_of
 from gossamer.mixing.schedule import Schedule
 
 H, JITTER = 20, 3
@@ -168,7 +169,7 @@ def open_pulls(policy: MergePolicy, steps: range, answer_steps: list[int]) -> in
 
 
 def of_24_fragments(size: int, width: float = 1, *, release: str = "0.7.0") -> MergePolicy:
-    rule = replace(RULE, schedule=Schedule(24, H), is_frequent=True, release=release)
+    rule = replace(RULE, schedule=Schedule(24, H), is_frequent=True, tuning=tuning_of(release))
     return MergePolicy(rule, [size] * 24, {}, Rules(), (width, width))
 
 

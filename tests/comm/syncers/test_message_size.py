@@ -15,9 +15,10 @@ from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.message_size import MessageSizes
 from gossamer.comm.syncers.messages import Pull
 from gossamer.comm.syncers.vectors.partial_merge import tiles_in
+from gossamer.merging.interval import merge_interval
 from gossamer.methods import build_method
 from gossamer.methods.auto_outer import resolve_outer
-from gossamer.mixing.interval import merge_interval
+from gossamer.migrations.tuning import tuning_of
 
 NUMEL = 2**20
 PART = SimpleNamespace(index=0, numel=NUMEL, sections=((1024, 1024, 0, NUMEL),))
@@ -33,7 +34,7 @@ class Merge(NamedTuple):
 def merge_at(bytes_per_s: float, rounds: int, release: str = "0.10.0", syncers: int = 1) -> Merge:
     """Return what the default method sends for 8B parameters, with steps of a second."""
     method = resolve_outer(build_method("recommended", {"began_with": release}), 4, rounds)
-    wanted = merge_interval(method.inner_steps, rounds, 0.0)
+    wanted = merge_interval(method.inner_steps, rounds, 0.0, tuning_of())
     rules = Rules(size_scale=SCALE, logs_updates=False)
     ctx = SimpleNamespace(rules=rules, link_rate=lambda _: bytes_per_s, arrived=tuple)
     policy = SimpleNamespace(
@@ -43,7 +44,7 @@ def merge_at(bytes_per_s: float, rounds: int, release: str = "0.10.0", syncers: 
         fastest_step_s=lambda: 1.0,
     )
     saved = {"sizes": {"has_merged": True}}
-    sizes = MessageSizes(ctx, NUMEL, saved, release, model_numel=syncers * NUMEL)
+    sizes = MessageSizes(ctx, NUMEL, saved, tuning_of(release), model_numel=syncers * NUMEL)
     pull = sizes.sized(Pull(step=1, version=0, delay_max=0), PART, policy)
     num_bytes = codec_of(method.codec_in_use).num_bytes(NUMEL)
     num_slices = 1

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import pytest
 import torch
 from torch import Tensor, nn
@@ -10,9 +12,6 @@ from gossamer.codec.factors import Factors
 from gossamer.codec.partial import PartialCodec, PartialFormat, with_masks
 from gossamer.codec.tiles import tiles_of
 from gossamer.comm.checks import checksum_of_runs
-from gossamer.comm.syncers.extrapolation import extrapolation
-from gossamer.comm.syncers.message_size import budget_for
-from gossamer.comm.syncers.outer_step import IntervalOuterStep, MergeKind, Occasion
 from gossamer.comm.syncers.vectors.partial_merge import (
     advance_anchor,
     checked_codec,
@@ -24,9 +23,11 @@ from gossamer.comm.syncers.vectors.partial_merge import (
 )
 from gossamer.comm.syncers.vectors.tile_ranks import owners_of
 from gossamer.errors import PayloadCorrupt
-from gossamer.mixing.fragments import equal_fragments
-from gossamer.outer.interval_rule import IntervalRule
-from gossamer.outer.rule import OuterValues
+from gossamer.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState, extrapolation
+from gossamer.merging.plan import MergeFacts, plan_merge
+from gossamer.merging.sizes import budget_for
+from gossamer.migrations.tuning import Tuning
+from gossamer.mixing.fragments import Fragment, equal_fragments
 from gossamer.sharding import LocalShard, Placement, ShardGroup, gathered
 from gossamer.training.layout import ParameterLayout, gather, views_of
 from harnesses.compiled_kernels import using_kernels
@@ -35,16 +36,33 @@ from harnesses.shard_groups import shard_groups, sharded
 LAYOUT = ParameterLayout.of(nn.ModuleList([nn.Linear(97, 331), nn.Conv2d(9, 71, 3), nn.GRU(5, 3)]))
 PART = equal_fragments(LAYOUT, 2)[1]  # with a cut through a row, and tiles in several slices
 FORM = PartialFormat(32, 4, 1)
+RARE = Occasion(steps=100)
 
 
 def normal(numel: int, seed: int) -> Tensor:
     return torch.randn(numel, generator=torch.Generator().manual_seed(seed))
 
 
-def outer_step(weights: Tensor, momentum: float) -> IntervalOuterStep:
-    rule = IntervalRule(momentum, lowers_inner_rate=True)
-    given = weights, torch.zeros_like(weights), OuterValues(1, 0), Occasion(steps=100)
-    return IntervalOuterStep(*given, rule=rule)
+@dataclass
+class Syncer:
+    """The global weights, and the rules of their merges."""
+
+    weights: Tensor
+    momentum: float
+    occasion: Occasion = RARE
+    extrapolates: bool = True
+
+    def __post_init__(self) -> None:
+        self._outer = OuterState(self.weights, torch.zeros_like(self.weights))
+
+    def merge(
+        self, part: Fragment, answers: list[Tensor], shares: list[float], error: Tensor
+    ) -> Tensor:
+        facts = MergeFacts(form=checked_codec(part, answers[0]).form)
+        rule = IntervalRule(self.momentum, lowers_inner_rate=True)
+        plan = plan_merge(self.occasion, facts, rule, Tuning(extrapolates=self.extrapolates))
+        update, _ = merge_answers(part, answers, shares, plan, self._outer, error)
+        return update
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -52,12 +70,12 @@ def test_sweeps_lead_all_to_the_weighted_mean(dtype: torch.dtype) -> None:
     point, *anchors = (normal(LAYOUT.numel, 0).to(dtype) for _ in range(3))
     weights = [normal(PART.numel, seed).to(dtype) for seed in (1, 2)]
     mean = 0.25 * weights[0] + 0.75 * weights[1]
-    outer, error = outer_step(point, 0), torch.zeros(PART.numel, dtype=torch.bfloat16)
+    outer, error = Syncer(point, 0), torch.zeros(PART.numel, dtype=torch.bfloat16)
     learners = list(zip(anchors, weights, strict=True))
     for merge in range(30):
         form = PartialFormat(32, 3, merge % 3)
         answers = [encode_answer(anchor, PART, own, form, {}) for anchor, own in learners]
-        update = merge_answers(PART, answers, [0.25, 0.75], outer, error)
+        update = outer.merge(PART, answers, [0.25, 0.75], error)
         for (anchor, own), answer in zip(learners, answers, strict=True):
             merged, checksum = merged_weights(anchor, PART, update)
             own.add_(advance_anchor(anchor, PART, merged, answer))
@@ -71,10 +89,10 @@ def test_only_the_slice_gets_nesterovs_momentum() -> None:
     answer = encode_answer(torch.zeros(LAYOUT.numel), PART, normal(PART.numel, 1), FORM, {})
 
     def further_steps(momentum: float) -> Tensor:
-        outer, error = outer_step(torch.zeros(LAYOUT.numel), momentum), torch.zeros(PART.numel)
+        outer, error = Syncer(torch.zeros(LAYOUT.numel), momentum), torch.zeros(PART.numel)
         totals = []
         for _ in range(2):
-            merge_answers(PART, [answer], [1.0], outer, error)
+            outer.merge(PART, [answer], [1.0], error)
             totals.append(gather(outer.weights, PART.slices) - error)
         return torch.stack(totals)
 
@@ -88,10 +106,10 @@ def test_thin_tensors_take_the_plain_mean_whatever_the_momentum() -> None:
     # Three levels hold the bias's changes of 1 and 5 up to half a percent.
     anchor = torch.zeros(part.numel)
     answers = [encode_answer(anchor, part, anchor + change, FORM, {}) for change in (1, 5)]
-    outer = outer_step(anchor.clone(), 0.9)
+    outer = Syncer(anchor.clone(), 0.9)
     error = torch.zeros(part.numel)
     for merges in 1, 2, 3:
-        merge_answers(part, answers, [0.75, 0.25], outer, error)
+        outer.merge(part, answers, [0.75, 0.25], error)
         expected = merges * (0.75 * 1 + 0.25 * 5)
         assert outer.weights[-80:].tolist() == pytest.approx([expected] * 80, rel=0.02)
 
@@ -113,12 +131,12 @@ FROZEN = {
 
 def after_merges(start: Tensor, changes: list[Tensor], forms: list[PartialFormat]) -> list[Tensor]:
     """Return the global weights and each learner's, after merges of their changes of `SQUARE`."""
-    outer = outer_step(start.flatten().clone(), 0)
+    outer = Syncer(start.flatten().clone(), 0)
     error = torch.zeros(SQUARE.numel, dtype=torch.bfloat16)
     learners = [(start.flatten().clone(), (start + change).flatten(), {}) for change in changes]
     for form in forms:
         answers = [encode_answer(anchor, SQUARE, own, form, kept) for anchor, own, kept in learners]
-        update = merge_answers(SQUARE, answers, [0.5, 0.5], outer, error)
+        update = outer.merge(SQUARE, answers, [0.5, 0.5], error)
         assert max(map(len, [update, *answers])) < 1.51 * plain_bytes(form)
         for (anchor, own, _), answer in zip(learners, answers, strict=True):
             weights, _ = merged_weights(anchor, SQUARE, update)
@@ -185,7 +203,8 @@ def test_a_damaged_mask_is_refused(masks: list[bytes]) -> None:
 def test_a_sites_ranks_get_the_bits_of_one_process(ranks: int, refines: bool) -> None:
     def merge(anchor: Tensor, weights: Tensor) -> list[object]:
         residuals = {} if refines else None
-        answer = encode_answer(anchor, PART, gather(weights, PART.slices), FORM, residuals)
+        own = gather(weights, PART.slices)
+        answer = encode_answer(anchor, PART, own, FORM, residuals, refines=refines)
         update = encode_answer(weights, PART, gather(anchor, PART.slices), FORM, {})
         merged, checksum = merged_weights(anchor, PART, update)
         change = advance_anchor(anchor, PART, merged, answer)
@@ -260,7 +279,7 @@ def test_owners_share_the_work_and_keep_the_tiles_that_they_hold(ranks: int) -> 
 
 
 @pytest.mark.parametrize(
-    ("rows", "occasion", "refines", "multiple"),
+    ("rows", "occasion", "extrapolates", "multiple"),
     [
         ((0, 0, 0, 0), Occasion(steps=100), True, 1),
         (
@@ -271,15 +290,15 @@ def test_owners_share_the_work_and_keep_the_tiles_that_they_hold(ranks: int) -> 
         ),  # the mean's square is 6/16 of an answer's
         ((0, 1, 2, 3), Occasion(steps=100), True, 1 / 0.7),
         ((0, 1, 2, 3), Occasion(steps=100, gain_percent_max=220), True, 1.2),  # momentum has 2
-        ((0, 1, 2, 3), Occasion(steps=3), True, 1),
+        ((0, 1, 2, 3), Occasion(steps=0), True, 1),
         ((0, 1, 2, 3), Occasion(MergeKind.OVERDUE, steps=100), True, 1),
         ((0, 1, 2, 3), Occasion(steps=100), False, 1),
     ],
 )
 def test_the_mean_of_answers_that_disagree_is_lengthened(
-    rows: tuple[int, ...], occasion: Occasion, refines: bool, multiple: float
+    rows: tuple[int, ...], occasion: Occasion, extrapolates: bool, multiple: float
 ) -> None:
-    assert_lengthened(rows, occasion, multiple, refines=refines)
+    assert_lengthened(rows, occasion, multiple, extrapolates=extrapolates)
 
 
 @pytest.mark.parametrize(("num_slices", "multiple"), [(2, 1), (5, 1.214), (8, 1 / 0.7)])
@@ -303,7 +322,7 @@ def assert_lengthened(
     occasion: Occasion,
     multiple: float,
     *,
-    refines: bool = True,
+    extrapolates: bool = True,
     num_slices: int = 16,
 ) -> None:
     changes = torch.zeros(4, SIDE, SIDE)
@@ -311,17 +330,16 @@ def assert_lengthened(
     anchor = torch.zeros(SQUARE.numel)
     form = PartialFormat(1, num_slices, 1)
     answers = [encode_answer(anchor, SQUARE, change.flatten(), form, {}) for change in changes]
-    outer = outer_step(anchor, 0.5)
-    outer.occasion = occasion
+    outer = Syncer(anchor, 0.5, occasion, extrapolates)
     error = torch.zeros(SQUARE.numel)
-    merge_answers(SQUARE, answers, [0.25] * 4, outer, error, refines=refines)
+    outer.merge(SQUARE, answers, [0.25] * 4, error)
     expected = multiple * changes.mean(0).flatten()
     torch.testing.assert_close(outer.weights - error, expected, rtol=0.01, atol=1e-6)
 
 
 def test_rows_that_are_frozen_later_come_to_rest() -> None:
     anchor = START.flatten().clone()
-    outer = outer_step(anchor.clone(), 0)
+    outer = Syncer(anchor.clone(), 0)
     error = torch.zeros(SQUARE.numel, dtype=torch.bfloat16)
     weights = START + CHANCE / 100
     frozen = weights[:100].clone()
@@ -329,7 +347,7 @@ def test_rows_that_are_frozen_later_come_to_rest() -> None:
         weights[100:] += normal(100 * SIDE, 2 + merge).view(100, SIDE) / 100
         form = PartialFormat(32, 2, merge % 2)
         answer = encode_answer(anchor, SQUARE, weights.view(-1), form, {})
-        update = merge_answers(SQUARE, [answer], [1.0], outer, error)
+        update = outer.merge(SQUARE, [answer], [1.0], error)
         merged, _ = merged_weights(anchor, SQUARE, update)
         weights.view(-1).add_(advance_anchor(anchor, SQUARE, merged, answer))
     assert (anchor.view(SIDE, SIDE)[:100] - frozen).std() < 0.05 / 100  # a twentieth of one step
@@ -385,4 +403,4 @@ def test_a_damaged_payload_changes_no_weights(damage) -> None:
 )
 def test_the_link_sets_the_size_and_the_cpu_the_rank(changed, size: float, rank: int) -> None:
     usual = {"wanted_steps": 3, "step_s": 1, "dense_s": 120, "rank_s": 0}
-    assert budget_for(**usual | changed) == pytest.approx((size, rank))
+    assert budget_for(Tuning(), **usual | changed) == pytest.approx((size, rank))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import fmean
 
-from gossamer.comm.syncers.message_size import fitting_size
 from gossamer.measure.costs import Tally, Workload
 from gossamer.measure.epoch_factor import FIT, KINDS, MergePattern, why_unknown
 from gossamer.membership.protocol import Effort
+from gossamer.merging.sizes import fitting_size
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.utils.ranges import Range, format_durations, format_factors

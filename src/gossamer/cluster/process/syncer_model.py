@@ -14,11 +14,12 @@ from torch import Tensor, nn
 
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.state import state_tensors
-from gossamer.comm.syncers.precision import precise_codec
 from gossamer.comm.syncers.storage.share import SyncerShare
 from gossamer.errors import ConfigError
+from gossamer.merging.rounding import precise_codec
 from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method
+from gossamer.migrations.tuning import tuning_of
 from gossamer.runtime.memory import PROCESS_BYTES, syncer_peak_bytes
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
@@ -84,7 +85,7 @@ def _needed_bytes(
         fragment=fragment,
         encoded=codec.num_bytes(largest) / fragment if codec and fragment else 1.0,
         num_workers=num_workers,
-        release=method.release,
+        by_bytes=tuning_of(method.release).bounds_pulls_by_bytes,
     )
 
 

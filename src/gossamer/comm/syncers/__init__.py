@@ -10,7 +10,8 @@ the parameters, merges the *answers* that arrive in time, and sends the result a
 - `timing/`: when a syncer pulls, and when it stops waiting.
 - `updates/`: how the global weights reach a process, also one that has missed merges.
 - `storage/`: what a process keeps for that.
-- `vectors/`: a merge's passes over long vectors.
+- `vectors/`: a merge's passes over long vectors; its arithmetic is in `gossamer.merging`.
+- `message_size`: the measurements that size a merge; `codec_costs`: its simulated time.
 
 A syncer's peer id follows those of the planned workers. No worker waits for a syncer at a boundary.
 It restarts from its newest checkpoint, and takes the merges since then back from the learners.

@@ -32,7 +32,7 @@ def costs_with(codec: str, num_values: float) -> MergeCosts:
 
 def whole_merge_s(ctx: LetterContext, encode_s: float, form: PartialFormat) -> float:
     """Return a learner's time for a partial answer and its update, from that for the answer."""
-    if not ctx.encoding.refines_factors:  # the estimate before 0.10.0
+    if not ctx.encoding.refines_factors:  # such a run keeps its estimate
         return 2 * encode_s
     encoding = factor_products(MergeWork.ENCODE, form.rank)
     applying = factor_products(MergeWork.APPLY, form.rank)
@@ -44,7 +44,7 @@ async def spend_on(
 ) -> None:
     """Let the simulated time of some work pass, on a payload of this format or a dense one."""
     if form is not None:
-        # A simulation that began before 0.10.0 resumes with the times that it had.
+        # A simulation without refined factors resumes with the times that it had.
         is_sharded = ctx.rules.ranks > 1 and ctx.encoding.refines_factors
         products = factor_products(work, form.rank, is_sharded=is_sharded)
         await ctx.spend(MergeWork.FACTORS, num_values * products)

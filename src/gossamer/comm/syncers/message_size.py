@@ -1,8 +1,4 @@
-"""The size of a merge's messages: on slow links they shrink, so that merges stay frequent.
-
-Sites that merge rarely drift apart. So a syncer asks for the largest payloads that the slowest link
-carries in the target interval: dense ones if they fit, and else partial ones
-(`gossamer.codec.partial`). Their rank is at most what the slowest process can compute in that time.
+"""A syncer's measurements of links and processes, from which `gossamer.merging.sizes` follow.
 
 Rates are measured between two processes, while payloads are under way. Syncers that share a link
 thus each see their part of it, and need no agreement. But each also gains from the others' pauses,
@@ -23,89 +19,29 @@ from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field, replace
 from statistics import median_low
-from typing import Any, NamedTuple
+from typing import Any
 
-from gossamer.codec.partial import (
-    DENSE,
-    RANK_MAX,
-    SIZE_MAX,
-    PartialCodec,
-    PartialFormat,
-    format_for,
-)
+from gossamer.codec.partial import DENSE, RANK_MAX, PartialFormat, format_for
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.messages import Capacity, Pull, read_all
-from gossamer.comm.syncers.relearning import Relearning, RelearningState
 from gossamer.comm.syncers.timing.merge_policy import MergePolicy, Postpone
 from gossamer.comm.syncers.vectors.partial_merge import tiles_in
-from gossamer.migrations.releases import Release, is_before
+from gossamer.merging.interval import target_s
+from gossamer.merging.relearning import Overlap, Relearning
+from gossamer.merging.sizes import budget_for, format_within, size_of, time_of_a_rank
+from gossamer.migrations.tuning import Tuning
 from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.interval import TARGET_STEPS
 from gossamer.utils.throughput import MEASURED_BYTES_LEAST
 
 _log = logging.getLogger(__name__)
 
-_TARGET_S_LEAST = 2.0  # shorter intervals depend on latency more than on size
-_FIRST_SIZE = 1 / 16
 _BYTES_LEAST = 1.5 * MEASURED_BYTES_LEAST  # or a link's recovery would go unnoticed
-_BUSY_SHARE = 0.9  # of the interval, for which a process may compute
-_SUSTAINED_SHARE = 2 / 3  # of a rate that is measured on a link which several syncers share
-_RANK_LEAST = 8  # for less, the interval grows
-_FIXED_RANKS = 16  # a partial merge's passes over memory take as long as this much more rank
 _TIMES_KEPT = 5
 _FORGETTING = 0.98  # in each dense merge, so that processes which were slow are tried again
 _AWAY_SHARE = 2 / 3  # of a link: as much as updates take when they alternate with answers
 _CATCH_UP_SHARE = 1 / 4  # of a link, that new updates take while the missed ones travel
 _LOGGED_MERGES = 20  # so many dense updates are as large as a snapshot
 _PACED_INTERVALS_MAX = 4  # a link that needs longer for the smallest updates cannot follow them
-
-
-class Budget(NamedTuple):
-    """The limits on a merge: its `size` as a share of a dense one, and its rank."""
-
-    size: float
-    rank: int
-
-
-def _target_s(wanted_steps: int, step_s: float) -> float:
-    return max(max(TARGET_STEPS, wanted_steps) * step_s, _TARGET_S_LEAST)
-
-
-def _size_of(part: Fragment, form: PartialFormat | None) -> float:
-    """Return the size of a fragment's payloads, as a share of a dense one."""
-    if form is None:
-        return 1.0
-    return PartialCodec(tiles_in(part), form).num_bytes / DENSE.num_bytes(part.numel)
-
-
-def budget_for(*, wanted_steps: int, step_s: float, dense_s: float, rank_s: float) -> Budget:
-    """Return the limits with which merges keep their target interval.
-
-    Args:
-        wanted_steps: the interval that a fast link would give.
-        dense_s: the time that the links need for a dense merge of the model.
-        rank_s: the slowest process's `time_of_a_rank`; 0 if it is unknown.
-    """
-    computing_s = rank_s * (_FIXED_RANKS + _RANK_LEAST) / _BUSY_SHARE
-    target_s = max(_target_s(wanted_steps, step_s), computing_s)
-    rank = round(_BUSY_SHARE * target_s / rank_s) - _FIXED_RANKS if rank_s else RANK_MAX
-    return Budget(target_s / max(dense_s, target_s), min(rank, RANK_MAX))
-
-
-def fitting_size(size_max: float) -> float:
-    """Return the largest size up to a budget's that payloads have, as a share of a dense one."""
-    return 1.0 if size_max >= 1 else min(size_max, SIZE_MAX)
-
-
-def link_shortfall(pull: Pull, wanted_steps: int, step_s: float) -> float:
-    """Return how many times as fast the links would have to be for this pull to be dense."""
-    dense_s = (pull.dense_ms or 0) / 1000 if pull.partial else 0.0
-    return 1 / budget_for(wanted_steps=wanted_steps, step_s=step_s, dense_s=dense_s, rank_s=0).size
-
-
-def time_of_a_rank(merge_time: float, rank: int) -> float:
-    """Return the time that one more rank would add to a partial merge that has taken this long."""
-    return merge_time / (_FIXED_RANKS + rank)
 
 
 def may_be_partial(ctx: LetterContext, fragments: Sequence[Fragment]) -> bool:
@@ -143,12 +79,11 @@ class MessageSizes:
     Args:
         numel: the values in this syncer's fragments.
         saved: the result of `saved`; empty for a syncer that starts.
-        release: the one with which the run began.
         model_numel: the values in all syncers' fragments.
 
     Attributes:
         dense_next: the fragments whose next pull must be dense.
-        relearning: None in a run that began before 0.10.0.
+        relearning: stays at zero unless the run detects it.
     """
 
     def __init__(
@@ -156,19 +91,17 @@ class MessageSizes:
         ctx: LetterContext,
         numel: int,
         saved: Mapping[str, Any],
-        release: Release,
+        tuning: Tuning,
         *,
         model_numel: int,
     ) -> None:
         self._ctx = ctx
-        self._release = release
+        self._tuning = tuning
         self._model_numel = model_numel
         self._numel = numel
         self.dense_next = set[int]()
         self._measured = _Measured(**deepcopy(saved.get("sizes", {})))
-        self.relearning: Relearning | None = None
-        if not is_before(release, "0.10.0"):
-            self.relearning = Relearning(RelearningState(**saved.get("relearning", {})))
+        self.relearning = Relearning(**saved.get("relearning", {}))
 
     def set_share(self, numel: int) -> None:
         """Note that this syncer's fragments now have so many values."""
@@ -177,8 +110,8 @@ class MessageSizes:
     def saved(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
         saved = {"sizes": asdict(self._measured)}
-        if self.relearning is not None:
-            saved["relearning"] = asdict(self.relearning.state)
+        if self._tuning.detects_relearning:
+            saved["relearning"] = asdict(self.relearning)
         return saved
 
     def _dense_s(self, learners: Sequence[int]) -> float:
@@ -188,9 +121,7 @@ class MessageSizes:
         num_bytes = DENSE.num_bytes(self._numel) * self._ctx.rules.size_scale
         measured_s = max((num_bytes / rate for rate in rates if rate), default=0.0)
         shares_links = self._numel < self._model_numel
-        if not shares_links or is_before(self._release, "0.10.0"):
-            return measured_s
-        return measured_s / _SUSTAINED_SHARE
+        return measured_s / self._tuning.sustained_share if shares_links else measured_s
 
     def _lagging_dense_s(self, policy: MergePolicy, step: int) -> float:
         """Return `_dense_s` for the learners that are away or behind, and note the others'."""
@@ -233,15 +164,15 @@ class MessageSizes:
             form = self._fitting(part, policy, max(dense_s, lagging_s))
         self.dense_next.discard(part.index)
         if lagging_s:  # no answer comes over that link, which would set the pace
-            target_s = _target_s(policy.wanted_interval(), policy.fastest_step_s())
-            seconds = min(_size_of(part, form) * lagging_s, _PACED_INTERVALS_MAX * target_s)
+            usual_s = target_s(policy.wanted_interval(), policy.fastest_step_s(), self._tuning)
+            seconds = min(size_of(tiles_in(part), form) * lagging_s, _PACED_INTERVALS_MAX * usual_s)
             policy.handle(Postpone(part.index, seconds))
         if form is not None:
             index = round(measured.swept.get(key, 0) * form.num_slices) % form.num_slices
             form = form._replace(slice_index=index)
             measured.swept[key] = (index + 1) / form.num_slices
             # After a slow dense merge, learners would else hold back their answers for long.
-            pull = replace(pull, delay_max=min(pull.delay_max, TARGET_STEPS // 4))
+            pull = replace(pull, delay_max=min(pull.delay_max, self._tuning.target_steps // 4))
         measured.formats[key] = list(form or ())
         text = "pull of fragment %d, step %d: %s, as a dense merge takes %.1f s"
         _log.debug(text, part.index, pull.step, form or "dense", dense_s)
@@ -253,23 +184,23 @@ class MessageSizes:
         )
 
     def _fitting(self, part: Fragment, policy: MergePolicy, dense_s: float) -> PartialFormat | None:
-        size, rank = budget_for(
+        budget = budget_for(
+            self._tuning,
             wanted_steps=policy.wanted_interval(),
             step_s=policy.fastest_step_s(),
             dense_s=dense_s,
             rank_s=median_low(self._measured.rank_s),
         )
         if not self._measured.has_merged:
-            size = _FIRST_SIZE
-        if self.relearning is not None and self.relearning.is_lasting:
-            rank = 1
+            budget = budget._replace(size=self._tuning.first_size)
+        if self.relearning.is_lasting:
+            budget = budget._replace(rank=1)
         least = _BYTES_LEAST / self._ctx.rules.size_scale
-        dense_bytes = DENSE.num_bytes(part.numel)
-        if is_before(self._release, "0.10.0"):  # dense payloads may exceed the budget by half
-            num_bytes = size * dense_bytes
-        else:
-            num_bytes = int(fitting_size(size) * dense_bytes)
-        return format_for(tiles_in(part), max(least, num_bytes), rank)
+        return format_within(budget, tiles_in(part), self._tuning, bytes_least=least)
+
+    def note_overlaps(self, part: Fragment, overlaps: Sequence[Overlap]) -> None:
+        """Note how far the answers of a partial merge have repeated the syncer's error."""
+        self.relearning = self.relearning.after_merge(overlaps, part.numel / self._numel)
 
     def note_merge(self, part: Fragment, learners: Sequence[int], seconds: float) -> None:
         """Note a merge of these learners' answers, whose arithmetic has taken `seconds` here."""
@@ -279,8 +210,6 @@ class MessageSizes:
         if form is None:
             measured.rank_s = [_FORGETTING * each for each in measured.rank_s]
             return
-        if self.relearning is not None:
-            self.relearning.end_merge(part.numel / self._numel)
         own_s = time_of_a_rank(seconds * self._numel / part.numel, form.rank)
         others_s = [rank_ns / 1e9 for _, rank_ns in self._capacities(learners)]
         measured.rank_s = [*measured.rank_s[1:], max([own_s, *others_s])]

@@ -22,13 +22,10 @@ from gossamer.codec import PLAIN, encoded
 from gossamer.codec.partial import PartialFormat
 from gossamer.comm.coding import Coding
 from gossamer.comm.syncers.letters import LOST, NOTHING, Letter, LetterContext, Mail
-from gossamer.comm.syncers.precision import codec_of_payload
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import PayloadCorrupt
+from gossamer.merging.rounding import codec_of_payload
 from gossamer.notices import notify
-
-WHOLE_RUN = 1_000_000
-"""The value of `Report.progress` at the end of a run: progress is counted in millionths."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,7 +45,7 @@ class Message:
     part: int = 0  # usually a fragment's index
     payload: Tensor = NOTHING
     sender: int = -1  # set on receipt
-    is_precise: bool = False  # set by `decode`; see `gossamer.comm.syncers.precision`
+    is_precise: bool = False  # set by `decode`; see `gossamer.merging.rounding`
 
     @classmethod
     @cache
@@ -203,7 +200,7 @@ class Report(Message):
     kind = "report"
     step_ns: int  # the median time of its recent steps
     interval: int | None = None  # with frequent merges: the steps that it wants between merges
-    progress: int | None = None  # with frequent merges: from 0 to `WHOLE_RUN`
+    progress: int | None = None  # with frequent merges: see `Occasion`
     rate_percent: int | None = None  # these two limit the outer step: see `Occasion`
     gain_percent_max: int | None = None
 

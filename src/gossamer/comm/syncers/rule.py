@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from gossamer.migrations.releases import NEWEST, Release
+from gossamer.merging.outer_step import FixedRule, IntervalRule, OuterRule
+from gossamer.migrations.tuning import Tuning
 from gossamer.mixing.schedule import Schedule
-from gossamer.outer.interval_rule import IntervalRule
+from gossamer.outer.rule import OuterValues
+
+_AVERAGING = FixedRule(OuterValues(1.0, 0.0))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,12 +25,11 @@ class MergeRule:
         beside: each syncer is at the site of its own learners.
         moves_fragments: see `Method.moves_fragments`.
         is_frequent: merges come by `merge_interval`, and not once in the period of `schedule`.
-        by_interval: the outer step of such merges; None in a run that began before 0.9.0.
+        outer: chooses each merge's outer step.
         tells_speedup: pulls carry `Replica.speedup`, for learning-rate scaling.
         tells_rates: reports carry the limits that the inner learning rate sets on the outer step.
         has_data_weights: each learner has a fixed share in a merge, however slow it is.
-        batch_divisor: the steps that a learner takes on one batch of its program.
-        release: the one with which the run began.
+        tuning: that of the release with which the run began.
     """
 
     schedule: Schedule
@@ -39,12 +41,16 @@ class MergeRule:
     beside: bool
     moves_fragments: bool = False
     is_frequent: bool = False
-    by_interval: IntervalRule | None = None
+    outer: OuterRule = _AVERAGING
     tells_speedup: bool = False
     tells_rates: bool = False
     has_data_weights: bool = False
-    batch_divisor: int = 1
-    release: Release = NEWEST
+    tuning: Tuning = field(default_factory=Tuning)
+
+    @property
+    def by_interval(self) -> IntervalRule | None:
+        """The outer rule, if it goes by the merges' interval."""
+        return self.outer if isinstance(self.outer, IntervalRule) else None
 
     def answer_part(self, fragment: int, learner: int = 0) -> int:
         """Return the message key (`part`) under which a learner's answer for `fragment` is sent.

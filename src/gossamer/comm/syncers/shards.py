@@ -46,10 +46,11 @@ from gossamer.comm.syncers.messages import (
     reject,
     send,
 )
-from gossamer.comm.syncers.outer_step import Occasion, OuterStep
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.vectors.partial_merge import checked_codec
 from gossamer.errors import EncodingError, PayloadCorrupt
+from gossamer.merging.outer_step import Occasion, OuterState
+from gossamer.merging.plan import MergePlan
 from gossamer.mixing.fragments import Fragment
 from gossamer.outer.zero_pages import clear
 from gossamer.training.layout import gather, scatter, subtract_from_
@@ -207,7 +208,7 @@ class ByFragment:
         """
         return delta
 
-    async def hand_on(self, part: Fragment, step: int) -> None:
+    async def hand_on(self, part: Fragment, step: int, occasion: Occasion) -> None:
         """Send a merge's result to the other syncers that hold the fragment; none do here."""
 
     async def serve(self) -> None:
@@ -230,9 +231,9 @@ class ByLearner(ByFragment):
         state: Merging,
         rule: MergeRule,
         fragments: Sequence[Fragment],
-        outer: OuterStep,
+        outer: OuterState,
         *,
-        take_step: Callable[[Fragment, Tensor], None],
+        take_step: Callable[[Fragment, Tensor, MergePlan], None],
         tell: Callable[[Fragment, int], Awaitable[None]],
     ) -> None:
         super().__init__(ctx, state, rule)
@@ -368,7 +369,7 @@ class ByLearner(ByFragment):
         nothing = torch.zeros_like(self._like(part))
         return self._checksum(part), self._coding.of(nothing).encode(nothing)
 
-    async def hand_on(self, part: Fragment, step: int) -> None:
+    async def hand_on(self, part: Fragment, step: int, occasion: Occasion) -> None:
         state = self._state
         p = part.index
         if self._result is None:  # an empty merge; learners that wait for it must still be told
@@ -378,13 +379,13 @@ class ByLearner(ByFragment):
         before, payload = self._result
         self._result = None
         merged_tokens = torch.where(state.merged_in[p] == step, state.merged_tokens[p], 0)
-        occasion = [number for number in self._outer.occasion if number is not None]
+        known = [number for number in occasion if number is not None]
         merged = MergedGradient(
             step=step,
             part=p,
             payload=payload,
             base_checksum=before,
-            numbers=(*occasion, *merged_tokens.tolist()),
+            numbers=(*known, *merged_tokens.tolist()),
         )
         for syncer in self._others():
             send(self._ctx, syncer, merged)
@@ -431,8 +432,8 @@ class ByLearner(ByFragment):
         merged = await decode(self._ctx, merged, self._like(part), self._coding)
         if merged is None:
             return
-        occasion = merged.numbers[: -state.merged_in.shape[1]][: len(Occasion._fields)]
-        tokens = merged.numbers[len(occasion) :]
+        known = merged.numbers[: -state.merged_in.shape[1]][: len(Occasion._fields)]
+        tokens = merged.numbers[len(known) :]
         if not self._is_usable(merged, tokens):
             return
         for learner, count in enumerate(tokens):
@@ -441,8 +442,9 @@ class ByLearner(ByFragment):
             self._ask(part, [syncer])
             return
         if any(tokens):
-            self._outer.occasion = Occasion(*occasion)
-            await self._ctx.compute(self._take_step, part, merged.payload)
+            occasion = Occasion(*known)
+            plan = MergePlan(occasion=occasion, step=self._rule.outer.step(occasion))
+            await self._ctx.compute(self._take_step, part, merged.payload, plan)
             is_in = torch.tensor(tokens, device="cpu") > 0
             state.merged_in[p, is_in] = merged.step
             state.versions[p] = merged.step
@@ -500,6 +502,7 @@ class ByLearner(ByFragment):
         weights, momentum = copy.payload.chunk(2)
         await self._ctx.compute(scatter, state.point, part.slices, weights)
         await self._ctx.compute(scatter, state.momentum, part.slices, momentum)
+        self._outer.note_momentum(part.slices)
         state.versions[p] = copy.step
         state.merged_in[p] = torch.tensor(copy.merged_in, device="cpu")
         state.merged_tokens[p] = torch.tensor(copy.merged_tokens, device="cpu")

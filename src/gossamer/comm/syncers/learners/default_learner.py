@@ -28,7 +28,6 @@ import torch
 from torch import Tensor
 
 from gossamer.codec.partial import is_partial
-from gossamer.codec.registry import unshortened
 from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers.codec_costs import costs_with, spend_on, spend_on_masks, whole_merge_s
@@ -37,9 +36,8 @@ from gossamer.comm.syncers.learners.learner import SENT, Learner, LearnerState, 
 from gossamer.comm.syncers.learners.link_estimates import observed_interval, transfer_steps
 from gossamer.comm.syncers.learners.outage import OutageWatch
 from gossamer.comm.syncers.letters import LetterContext
-from gossamer.comm.syncers.message_size import link_shortfall, may_be_partial, time_of_a_rank
+from gossamer.comm.syncers.message_size import may_be_partial
 from gossamer.comm.syncers.messages import (
-    WHOLE_RUN,
     Capacity,
     ExactUpdate,
     LastMergeRequest,
@@ -50,14 +48,6 @@ from gossamer.comm.syncers.messages import (
     WeightsReceipt,
     read,
     send,
-)
-from gossamer.comm.syncers.precision import (
-    answer_widths,
-    codec_of_payload,
-    deserves_precision,
-    is_overdue,
-    is_worth_waiting,
-    precise_codec,
 )
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.timing.merge_policy import ROUNDS_SILENT
@@ -71,12 +61,20 @@ from gossamer.comm.syncers.updates.fragment_record import (
 )
 from gossamer.comm.syncers.vectors import partial_merge
 from gossamer.comm.syncers.vectors.answers import AnswerDraft, advance_anchor
+from gossamer.merging.interval import merge_interval
+from gossamer.merging.last_merge import (
+    deserves_precision,
+    is_overdue,
+    is_worth_waiting,
+    rounding_for,
+)
+from gossamer.merging.outer_step import WHOLE_RUN
+from gossamer.merging.rounding import codec_of_payload
+from gossamer.merging.sizes import budget_for, time_of_a_rank
 from gossamer.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
-from gossamer.migrations.releases import is_before
 from gossamer.mixing.anchored_average import kept_age_max
-from gossamer.mixing.costs import NOT_COMPILED, MergeWork
+from gossamer.mixing.costs import NOT_COMPILED, MergeCost, MergeWork, merge_cost_s
 from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.interval import MergeCost, merge_cost_s, merge_interval
 from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
 from gossamer.training.layout import gather, length_of
@@ -129,7 +127,7 @@ class DefaultLearner(Learner):
         rules = self.ctx.rules
         size = self.state.anchor.numel() * rules.size_scale
         costs = costs_with(self.ctx.encoding.codec, size)
-        if is_before(self.rule.release, "0.8.0"):  # as in its tapes
+        if not self.rule.tuning.models_merge_time:  # as in its tapes
             costs = NOT_COMPILED
         return merge_cost_s(
             size,
@@ -402,7 +400,7 @@ class DefaultLearner(Learner):
         if not self.rule.is_frequent:
             return period
         cost_steps = self._cost.seconds / self._step_s
-        return merge_interval(period, self.ctx.num_rounds, cost_steps, self.rule.release)
+        return merge_interval(period, self.ctx.num_rounds, cost_steps, self.rule.tuning)
 
     def _report(self) -> None:
         ctx = self.ctx
@@ -521,7 +519,11 @@ class DefaultLearner(Learner):
             return
         self.state.dense_ms = pull.dense_ms
         self.state.partial = list(pull.partial)
-        self.ctx.record(LINK_SHORTFALL, link_shortfall(pull, self._interval, self._step_s))
+        dense_s = pull.dense_ms / 1000 if pull.partial else 0.0
+        budget = budget_for(
+            self.rule.tuning, wanted_steps=self._interval, step_s=self._step_s, dense_s=dense_s
+        )
+        self.ctx.record(LINK_SHORTFALL, 1 / budget.size)
         if pull.partial and pull.version and self.ctx.worker == 0:
             text = (
                 "the links are too slow for frequent dense merges, so merges send low-rank factors "
@@ -618,9 +620,11 @@ class DefaultLearner(Learner):
         began_s = self.ctx.stopwatch_s() if form else 0.0
         await spend_on(self.ctx, MergeWork.ENCODE, part.numel, form)
         if form is not None:
-            residuals = self.state.residuals if self.ctx.encoding.refines_factors else None
+            tuning = self.rule.tuning
+            residuals = self.state.residuals if tuning.has_masks else None
+            encode = partial(partial_merge.encode_answer, refines=tuning.refines_factors)
             given = draft.anchor, part, draft.weights, form, residuals
-            payload = await self.ctx.compute(partial_merge.encode_answer, *given)
+            payload = await self.ctx.compute(encode, *given)
             sent = payload
         elif self.ctx.encoding.keeps_error:
             payload = await self.ctx.compute(draft.payload, self._codec_for(answer))
@@ -670,19 +674,20 @@ class DefaultLearner(Learner):
         is_precise = is_special and deserves_precision(
             steps, usual_steps=usual, wanted_steps=self._interval, run_steps=ctx.num_rounds * period
         )
-        if is_precise and is_last and not is_before(self.rule.release, "0.9.0"):
-            usual_width, precise_width = answer_widths(ctx.encoding)
+        if is_precise and is_last and self.rule.tuning.limits_last_wait:
+            usual_width, precise_width = ctx.encoding.answer_widths()
             is_precise = is_worth_waiting(
                 steps,
                 step_s=self._step_s,
                 transfer_s=self._last_transfer_s if self._is_idle else self._transfer_s,
                 size_ratio=precise_width / usual_width,
             )
-        if is_precise and answer.message.tokens:
-            return precise_codec(ctx.encoding.codec, self.fragments[pull.part].numel)
-        if is_last and self._may_be_partial:  # it may carry a whole sweep
-            return unshortened(ctx.encoding.codec)
-        return ctx.encoding.codec
+        rounding = rounding_for(
+            self.rule.tuning,
+            is_precise=is_precise and answer.message.tokens > 0,
+            may_carry_sweep=is_last and self._may_be_partial,
+        )
+        return rounding.codec(ctx.encoding.codec, self.fragments[pull.part].numel)
 
     # -------------------------------------------------------------------------------------- updates
 

@@ -21,12 +21,12 @@ from gossamer.comm.syncers.messages import (
     read_all,
     send,
 )
-from gossamer.comm.syncers.outer_step import Occasion
 from gossamer.comm.syncers.shards import ByFragment
 from gossamer.comm.syncers.timing import merge_policy
 from gossamer.comm.syncers.timing.merge_policy import ClosePull, MergePolicy, OpenPull
 from gossamer.comm.syncers.timing.reports import Pulled, Reports
 from gossamer.comm.syncers.updates.downlink import SentReply
+from gossamer.merging.outer_step import Occasion
 from gossamer.mixing.fragments import Fragment
 
 _log = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
 - When a cut link is back, no merge waits for the messages that it has lost.
 - With data weights the quorum is all learners, so no learner that reports is a straggler.
 - A learner that ends asks for a last merge, which makes a fragment due at once. That merge is a
-  plain average, and so is an *overdue* one (`precision.overdue_after`), as after an outage.
+  plain average, and so is an *overdue* one (`last_merge.overdue_after`), as after an outage.
 """
 
 from __future__ import annotations
@@ -33,12 +33,11 @@ from typing import Any, NamedTuple
 
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.messages import LastMergeRequest, Report
-from gossamer.comm.syncers.outer_step import MergeKind, Occasion
-from gossamer.comm.syncers.precision import overdue_after
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.timing.catch_up import CatchUp
 from gossamer.comm.syncers.timing.reports import Joined, Left
-from gossamer.migrations.releases import NEWEST, Release, is_before
+from gossamer.merging.last_merge import overdue_after
+from gossamer.merging.outer_step import MergeKind, Occasion
 from gossamer.mixing.merge import APART_STEPS
 from gossamer.mixing.schedule import Schedule
 
@@ -63,16 +62,16 @@ _STORED_KEYS = {  # of the fields of `_Exchange` that a checkpoint has under ano
 
 
 def open_values_max(
-    num_values: float, num_learners: int, width: float, *, release: Release = NEWEST
+    num_values: float, num_learners: int, width: float, *, by_bytes: bool = True
 ) -> float:
     """Return how many parameters a syncer may request at once, besides one fragment's.
 
     The limit bounds the memory of the outstanding requests (pulls). The syncer holds all answers,
     of `width` bytes for each value, in at most half the memory of its weights. Each learner holds
-    a copy in fp32. A run of a `release` before 0.7.0 keeps the bound for which its machines and
-    links were chosen.
+    a copy in fp32. Without `Tuning.bounds_pulls_by_bytes`, a run keeps the bound for which its
+    machines and links were chosen.
     """
-    if is_before(release, "0.7.0"):
+    if not by_bytes:
         return _SMALL_BYTES / 4 / num_learners
     at_syncer = max(_SMALL_BYTES, 4 * num_values / 2) / (num_learners * width)
     return min(at_syncer, max(_SMALL_BYTES / 4, OPEN_SHARE * num_values))
@@ -547,9 +546,9 @@ class MergePolicy:
         open_sizes = [self._sizes[p] for p in pulled]
         sizes = [*open_sizes, self._sizes[fragment]]
         total = sum(size for p, size in enumerate(self._sizes) if p in fragments)
-        release = self._rule.release if self._rules.paces_pulls else "0.6.0"
+        by_bytes = self._rule.tuning.bounds_pulls_by_bytes and self._rules.paces_pulls
         values_max = open_values_max(
-            total, len(self._reached), self._precise_width, release=release
+            total, len(self._reached), self._precise_width, by_bytes=by_bytes
         )
         if sum(sizes) - max(sizes) > values_max:
             return False

@@ -24,9 +24,9 @@ from gossamer.comm.syncers.messages import (
     read,
     send,
 )
-from gossamer.comm.syncers.outer_step import Occasion
 from gossamer.comm.syncers.timing import quorum
 from gossamer.comm.syncers.timing.quorum import Estimate, Quorum, QuorumEvent
+from gossamer.merging.outer_step import Occasion
 from gossamer.mixing.fragments import Fragment
 
 _Reader = Callable[[int], Awaitable[M | None]]  # takes a learner's newest answer, if one has come

@@ -22,7 +22,6 @@ from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.kernels import Sections
 from gossamer.codec.partial import DENSE
 from gossamer.codec.payloads import kernels_with
-from gossamer.codec.registry import unshortened
 from gossamer.comm.checks import checksum, checksum_from_sums, checksum_of_runs
 from gossamer.comm.coding import Coding
 from gossamer.comm.syncers.letters import LOST, LetterContext
@@ -39,9 +38,6 @@ from gossamer.comm.syncers.messages import (
     reject,
     send,
 )
-from gossamer.comm.syncers.outer_step import OuterStep
-from gossamer.comm.syncers.precision import precise_codec
-from gossamer.comm.syncers.relearning import Relearning
 from gossamer.comm.syncers.shards import Merging
 from gossamer.comm.syncers.storage.log_index import Stamp
 from gossamer.comm.syncers.storage.pending_weights import UNCHECKED, KeptUpdate
@@ -57,6 +53,10 @@ from gossamer.comm.syncers.vectors import partial_merge
 from gossamer.comm.syncers.vectors.block_merge import EncodedMean
 from gossamer.comm.transfers import WeightTransfer, announced
 from gossamer.errors import PayloadCorrupt
+from gossamer.merging.outer_step import OuterState, OuterStep
+from gossamer.merging.plan import MergePlan
+from gossamer.merging.relearning import Overlap
+from gossamer.merging.rounding import round_update
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, new_like, scatter, views_of
 from gossamer.utils.tensors import as_one_call
@@ -99,26 +99,16 @@ def _checksum(values: Tensor) -> int:
 
 
 class UpdateSender:
-    """Applies a syncer's outer steps, and sends the results to its learners, compressed or not.
-
-    Attributes:
-        is_precise: the current merge uses more bits; see `gossamer.comm.syncers.precision`.
-        is_last: it may be the fragment's last, so its rounding must not shorten it.
-        relearning: gets the slices of partial merges.
-    """
-
-    is_precise = False
-    is_last = False
-    relearning: Relearning | None = None
+    """Applies a syncer's outer steps, and sends the results to its learners, compressed or not."""
 
     def __init__(
         self,
         ctx: LetterContext,
         state: _Sending,
         fragments: Sequence[Fragment],
-        step: OuterStep,
+        outer: OuterState,
     ) -> None:
-        self._step = step
+        self._outer = outer
         self._ctx = ctx
         self._state = state
         self._fragments = fragments
@@ -128,25 +118,20 @@ class UpdateSender:
             state.residuals.pop(_UNSENT, None)
             state.unsent = []
 
-    def take_step(self, part: Fragment, delta: Tensor | EncodedMean) -> None:
+    def take_step(self, part: Fragment, delta: Tensor | EncodedMean, plan: MergePlan) -> None:
         """Apply the outer step for pseudo-gradient `delta` to a fragment's global weights.
 
         If updates are compressed, the step is rounded exactly as the learners will decode it, and
         its payload is kept for sending.
         """
         if not self._sends_steps:
-            self._step(part.slices, self._decoded(part, delta))
+            self._outer.take(plan.step, part.slices, self._decoded(part, delta))
             return
-        encoding = self._ctx.encoding
-        name = encoding.codec_down
-        if self.is_precise and encoding.keeps_error_down:
-            name = precise_codec(name, part.numel)
-        elif self.is_last:
-            name = unshortened(name)
+        name = plan.rounding.codec(self._ctx.encoding.codec_down, part.numel)
         base = self._logged_base(part)
-        rounded = self._round_by_kernel(part, delta, name)
+        rounded = self._round_by_kernel(part, delta, plan.step, name)
         if rounded is None:
-            rounded = self._round_at_once(part, self._decoded(part, delta), name)
+            rounded = self._round_at_once(part, self._decoded(part, delta), plan.step, name)
         self._keep_step(part, base, *rounded)
 
     def _logged_base(self, part: Fragment) -> Stamp | None:
@@ -172,28 +157,24 @@ class UpdateSender:
             self.weights.note_update(part, base, Stamp(state.step, result), payload)
 
     def take_partial_step(
-        self, part: Fragment, answers: Sequence[Tensor], weights: Sequence[float]
-    ) -> None:
+        self, part: Fragment, answers: Sequence[Tensor], weights: Sequence[float], plan: MergePlan
+    ) -> list[Overlap]:
         """Do `take_step` with the weighted mean of partial answers; the update has their format."""
         state = self._state
         error = self._kept_error(part, state.point[: part.numel])
         base = self._logged_base(part)
-        payload, result = answers[0], 0
+        payload = answers[0]
+        result = 0
+        overlaps: list[Overlap] = []
         if error is not None:  # else the run is only timed
             shares = [weight / sum(weights) for weight in weights]
             has_weights = not self.weights.is_pending(part)
-            payload = partial_merge.merge_answers(
-                part,
-                answers,
-                shares,
-                self._step,
-                error,
-                has_weights=has_weights,
-                relearning=self.relearning,
-                refines=self._ctx.encoding.refines_factors,
+            payload, overlaps = partial_merge.merge_answers(
+                part, answers, shares, plan, self._outer, error, has_weights=has_weights
             )
             result = checksum_of_runs(views_of(state.point, part.slices))
         self._keep_step(part, base, payload, result % CHECKSUMS)
+        return overlaps
 
     def _decoded(self, part: Fragment, delta: Tensor | EncodedMean) -> Tensor:
         if isinstance(delta, Tensor):
@@ -212,11 +193,11 @@ class UpdateSender:
 
     @as_one_call
     def _round_by_kernel(
-        self, part: Fragment, delta: Tensor | EncodedMean, name: str
+        self, part: Fragment, delta: Tensor | EncodedMean, step: OuterStep, name: str
     ) -> tuple[Tensor, int] | None:
         """Do `_round_at_once` in one pass; return None, with nothing done, if no kernel can."""
         weights = views_of(self._state.point, part.slices)
-        momentum = views_of(self._step.momentum, part.slices)
+        momentum = views_of(self._outer.momentum, part.slices)
         dense = [delta] if isinstance(delta, Tensor) else []
         found = kernels_with(name, weights, momentum, dense)
         if found is None or self._ctx.encoding.feeds_back_down:
@@ -224,8 +205,8 @@ class UpdateSender:
         kernels, codec = found
         like = self._state.point[: part.numel]
         payload = codec.new_payload(like)
-        coefficients = self._step.coefficients()
-        self._step.clear_if_stale(part.slices)
+        coefficients = step.coefficients
+        self._outer.prepare(step, part.slices)
         total, refused = kernels.merge(
             self._for_kernel(part, delta, codec),
             coefficients,
@@ -246,7 +227,9 @@ class UpdateSender:
         answers = [codec.sections(payload, part.numel) for payload in delta.payloads]
         return list(zip(answers, delta.shares, strict=True))
 
-    def _round_at_once(self, part: Fragment, delta: Tensor, codec: str) -> tuple[Tensor, int]:
+    def _round_at_once(
+        self, part: Fragment, delta: Tensor, step: OuterStep, codec: str
+    ) -> tuple[Tensor, int]:
         """Apply an outer step as `codec` rounds it.
 
         Return the step's payload, and the checksum of the new weights.
@@ -254,7 +237,7 @@ class UpdateSender:
         state = self._state
         encoding = self._ctx.encoding
         before = gather(state.point, part.slices)
-        self._step(part.slices, delta)
+        self._outer.take(step, part.slices, delta)
         values = gather(state.point, part.slices)
         error = None
         if encoding.feeds_back_down:
@@ -268,10 +251,7 @@ class UpdateSender:
         if kept is None:
             payload = vector.round_step(before)
         else:
-            step = torch.sub(before, values).add_(kept)
-            payload = vector.encode(step)
-            kept.copy_(step.sub_(vector.decode(payload, values)))
-            torch.sub(before, values, out=values)
+            payload = round_update(vector, before, values, kept)
         if error is not None:
             error.sub_(values)
         scatter(state.point, part.slices, values)

@@ -25,12 +25,12 @@ from gossamer.comm.coding import Encoding
 from gossamer.comm.syncers.codec_costs import spend_on
 from gossamer.comm.syncers.letters import NOTHING, LetterContext
 from gossamer.comm.syncers.messages import ExactUpdate, RestoredWeights, Weights, reject
-from gossamer.comm.syncers.precision import codec_of_payload
 from gossamer.comm.syncers.storage.log_index import LogEntry, LogIndex, Stamp
 from gossamer.comm.syncers.storage.pending_weights import UNCHECKED
 from gossamer.comm.syncers.vectors import partial_merge
 from gossamer.comm.syncers.vectors.answers import merged_weights, placement_of
 from gossamer.errors import PayloadCorrupt
+from gossamer.merging.rounding import codec_of_payload
 from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment
 from gossamer.sharding import ShardedTensor, gathered, placed

@@ -25,7 +25,7 @@ from torch import Tensor
 
 from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.payloads import block_codec_of
-from gossamer.comm.syncers.precision import codec_of_payload
+from gossamer.merging.rounding import codec_of_payload
 from gossamer.mixing.merge import CANCELLED, relative_weights
 from gossamer.outer.fused import fused_add_
 from gossamer.training.layout import BLOCK_VALUES, cut_slices, gather, merge, new_like, temporary

@@ -1,20 +1,14 @@
-"""The arithmetic of a merge with partial payloads (`gossamer.codec.partial`), tile by tile.
+"""The passes of a partial merge (`gossamer.merging.partial`) over a fragment's tiles.
 
-A learner's three passes are those of `comm.syncers.vectors.answers`. They need memory for one
-tile, and the syncer's pass for two on each thread. In a site no weights change their rank, but for
-a mask's sake; only an answer's change does (`tile_ranks`). That has the digits of bf16 in any
-process, so payloads do not depend on the number of ranks.
-
-A value that no site has changed does not change. An answer's masks cover the values that are
-unchanged now, and that the learner's previous answer has covered. An update's masks cover those
-that all its answers do. So the masks of most matrices are soon empty, and then cost nothing.
+A learner's three passes are those of `answers`. They need memory for one tile, and the syncer's
+pass for two on each thread. In a site no weights change their rank, but for a mask's sake; only an
+answer's change does (`tile_ranks`). That has the digits of bf16 in any process, so payloads do not
+depend on the number of ranks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import replace
 from itertools import compress, repeat
 from typing import Any
 
@@ -30,13 +24,10 @@ from gossamer.codec.partial import (
     tensor_of_masks,
     with_masks,
 )
-from gossamer.codec.tile_passes import advance_by, short_difference, take_sent
-from gossamer.codec.tile_values import TilePayload, add_products
-from gossamer.codec.tiles import Tile, TileKind, tiles_of
+from gossamer.codec.tile_passes import advance_by, short_difference
+from gossamer.codec.tile_values import TilePayload
+from gossamer.codec.tiles import Tile, tiles_of
 from gossamer.comm.checks import checksum
-from gossamer.comm.syncers.extrapolation import extrapolation, limit_for_sweep
-from gossamer.comm.syncers.outer_step import Coefficients, OuterStep
-from gossamer.comm.syncers.relearning import Relearning
 from gossamer.comm.syncers.vectors.answers import memory_for_update, placement_of
 from gossamer.comm.syncers.vectors.tile_ranks import (
     held_sizes,
@@ -47,6 +38,10 @@ from gossamer.comm.syncers.vectors.tile_ranks import (
     travelling_sizes,
 )
 from gossamer.errors import EncodingError, PayloadCorrupt
+from gossamer.merging.outer_step import OuterState
+from gossamer.merging.partial import MergedTile, TileState, encode_tile, merge_tile
+from gossamer.merging.plan import MergePlan
+from gossamer.merging.relearning import Overlap
 from gossamer.mixing.fragments import Fragment
 from gossamer.sharding import (
     LocalShard,
@@ -63,7 +58,7 @@ from gossamer.sharding import (
 )
 from gossamer.sharding.borrowing import split_runs
 from gossamer.sharding.group import OnFirstRank
-from gossamer.training.layout import in_one_piece, new_like, views_of
+from gossamer.training.layout import as_one_piece, in_one_piece, new_like, views_of
 from gossamer.utils.cores import on_threads, thread_shares
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
@@ -104,12 +99,15 @@ def encode_answer(
     weights: Tensor,
     form: PartialFormat,
     residuals: dict[str, Tensor] | None,
+    *,
+    refines: bool = True,
 ) -> Tensor:
     """Encode a fragment's pseudo-gradient, its `anchor` less its `weights`.
 
     Args:
-        residuals: the learner's, which keep the masks for the next answer. None for a run that
-            began before 0.10.0, and so has neither masks nor refined factors.
+        residuals: the learner's, which keep the masks for the next answer. None for a run
+            without masks.
+        refines: see `Tuning.refines_factors`.
     """
     codec = PartialCodec(tiles_in(part), form)
     payload = codec.new_payload(weights.device)
@@ -124,7 +122,7 @@ def encode_answer(
         earlier = [EVERYTHING] * len(codec.tiles)
     base = views_of(anchor, part.slices)
     encode = _encode_in_site if isinstance(weights, ShardedTensor) else _encode_here
-    masks = encode(codec, payload, base, weights, earlier, refines=residuals is not None)
+    masks = encode(codec, payload, base, weights, earlier, refines=refines)
     if residuals is not None:
         residuals[name] = tensor_of_masks(masks).to(payload.device)
     return with_masks(payload, masks)
@@ -161,19 +159,6 @@ def _change(base: Tensor, weights: Tensor, out: Tensor, *, refines: bool) -> Ten
     return torch.sub(base, weights, out=out)
 
 
-def _encode_tile(earlier: TilePayload, base: Runs, change: Tensor, *, refines: bool) -> bytes:
-    """Encode a tile's change, and return its new mask. Only a mask needs the `base`."""
-    answer = earlier
-    free = None
-    if earlier.mask != NOTHING:
-        weights = in_one_piece(base)
-        answer = replace(earlier, mask=earlier.codec.mask_for([earlier.mask], weights, change))
-        free = answer.free_values(weights)
-    answer.encode(change, free, refines=refines)
-    beat()
-    return answer.mask
-
-
 def _encode_here(
     codec: PartialCodec,
     payload: Tensor,
@@ -192,7 +177,8 @@ def _encode_here(
         answers, split_runs(base, sizes), torch.split(weights, sizes), strict=True
     ):
         change = _change(in_one_piece(old), new, scratch[: len(new)], refines=refines)
-        masks.append(_encode_tile(answer, old, change, refines=refines))
+        masks.append(encode_tile(answer, old, change, refines=refines))
+        beat()
     return masks
 
 
@@ -237,7 +223,7 @@ def _apply_here(
     for payload, of_tile in zip(payloads, spans, strict=True):
         for span in of_tile:
             base_runs, own = next(pieces)
-            with _contiguous(base_runs) as own_base:
+            with as_one_piece(base_runs) as own_base:
                 _PASSES[name](payload, span, own_base, own, scratch[: len(own)])
         beat()
 
@@ -245,15 +231,6 @@ def _apply_here(
 def _new_scratch(like: Tensor, sizes: Sequence[int]) -> Tensor:
     """Return fp32 memory for the largest tile, whose pages the next pass can use again."""
     return new_like(like.new_empty(()).expand(max(sizes, default=0)), torch.float32)
-
-
-@contextmanager
-def _contiguous(runs: Runs) -> Iterator[Tensor]:
-    """Yield a tile's values as one tensor, whose changes reach the runs."""
-    values = in_one_piece(runs)
-    yield values
-    if len(runs) > 1:
-        torch._foreach_copy_(list(runs), torch.split(values, [run.numel() for run in runs]))
 
 
 # ---------------------------------------------------------------------------------------- in a site
@@ -343,7 +320,8 @@ def _encode_on_ranks(  # noqa: PLR0917
                 values.copy_(received)
             else:
                 _change(in_one_piece(old), new, values, refines=refines)
-            masks.append(_encode_tile(answer, old, values, refines=refines))
+            masks.append(encode_tile(answer, old, values, refines=refines))
+            beat()
     return [mask.hex() for mask in masks]
 
 
@@ -375,25 +353,21 @@ def refers_to_weights(part: Fragment, answer: Tensor) -> bool:
 
 
 @as_one_call
-def merge_answers(
+def merge_answers(  # noqa: PLR0917
     part: Fragment,
     answers: Sequence[Tensor],
     shares: Sequence[float],
-    outer: OuterStep,
+    plan: MergePlan,
+    outer: OuterState,
     error: Tensor,
     *,
     has_weights: bool = True,
-    relearning: Relearning | None = None,
-    refines: bool = True,
-) -> Tensor:
-    """Take the outer step with the mean of answers of one format, as that format rounds the step.
-
-    Returns the update's payload. Only the slices, which come rarely, get the outer momentum.
+) -> tuple[Tensor, list[Overlap]]:
+    """Do `merge_tile` on all tiles of a fragment; return the update's payload, and the overlaps.
 
     Args:
         error: the part of the fragment's earlier steps that no update has had; it is updated.
         has_weights: False if `outer` has only placeholders; no answer then `refers_to_weights`.
-        refines: see `Encoding.refines_factors`.
     """
     codec = PartialCodec.of_payload(tiles_in(part), answers[0])
     update = codec.new_payload(error.device)
@@ -401,80 +375,26 @@ def merge_answers(
     weights = split_runs(views_of(outer.weights, part.slices), sizes)
     momentum = split_runs(views_of(outer.momentum, part.slices), sizes)
     errors = torch.split(error, sizes)
-    updates = codec.split(update)
-    answers_by_tile = list(zip(*map(codec.split, answers), strict=True))
-    masks_by_tile = list(zip(*map(codec.masks, answers), strict=True))
-    update_masks = [NOTHING] * len(sizes)
-    no_momentum = Coefficients(outer.values.outer_learning_rate)
-    with_momentum = outer.coefficients()
-    multiple_max = 1.0
-    if refines:
-        multiple_max = limit_for_sweep(outer.extrapolation_max(), codec.form.num_slices)
-    outer.clear_if_stale(part.slices)
-
-    def merge_tile(index: int, base: Tensor, step: Tensor, sent: Tensor) -> None:
-        tile_codec = codec.of_tiles[index]
-        masks = masks_by_tile[index]
-        given = list(map(TilePayload, repeat(tile_codec), answers_by_tile[index], masks))
-        rate = no_momentum.rate
-        if tile_codec.rank and multiple_max > 1:
-            rate *= extrapolation([answer.factors for answer in given], shares, multiple_max)
-        rates = [rate * share for share in shares]
-        known = _add_answers(given, rates, base, step.copy_(errors[index]))
-        mean = _dense_mean(given, shares)
-        rule = no_momentum if tile_codec.tile.kind == TileKind.THIN else with_momentum
-        rule = rule._replace(rate=rule.rate + (rate - no_momentum.rate))
-        if relearning is not None and tile_codec.rank:
-            relearning.compare(index, errors[index][tile_codec.dense], mean)
-        _add_dense_step(step, tile_codec.dense, mean, rule, momentum[index])
-        if has_weights:
-            update_masks[index] = tile_codec.mask_for(masks, base)
-        else:  # any answer's mask covers the values that no site has changed
-            update_masks[index] = min(masks, key=len)
-        own = TilePayload(tile_codec, updates[index], update_masks[index])
-        free = known[own.mask] if own.mask in known else own.free_values(base)
-        own.encode(step, free, refines=refines)
-        own.decode(slice(0, len(step)), free, sent)
-        take_sent(base, errors[index], step, sent)
+    bodies = codec.split(update)
+    answer_bodies = list(zip(*map(codec.split, answers), strict=True))
+    answer_masks = list(zip(*map(codec.masks, answers), strict=True))
+    merged = [MergedTile(NOTHING, None)] * len(sizes)
+    outer.prepare(plan.step, part.slices)
 
     def merge_tiles(indices: slice) -> None:
-        scratches = _new_scratch(error, sizes), _new_scratch(error, sizes)
-        for index in range(len(sizes))[indices]:
-            step, sent = (scratch[: sizes[index]] for scratch in scratches)
-            with _contiguous(weights[index]) as base:
-                merge_tile(index, base, step, sent)
+        first = _new_scratch(error, sizes)
+        second = _new_scratch(error, sizes)
+        for i in range(len(sizes))[indices]:
+            # Made here, so that a tile's decoded factors are freed before the next tile's.
+            given = list(
+                map(TilePayload, repeat(codec.of_tiles[i]), answer_bodies[i], answer_masks[i])
+            )
+            scratch = first[: sizes[i]], second[: sizes[i]]
+            with as_one_piece(weights[i]) as base:
+                state = TileState(base, momentum[i], errors[i], has_weights)
+                merged[i] = merge_tile(state, given, shares, plan, body=bodies[i], scratch=scratch)
             beat()
 
     on_threads(merge_tiles, thread_shares(len(sizes)))
-    return with_masks(update, update_masks)
-
-
-def _add_answers(
-    answers: Sequence[TilePayload], rates: Sequence[float], base: Tensor, step: Tensor
-) -> dict[bytes, Tensor | None]:
-    """Add the answers' products to a tile's step, and return the `free_values` used, by mask."""
-    masks = [answer.mask if answer.masks_values else NOTHING for answer in answers]
-    free = {}
-    for mask in dict.fromkeys(masks):  # answers with the same mask take one pass
-        is_alike = [own == mask for own in masks]
-        alike = list(compress(answers, is_alike))
-        free[mask] = alike[0].free_values(base)
-        add_products(alike, list(compress(rates, is_alike)), free[mask], step)
-    return free
-
-
-def _dense_mean(answers: Sequence[TilePayload], shares: Sequence[float]) -> Tensor:
-    mean = torch.zeros_like(answers[0].dense_values)
-    for answer, share in zip(answers, shares, strict=True):
-        mean.add_(answer.dense_values, alpha=share)
-    return mean
-
-
-def _add_dense_step(
-    step: Tensor, dense: slice, mean: Tensor, rule: Coefficients, momentum: Runs
-) -> None:
-    step[dense].add_(mean, alpha=rule.rate)
-    if rule.uses_momentum:
-        with _contiguous(momentum) as values:
-            values[dense].mul_(rule.decay).add_(mean, alpha=rule.intake)
-            step[dense].add_(values[dense], alpha=rule.momentum_rate)
+    overlaps = [tile.overlap for tile in merged if tile.overlap is not None]
+    return with_masks(update, [tile.mask for tile in merged]), overlaps

@@ -1,23 +1,17 @@
-"""Coarse quantisation works only if later merges correct its error, so some merges use more bits.
+"""The rules of a site's last merge, and of an *overdue* one, the first after an outage.
 
-With `Encoding.keeps_error` and `keeps_error_down`, no rounding error is lost:
-
-    learner:  sent = round(weights - global weights)      later: weights += update - sent
-    syncer:   error += outer step(mean of sent);   update = round(error);   error -= update
-
-This is the scheme of CocktailSGD (Wang et al. 2023). No merge follows a learner's last one, and the
-error of a merge after an outage is as large as many usual updates. Such merges may be *precise*:
-they use `PRECISE_CODEC`. A receiver tells the two codecs apart by the payload's size.
+Both are plain averages (`outer_step.plain_average`). A last merge is dense. No merge follows it and
+corrects its rounding, and the error of an overdue merge is as large as many usual updates. So both
+have more bits where the links allow it, and otherwise a scale that does not shorten them.
 """
 
 from __future__ import annotations
 
-from torch import Tensor
+from collections.abc import Collection, Sequence
 
-from gossamer.codec import PLAIN, codec_of
-from gossamer.comm.coding import Encoding
+from gossamer.merging.rounding import Rounding
+from gossamer.migrations.tuning import Tuning
 
-PRECISE_CODEC = "int8"
 _LARGE_SHARE = 0.1  # of a run's steps; the rounding error of fewer hardly changes the model
 _SHORT_WAIT_S = 10.0  # less than a run takes to start
 _SHORT_WAIT_STEPS = 30  # learners count transfers in whole steps, too coarsely for less
@@ -60,26 +54,31 @@ def is_worth_waiting(steps: int, *, step_s: float, transfer_s: float, size_ratio
     return further_s <= max(_SHORT_WAIT_S, _SHORT_WAIT_STEPS * step_s, steps * step_s)
 
 
-def precise_codec(usual: str, numel: int) -> str:
-    """Return the higher-precision codec for `numel` values: int8, unless `usual` is as large."""
-    if usual == PLAIN:
-        return usual
-    return max(usual, PRECISE_CODEC, key=lambda name: codec_of(name).num_bytes(numel))
+def rounding_for(tuning: Tuning, *, is_precise: bool, may_carry_sweep: bool) -> Rounding:
+    """Return the rounding of a dense answer or update.
 
-
-def answer_widths(encoding: Encoding) -> tuple[float, float]:
-    """Return the bytes per parameter that a learner sends: usually, and at higher precision."""
-    numel = 2**20
-    usual = "fp32" if encoding.codec == PLAIN else encoding.codec
-    precise = precise_codec(usual, numel) if encoding.keeps_error else usual
-    return codec_of(usual).num_bytes(numel) / numel, codec_of(precise).num_bytes(numel) / numel
-
-
-def codec_of_payload(payload: Tensor, usual: str, numel: int) -> str:
-    """Infer from its size whether a payload has the `usual` codec or the higher-precision one.
-
-    Return that codec's name. `numel` is the number of encoded values.
+    Args:
+        is_precise: it deserves precision, and is worth waiting for.
+        may_carry_sweep: it may be the last, after partial merges whose unsent progress it has.
     """
-    precise = precise_codec(usual, numel)
-    is_precise = precise != usual and payload.numel() == codec_of(precise).num_bytes(numel)
-    return precise if is_precise else usual
+    if is_precise and tuning.has_precise_merges:
+        return Rounding.PRECISE
+    if may_carry_sweep and tuning.unshortens:
+        return Rounding.UNSHORTENED
+    return Rounding.USUAL
+
+
+def share_of_sites(
+    merged: Collection[int], recent: Collection[int], data_weights: Sequence[float] | None
+) -> float:
+    """Return the share of the `merged` sites among those and the `recent` ones.
+
+    It scales a last merge. Sites finish one after the other, and the last one must not get more
+    weight than it had in earlier merges.
+    """
+
+    def weight_of(sites: Collection[int]) -> float:
+        return sum(data_weights[site] if data_weights else 1 for site in sorted(sites))
+
+    weight = weight_of(merged)
+    return weight / weight_of({*merged, *recent}) if weight else 1.0

@@ -5,17 +5,23 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from gossamer.comm.syncers.messages import WHOLE_RUN
-from gossamer.comm.syncers.outer_step import Coefficients, OuterStep
-from gossamer.outer.interval_rule import rarity
+from gossamer.merging.outer_step import (
+    WHOLE_RUN,
+    Coefficients,
+    MergeKind,
+    Occasion,
+    OuterStep,
+    plain_average,
+    rarity,
+)
 from gossamer.outer.rule import OuterValues
 
 _MEMORY_SHARE = 0.15  # of the run, that the momentum of frequent merges remembers
 
 
-@dataclass(kw_only=True)
-class FormerOuterStep(OuterStep):
-    """A step whose frequent merges keep v up to date, as a slow EMA of the change per step.
+@dataclass(frozen=True, kw_only=True)
+class FormerRule:
+    """A rule whose frequent merges keep v up to date, as a slow EMA of the change per step.
 
     With h steps in a merge, at step t of n, and at a share r of the peak learning rate:
 
@@ -29,15 +35,18 @@ class FormerOuterStep(OuterStep):
         rare: the values of Nesterov's step for a long h.
         trend: 0, but 1 in a run that began before 0.8.0.
         batch_divisor: the steps that a learner takes on one batch of its program.
+        rate: lr.
     """
 
     run_steps: int
     rare: OuterValues
     trend: float = 0.0
     batch_divisor: int = 1
+    rate: float = 1.0
 
-    def _usual_coefficients(self) -> Coefficients:
-        occasion = self.occasion
+    def step(self, occasion: Occasion) -> OuterStep:
+        if occasion.kind != MergeKind.USUAL:
+            return plain_average(occasion)
         steps = max(1, occasion.steps)
         progress = min(1.0, occasion.progress / WHOLE_RUN)
         rare_share = rarity(steps / self.batch_divisor)
@@ -49,14 +58,14 @@ class FormerOuterStep(OuterStep):
         rate = between(1.0, self.rare.outer_learning_rate)
         intake = between(-math.expm1(-steps / (_MEMORY_SHARE * self.run_steps)), 1 - momentum)
         momentum_weight = between(self.trend * progress, momentum / (1 - momentum))
-        share = self._allowed_share(rate * (1 + momentum_weight))
+        share = occasion.allowed_share(rate * (1 + momentum_weight))
         if occasion.rate_percent is not None:
             share = min(share, occasion.rate_percent / 100)
-        plain = self.values.outer_learning_rate
-        rate *= share * plain
-        return Coefficients(
-            rate=rate + (1 - share) * plain,
+        rate *= share * self.rate
+        coefficients = Coefficients(
+            rate=rate + (1 - share) * self.rate,
             decay=1 - intake,
             intake=intake / steps,
             momentum_rate=rate * (steps * momentum_weight),
         )
+        return OuterStep(coefficients)

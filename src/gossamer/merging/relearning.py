@@ -13,11 +13,13 @@ their rounding keeps the global weights from settling, which would spoil the las
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from torch import Tensor
 
-from gossamer.comm.syncers.outer_step import Occasion
+from gossamer.merging.outer_step import Occasion
 
 _USUAL_OVERLAP = 0.3  # transformers have up to as much
 _FULL_OVERLAP = 0.5  # a regression has more, even at the end of a decay
@@ -25,13 +27,24 @@ _MEMORY = 0.9  # of the sums, in each merge
 _LASTING_MERGES = 5  # in a run's first few, any model's gradients are steady
 
 
-@dataclass
-class RelearningState:
-    """The checkpointed state of `Relearning`.
+class Overlap(NamedTuple):
+    """The products of the syncer's error in a tile's slice with the answers' mean, and itself."""
+
+    product: float
+    square: float
+
+    @classmethod
+    def of(cls, error: Tensor, mean: Tensor) -> Overlap:
+        error = error.to(mean)
+        return cls(float(error @ mean), float(error @ error))
+
+
+@dataclass(frozen=True)
+class Relearning:
+    """A running regression of the answers' slices on the syncer's error; checkpoints have it.
 
     Args:
-        product: the running sum of the error's products with the answers' mean.
-        square: that of its products with itself.
+        product, square: the running sums of the `Overlap`s.
         full_merges: the merges of all fragments with a share of 1, since that was last 0.
     """
 
@@ -39,25 +52,16 @@ class RelearningState:
     square: float = 0.0
     full_merges: float = 0.0
 
-
-class Relearning:
-    """A syncer's running regression of the answers' slices on its error."""
-
-    def __init__(self, state: RelearningState) -> None:
-        self.state = state
-        self._by_tile: dict[int, tuple[float, float]] = {}
-
     @property
     def share(self) -> float:
         """The share of the error that counts as learnt again, from 0 to 1."""
-        state = self.state
-        overlap = state.product / state.square if state.square else 0.0
+        overlap = self.product / self.square if self.square else 0.0
         return min(1.0, max(0.0, (overlap - _USUAL_OVERLAP) / (_FULL_OVERLAP - _USUAL_OVERLAP)))
 
     @property
     def is_lasting(self) -> bool:
-        """True if the model has relearnt for so long that factors do it more harm than good."""
-        return self.state.full_merges >= _LASTING_MERGES
+        """True if the model has relearnt for so long that its factors get the rank 1."""
+        return self.full_merges >= _LASTING_MERGES
 
     def limited(self, occasion: Occasion) -> Occasion:
         """Return a merge's occasion with a gain of at most 1 / `share`."""
@@ -66,21 +70,17 @@ class Relearning:
         limit = round(100 / self.share)
         return occasion._replace(gain_percent_max=min(limit, occasion.gain_percent_max or limit))
 
-    def compare(self, tile: int, error: Tensor, mean: Tensor) -> None:
-        """Note the error and the answers' mean in a tile's slice; any thread may call this."""
-        error = error.to(mean)
-        self._by_tile[tile] = float(error @ mean), float(error @ error)
-
-    def end_merge(self, share_of_values: float) -> None:
-        """Add the compared tiles of a fragment, which has this share of the syncer's values."""
-        state = self.state
-        state.product *= _MEMORY
-        state.square *= _MEMORY
-        for _, (product, square) in sorted(self._by_tile.items()):  # whatever the threads' order
-            state.product += product
-            state.square += square
-        self._by_tile.clear()
-        if self.share == 1:
-            state.full_merges += share_of_values
-        elif self.share == 0:
-            state.full_merges = 0.0
+    def after_merge(self, overlaps: Iterable[Overlap], share_of_values: float) -> Relearning:
+        """Return the regression with one more fragment, which has this share of the values."""
+        product = self.product * _MEMORY
+        square = self.square * _MEMORY
+        for overlap in overlaps:
+            product += overlap.product
+            square += overlap.square
+        share = Relearning(product, square).share
+        full_merges = self.full_merges
+        if share == 1:
+            full_merges += share_of_values
+        elif share == 0:
+            full_merges = 0.0
+        return Relearning(product, square, full_merges)
