@@ -150,13 +150,13 @@ def random_case(seed: int) -> Case:
         corruption_probability=draw.choice([0.0, 0.0, 0.05]),
         deadline=deadline_s,
     )
-    faults, end_s = _faults(draw, workers, places, 0.6 * rounds_s)
+    faults, end_s = random_faults(draw, workers, places, 0.6 * rounds_s)
     poisoned = draw.choice([None, None, None, workers - 1])
     method = AccountedDiLoCo(**settings)
     return Case(seed, workers, method, faults, network, timing, poisoned, end_s + deadline_s)
 
 
-def _faults(draw: Draw, workers: int, places: range, until_s: float) -> tuple[Faults, float]:
+def random_faults(draw: Draw, workers: int, places: range, until_s: float) -> tuple[Faults, float]:
     """Some of each kind that begin before `until_s`; and when the last of them ends."""
     ends = [0.0]
 

@@ -6,7 +6,9 @@
 
 `plans` draws settings, speeds, links and faults from each seed, and checks that every token is
 accounted for and merged at most once, that no merge has made NaN, and that the run ends. It prints
-the seeds that fail and what else was seen, and exits with 1 where one has failed.
+the seeds that fail and what else was seen, and exits with 1 where one has failed. Every second seed
+has a syncer at each site and partial merges, and its recovered weights must have a syncer's bits.
+Each process hears of the fragments' new owners at its own time.
 
 `logs` does the same for the default method with faulty update logs, and checks that all recovered
 weights have a syncer's bits.
@@ -24,6 +26,7 @@ import json
 import sys
 import time
 from collections import Counter
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +38,7 @@ from gossamer.comm.syncers.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_U
 from gossamer.errors import GossamerError
 from gossamer.measure.settings import Measure
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
+from gossamer.metrics import LINK_SHORTFALL
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener
@@ -42,6 +46,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.training.settings import Training
 from harnesses.decoupled_cases import (
+    Case,
     Poisoned,
     random_case,
     with_default_rule,
@@ -49,9 +54,17 @@ from harnesses.decoupled_cases import (
     with_rare_checkpoints,
 )
 from harnesses.decoupled_runs import total
-from harnesses.log_cases import run_log_case
+from harnesses.log_cases import checking_bits, run_log_case
+from harnesses.spread_cases import delayed_owners, spread_case
 
 LEARNERS, INNER_STEPS = 4, 24
+
+
+def central_case(seed: int) -> Case:
+    """Return a case whose syncers have machines of their own."""
+    case = with_default_rule(random_case(seed)) if seed % 4 < 2 else random_case(seed)
+    case = with_frequent_merges(case) if seed % 8 in (4, 5) else case
+    return with_rare_checkpoints(case) if seed % 3 == 0 else case
 
 
 def plans(first: int, count: int) -> dict[str, Any]:
@@ -60,11 +73,11 @@ def plans(first: int, count: int) -> dict[str, Any]:
     failed: dict[int, str] = {}
     began = time.process_time()
     for seed in range(first, first + count):
-        case = with_default_rule(random_case(seed)) if seed % 4 < 2 else random_case(seed)
-        case = with_frequent_merges(case) if seed % 8 in (4, 5) else case
-        case = with_rare_checkpoints(case) if seed % 3 == 0 else case
+        is_spread = seed % 2 == 1
+        case = spread_case(seed // 2) if is_spread else central_case(seed // 2)
         try:
-            result = case.run()
+            with delayed_owners(seed) as outdated, checking_bits() if is_spread else nullcontext():
+                result = case.run()
         except (GossamerError, AssertionError) as error:
             failed[seed] = f"{type(error).__name__}: {error}"
             print(seed, failed[seed], flush=True)
@@ -73,6 +86,10 @@ def plans(first: int, count: int) -> dict[str, Any]:
             seen["runs that lost all learners"] += 1
             continue
         accounts = case.method.accounts
+        seen["runs with outdated tables"] += bool(outdated)
+        seen["runs with partial merges"] += (
+            result.summary["records"].get(LINK_SHORTFALL, {}).get("mean", 0) > 1
+        )
         seen["shares merged"] += len(accounts.shares)
         seen["learners' lives"] += len(accounts.lives)
         seen["lives cut short"] += sum(not life.has_finished for life in accounts.lives)
@@ -90,7 +107,8 @@ def logs(first: int, count: int) -> dict[str, Any]:
     failed: dict[int, str] = {}
     for seed in range(first, first + count):
         try:
-            result = run_log_case(seed)
+            with delayed_owners(seed):
+                result = run_log_case(seed)
         except (GossamerError, AssertionError) as error:
             failed[seed] = f"{type(error).__name__}: {error}"
             print(seed, failed[seed], flush=True)
