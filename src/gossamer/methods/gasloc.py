@@ -60,10 +60,11 @@ Fails       a failed edge leaves its weight with both ends' own y, so the mean o
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import reduce
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, NamedTuple
 
 from pydantic import Field, model_validator
 from torch import Tensor
@@ -125,6 +126,21 @@ class GASLoCState(SliceState):
 
     news: list[float] = field(default_factory=list)
     next_slice: float = 0.0
+
+
+class _Gossip(NamedTuple):
+    """A worker's peers in one round, and what it knows of them.
+
+    Args:
+        neighbours: N_i, with the graph's weights.
+        row: the weights of the mean, which differ from those only with data weights.
+        timed: the exchanges of `local_steps = "by_time"`.
+    """
+
+    neighbours: Neighbours
+    news: News
+    row: GossipRow
+    timed: TimedMix | None
 
 
 class GASLoC(FittedGossip):
@@ -264,33 +280,61 @@ class GASLoC(FittedGossip):
         *,
         has_trained: bool = False,
     ) -> None:
-        """Do one round; `point` is x, which equals the parameters at every boundary."""
+        """Do one round of Algorithm 1. `point` is x, which the parameters equal at each boundary.
+
+        y_i  = x_i after H_i inner steps
+        D_i  = x_i - mean of y_j over the neighbours j and i itself
+        v_i <- mu v_i + D_i
+        x_i <- x_i - lr (D_i + mu v_i)
+        """
+        x = point
+        y = ctx.replica.parameters
+        async with self._gossiping(ctx, round_, state, x) as gossip:
+            if not has_trained:
+                await self._train(ctx, round_, gossip.news, gossip.neighbours, x)
+            await self._average(ctx, round_, gossip, x)  # y becomes the mean
+        await ctx.compute(
+            nesterov_step_towards_,
+            x,
+            state.momentum,
+            y,
+            learning_rate=self.outer_learning_rate,
+            momentum=self.outer_momentum,
+            frozen=ctx.replica.frozen,
+        )
+        await self._end_round(ctx, round_, gossip, x)
+
+    # ---------------------------------------------------------- data weights, speeds and slow links
+
+    @asynccontextmanager
+    async def _gossiping(
+        self, ctx: Context, round_: Round, state: GASLoCState, point: Tensor
+    ) -> AsyncIterator[_Gossip]:
+        """Yield the round's peers, while slices of x cross the slow links."""
         graph = graph_of(ctx, round_, self.topology, round_.index)
-        neighbours = graph.neighbours(ctx.worker)
         news = News.of_round(state.news, ctx, round_)
         row = self._row(ctx, round_, news, graph)
         timed = self._timed_mix(ctx, round_, news, row)
         async with ctx.task_group() as tasks:
             if timed:
                 state.next_slice = timed.begin(tasks, point, state.next_slice)
-            if not has_trained:
-                await self._train(ctx, round_, news, neighbours, point)
-            if row.scale < 1:
-                await ctx.compute(ctx.replica.parameters.lerp_, point, 1 - row.scale)
-            await (timed.mix() if timed else self._mix(ctx, round_, news, row.neighbours))
+            yield _Gossip(graph.neighbours(ctx.worker), news, row, timed)
         ctx.record("reached", news.num_reached(round_.members.workers, round_.index))
-        await ctx.compute(
-            nesterov_step_towards_,
-            point,
-            state.momentum,
-            ctx.replica.parameters,  # the mean of y
-            learning_rate=self.outer_learning_rate,
-            momentum=self.outer_momentum,
-            frozen=ctx.replica.frozen,
-        )
-        if timed:
-            await timed.add_slices(self._stale_gain, point)
-        await mix_buffers(ctx, round_, neighbours)
+
+    async def _average(self, ctx: Context, round_: Round, gossip: _Gossip, point: Tensor) -> None:
+        """Replace the parameters by the mean of y, in which a change counts by its data weight."""
+        if gossip.row.scale < 1:
+            await ctx.compute(ctx.replica.parameters.lerp_, point, 1 - gossip.row.scale)
+        if gossip.timed:
+            await gossip.timed.mix()
+        else:
+            await self._mix(ctx, round_, gossip.news, gossip.row.neighbours)
+
+    async def _end_round(self, ctx: Context, round_: Round, gossip: _Gossip, point: Tensor) -> None:
+        """Add what has crossed the slow links, and average the buffers."""
+        if gossip.timed:
+            await gossip.timed.add_slices(self._stale_gain, point)
+        await mix_buffers(ctx, round_, gossip.neighbours)
 
     def _row(self, ctx: Context, round_: Round, news: News, graph: MixingGraph) -> GossipRow:
         """Return the weights of this worker's mix. The others' H_j follow from the news of them."""
