@@ -1,4 +1,4 @@
-"""Three workers begin with the first one's weights, and receive only the tensors that differ."""
+"""Three workers begin with the first one's weights, and receive only the blocks that differ."""
 
 from __future__ import annotations
 
@@ -45,6 +45,27 @@ def test_only_the_tensor_that_differs_is_sent() -> None:
     ledger, lines = started(lambda tensors: tensors[-2].copy_(tensors[-2].roll(2)))  # equal sums
     assert ledger.total(kind=Weights.kind) == 4 * SIZES[-2] + HEADER_BYTES
     assert not lines
+
+
+def test_each_worker_receives_only_its_blocks_of_a_large_tensor_and_of_the_buffers() -> None:
+    block = 1024
+    task = TinyMLP(num_inputs=16 * block, num_hidden=1)
+    changed_values = {0: [], 1: [5, 9 * block], 2: [16 * block - 1]}
+
+    async def work(ctx: Any, _: Any) -> Tensor:
+        replica = ctx.replica
+        replica.buffers = torch.arange(8.0 * block)
+        replica.parameters.copy_(torch.arange(replica.parameters.numel()))
+        replica.parameters[changed_values[ctx.worker]] = -1
+        replica.buffers[3 * block] = -1 if ctx.worker == 2 else 0
+        await share_start(ctx, [0, 1, 2])
+        return torch.cat([replica.parameters, replica.buffers])
+
+    outcome = run_workers(3, work, task=task)
+    assert outcome.results[0].min() == 0
+    assert all(torch.equal(outcome.results[0], outcome.results[worker]) for worker in (1, 2))
+    assert outcome.ledger.total(kind=Weights.kind) == 3 * 4 * block + 2 * HEADER_BYTES
+    assert 4 * block < outcome.ledger.total(kind="start") < 4 * 4 * block  # the rest are digests
 
 
 def test_a_long_start_names_the_seed_at_both_ends() -> None:

@@ -1,13 +1,14 @@
-"""A fetch of only those tensors in which a process's weights differ from a peer's.
+"""A fetch of only those blocks in which a process's weights differ from a peer's.
 
-Sites that load the same pretrained model often differ only in a new head. So the peer gives the
-`digests_of` its `tensor_pieces`, and passes these pieces to `gossamer.comm.fetch.serve`. The other
-process finds the `differing` ones, and calls `fetch_pieces`. Any vector may be sharded.
+Sites that load the same pretrained model often differ only in a new head, or in the rows of added
+tokens. So they compare the `digests_of` their `tensor_pieces`, and then those of the `blocks_in`
+each piece that differs. The peer passes these blocks to `gossamer.comm.fetch.serve`, and the other
+process calls `fetch_pieces`. Any vector may be sharded.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from torch import Tensor
@@ -17,7 +18,7 @@ from gossamer.comm.fetch import Fetcher, put_weights
 from gossamer.comm.transfers import announced
 from gossamer.errors import PayloadCorrupt
 from gossamer.sharding.crc import crc32
-from gossamer.training.layout import ParameterLayout, length_of
+from gossamer.training.layout import ParameterLayout, length_of, merge
 
 PIECE_VALUES = 1 << 24  # bounds the memory of a transfer
 SEED_REMEDY = (
@@ -26,21 +27,27 @@ SEED_REMEDY = (
 )
 
 _GROUPS_MAX = 1024  # of tensors; a receiver keeps a bounded number of parts for each sender
+_BLOCKS_MAX = 64  # in a piece; each digest costs a sharded site a round trip to its ranks
+_BLOCK_VALUES_MIN = 1024  # so that the digests are under a hundredth of the values' bytes
 _BATCH_PIECES = 16  # are asked for at once, as each request costs a round trip
 _BATCH_BYTES = 8 << 20  # within any receiver's room for unread messages
 
 
 class WantedPiece(NamedTuple):
-    """A piece to fetch: its `part` in a request, its place in the vector, and its digest."""
+    """A piece to fetch: its `part` in a request, its place in the vector, and its digest.
+
+    Only the slices in `blocks` travel.
+    """
 
     part: int
     span: slice
     digest: str
+    blocks: tuple[slice, ...]
 
     @property
     def numel(self) -> int:
-        """The number of its values."""
-        return length_of([self.span])
+        """The number of its values that travel."""
+        return length_of(self.blocks)
 
 
 def tensor_pieces(layout: ParameterLayout) -> list[slice]:
@@ -55,6 +62,18 @@ def tensor_pieces(layout: ParameterLayout) -> list[slice]:
     return pieces
 
 
+def blocks_in(piece: slice) -> list[slice]:
+    """Return the slices in which a piece that differs is compared."""
+    size = max(_BLOCK_VALUES_MIN, -(-length_of([piece]) // _BLOCKS_MAX))
+    starts = range(piece.start, piece.stop, size)
+    return [slice(start, min(start + size, piece.stop)) for start in starts]
+
+
+def chosen_blocks(piece: slice, indices: Collection[int]) -> tuple[slice, ...]:
+    """Return some of the `blocks_in` a piece, with neighbours joined."""
+    return merge(block for index, block in enumerate(blocks_in(piece)) if index in indices)
+
+
 def digest_of(values: Tensor) -> str:
     """Return a digest of checksums, which a site's ranks compute on their own ranges."""
     if values.is_meta:
@@ -67,17 +86,11 @@ def digests_of(vector: Tensor, pieces: Sequence[slice]) -> list[str]:
     return [digest_of(vector[span]) for span in pieces]
 
 
-def differing(
-    pieces: Sequence[slice], own: Sequence[str], theirs: Sequence[str]
-) -> list[WantedPiece]:
-    """Return the pieces whose digests differ. Raises `PayloadCorrupt` for another number."""
-    if len(theirs) != len(pieces):
-        raise PayloadCorrupt(f"a peer has digests of {len(theirs)} tensors, not of {len(pieces)}")
-    return [
-        WantedPiece(part, span, theirs[part])
-        for part, span in enumerate(pieces)
-        if own[part] != theirs[part]
-    ]
+def differing(own: Sequence[str], theirs: Sequence[str]) -> list[int]:
+    """Return the indices of the digests that differ. Raises `PayloadCorrupt` for another number."""
+    if len(theirs) != len(own):
+        raise PayloadCorrupt(f"a peer has {len(theirs)} digests of its weights, not {len(own)}")
+    return [index for index, digest in enumerate(own) if digest != theirs[index]]
 
 
 async def fetch_pieces(
@@ -91,7 +104,7 @@ async def fetch_pieces(
 
     async def fetch(piece: WantedPiece) -> None:
         weights = await fetcher.fetch(peer, piece.part)
-        await ctx.compute(put_weights, vector, [piece.span], weights)
+        await ctx.compute(put_weights, vector, piece.blocks, weights)
         if await ctx.compute(digests_of, vector, [piece.span]) != [piece.digest]:
             raise PayloadCorrupt(f"peer {peer} has sent other weights than its digests describe")
 

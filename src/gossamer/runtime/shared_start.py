@@ -4,16 +4,17 @@ A seed is not enough: programs may set none, and other versions of a library dra
 from it.
 
 1. The first worker sends a description of its model, and a digest of each tensor.
-2. Each other worker answers with what it lacks.
-3. It fetches these parameters (`gossamer.comm.differing`), and says when it has them.
-4. The first worker sends the buffers and small frozen parameters that differ.
+2. Each other worker answers with what it lacks, and the digests of its own blocks of that.
+3. The first worker names the blocks that differ (`gossamer.comm.differing`).
+4. The other fetches those of the parameters, and says when it has them.
+5. The first worker sends those of the buffers, and the small frozen parameters that differ.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from typing import Any, TypeVar
 
 import safetensors.torch
@@ -28,6 +29,8 @@ from gossamer.comm.differing import (
     PIECE_VALUES,
     SEED_REMEDY,
     WantedPiece,
+    blocks_in,
+    chosen_blocks,
     differing,
     digest_of,
     digests_of,
@@ -47,6 +50,7 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import check_model
 from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
 from gossamer.sharding import gathered
+from gossamer.training.layout import gather, length_of, scatter
 from gossamer.training.replica import Replica
 
 KeepFrozen = Callable[[Sequence[str]], Awaitable[None]]
@@ -57,6 +61,7 @@ _WANTS = _OFFER._replace(phase=1)
 _FETCHED = _OFFER._replace(phase=2)
 _BUFFERS = _OFFER._replace(phase=3)
 _FROZEN = _OFFER._replace(phase=4)
+_BLOCKS = _OFFER._replace(phase=5)
 _FETCH_DEADLINES = 3  # a lost answer is asked for again after each
 
 
@@ -70,14 +75,22 @@ class _Offer(BaseModel):
 
 
 class _Wants(BaseModel):
-    """The missing parts at a worker: the parameters' size, buffer pieces and frozen tensors."""
+    """A worker's pieces that differ, with the digests of their blocks; and such frozen tensors."""
 
-    parameter_bytes: NonNegativeInt = 0
-    buffers: list[int] = []
+    parameters: dict[NonNegativeInt, list[str]] = {}
+    buffers: dict[NonNegativeInt, list[str]] = {}
     frozen: list[str] = []
 
 
-_Document = TypeVar("_Document", _Offer, _Wants)
+class _Blocks(BaseModel):
+    """The blocks that differ in each of those pieces; `first_part` numbers the worker's fetches."""
+
+    parameters: dict[NonNegativeInt, list[int]]
+    buffers: dict[NonNegativeInt, list[int]]
+    first_part: NonNegativeInt
+
+
+_Document = TypeVar("_Document", _Offer, _Wants, _Blocks)
 
 
 async def share_start(
@@ -119,7 +132,24 @@ def _buffer_pieces(replica: Replica) -> list[Tensor]:
     ]
 
 
-async def _send(ctx: Context, peer: int, tag: Tag, document: _Offer | _Wants) -> bool:
+def _parameter_pieces(replica: Replica) -> list[Tensor]:
+    return [replica.parameters[span] for span in tensor_pieces(replica.layout)]
+
+
+def _block_digests(pieces: Sequence[Tensor], wanted: Container[int]) -> dict[int, list[str]]:
+    """Return the digests of the blocks in the `wanted` pieces, by piece."""
+    return {
+        index: digests_of(piece, blocks_in(_span_of(piece)))
+        for index, piece in enumerate(pieces)
+        if index in wanted
+    }
+
+
+def _span_of(piece: Tensor) -> slice:
+    return slice(0, piece.numel())
+
+
+async def _send(ctx: Context, peer: int, tag: Tag, document: BaseModel) -> bool:
     text = json.dumps(dict(document))
     payload = torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)
     return await send_until_delivered(ctx, peer, tag, payload, CONTROL)
@@ -141,17 +171,50 @@ async def _give_start(
     """Serve the peers until they have all that they lack, as training would change it."""
     replica = ctx.replica
     offer = await ctx.compute(_offer_of, replica)
-    pieces = [[span] for span in tensor_pieces(replica.layout)]
-    with in_background(serve(ctx.outside_method(), lambda: replica.parameters, pieces)):
+    async with ctx.task_group() as tasks:
+        asked = {peer: tasks.start(_wants_of(ctx, peer, offer)) for peer in peers}
+    wants = {peer: task.result() for peer, task in asked.items()}
+    blocks = await ctx.compute(_differing_blocks, replica, wants)
+    spans = tensor_pieces(replica.layout)
+    served = [
+        chosen_blocks(spans[index], indices)
+        for of_peer in blocks.values()
+        for index, indices in of_peer.parameters.items()
+    ]
+    num_bytes = sum(map(length_of, served)) * replica.parameters.itemsize
+    purpose = "sending the run's first weights"
+    with (
+        in_background(serve(ctx.outside_method(), lambda: replica.parameters, served)),
+        announced(ctx, purpose, num_bytes, remedy=SEED_REMEDY) as transfer,
+    ):
         async with ctx.task_group() as tasks:
-            asked = {peer: tasks.start(_wants_of(ctx, peer, offer)) for peer in peers}
-        num_bytes = sum(wants.result().parameter_bytes for wants in asked.values())
-        purpose = "sending the run's first weights"
-        with announced(ctx, purpose, num_bytes, remedy=SEED_REMEDY) as transfer:
-            async with ctx.task_group() as tasks:
-                for peer, wants in asked.items():
-                    tasks.start(_supply(ctx, peer, wants.result(), keep_frozen))
-            transfer.advance(num_bytes)
+            for peer in peers:
+                tasks.start(_supply(ctx, peer, blocks[peer], wants[peer].frozen, keep_frozen))
+        transfer.advance(num_bytes)
+
+
+def _differing_blocks(replica: Replica, wants: Mapping[int, _Wants]) -> dict[int, _Blocks]:
+    """Compare the peers' blocks with this worker's. Each peer's pieces get parts of their own."""
+    parameters = {index for wanted in wants.values() for index in wanted.parameters}
+    buffers = {index for wanted in wants.values() for index in wanted.buffers}
+    of_parameters = _block_digests(_parameter_pieces(replica), parameters)
+    of_buffers = _block_digests(_buffer_pieces(replica), buffers)
+    blocks = {}
+    first_part = 0
+    for peer, wanted in wants.items():
+        blocks[peer] = _Blocks(
+            parameters=_compared(of_parameters, wanted.parameters),
+            buffers=_compared(of_buffers, wanted.buffers),
+            first_part=first_part,
+        )
+        first_part += len(wanted.parameters)
+    return blocks
+
+
+def _compared(
+    own: Mapping[int, list[str]], theirs: Mapping[int, list[str]]
+) -> dict[int, list[int]]:
+    return {index: differing(own.get(index, []), digests) for index, digests in theirs.items()}
 
 
 async def _wants_of(ctx: Context, peer: int, offer: _Offer) -> _Wants:
@@ -163,20 +226,24 @@ async def _wants_of(ctx: Context, peer: int, offer: _Offer) -> _Wants:
     return _Wants()
 
 
-async def _supply(ctx: Context, peer: int, wants: _Wants, keep_frozen: KeepFrozen | None) -> None:
-    if wants.parameter_bytes:
+async def _supply(
+    ctx: Context, peer: int, blocks: _Blocks, frozen: list[str], keep_frozen: KeepFrozen | None
+) -> None:
+    if (blocks.parameters or blocks.buffers) and not await _send(ctx, peer, _BLOCKS, blocks):
+        return
+    if blocks.parameters:
         # No time limit: a peer whose fetch fails leaves the run, which ends this wait.
         receipt = await recv_until_delivered(ctx, peer, _FETCHED, timeout=math.inf)
         if receipt is None:
             return
-    for part, piece in enumerate(_buffer_pieces(ctx.replica)):
-        if part not in wants.buffers:
-            continue
-        if not await send_until_delivered(ctx, peer, _BUFFERS._replace(part=part), piece):
+    for part, indices in blocks.buffers.items():
+        piece = _buffer_pieces(ctx.replica)[part]
+        values = await ctx.compute(gather, piece, chosen_blocks(_span_of(piece), indices))
+        if not await send_until_delivered(ctx, peer, _BUFFERS._replace(part=part), values):
             return
-    if wants.frozen and keep_frozen is not None:
-        await keep_frozen(wants.frozen)
-        payload = await ctx.compute(_kept_as_bytes, ctx.replica, wants.frozen)
+    if frozen and keep_frozen is not None:
+        await keep_frozen(frozen)
+        payload = await ctx.compute(_kept_as_bytes, ctx.replica, frozen)
         await send_until_delivered(ctx, peer, _FROZEN, payload)
 
 
@@ -205,21 +272,39 @@ async def _take_start(ctx: WorkerContext, first: int, *, takes_frozen: bool) -> 
             frozen = small_differences(offer.model, replica.model, replica.layout.numel)
         check_model(offer.model, replica.model, f"worker {first}", frozen)
         _check_values(offer, own, first)
-        pieces = differing(tensor_pieces(replica.layout), own.parameters, offer.parameters)
-        buffers = enumerate(zip(own.buffers, offer.buffers, strict=False))
-        wants = _Wants(
-            parameter_bytes=sum(piece.numel for piece in pieces) * replica.parameters.itemsize,
-            buffers=[part for part, (here, there) in buffers if here != there],
-            frozen=frozen,
-        )
+        wants = await ctx.compute(_wants_from, replica, own, offer, frozen)
     finally:  # the first worker does not wait for one that is refused
         await _send(ctx, first, _WANTS, wants)
-    if pieces:
-        await _take_parameters(ctx, first, pieces)
-    for part in wants.buffers:
-        await _take_buffers(ctx, first, part)
+    if wants.parameters or wants.buffers:
+        # No time limit: the first worker awaits all peers' answers, and then compares their blocks.
+        blocks = _parsed(await _receive(ctx, first, _BLOCKS, math.inf), _Blocks, first)
+        if wants.parameters:
+            await _take_parameters(ctx, first, _wanted_pieces(replica, offer, wants, blocks))
+        for part in wants.buffers:
+            await _take_buffers(ctx, first, part, blocks.buffers.get(part, []))
     if frozen:
         await _take_frozen(ctx, first, frozen)
+
+
+def _wants_from(replica: Replica, own: _Offer, offer: _Offer, frozen: list[str]) -> _Wants:
+    parameters = differing(own.parameters, offer.parameters)
+    buffers = differing(own.buffers, offer.buffers)
+    return _Wants(
+        parameters=_block_digests(_parameter_pieces(replica), parameters),
+        buffers=_block_digests(_buffer_pieces(replica), buffers),
+        frozen=frozen,
+    )
+
+
+def _wanted_pieces(
+    replica: Replica, offer: _Offer, wants: _Wants, blocks: _Blocks
+) -> list[WantedPiece]:
+    spans = tensor_pieces(replica.layout)
+    pieces = []
+    for part, index in enumerate(wants.parameters, blocks.first_part):
+        chosen = chosen_blocks(spans[index], blocks.parameters.get(index, []))
+        pieces.append(WantedPiece(part, spans[index], offer.parameters[index], chosen))
+    return pieces
 
 
 def _check_values(offer: _Offer, own: _Offer, first: int) -> None:
@@ -239,11 +324,12 @@ async def _take_parameters(ctx: WorkerContext, first: int, pieces: Sequence[Want
     await send_until_delivered(ctx, first, _FETCHED, NOTHING, CONTROL)
 
 
-async def _take_buffers(ctx: Context, first: int, part: int) -> None:
+async def _take_buffers(ctx: Context, first: int, part: int, indices: Sequence[int]) -> None:
     piece = _buffer_pieces(ctx.replica)[part]
+    blocks = chosen_blocks(_span_of(piece), indices)
     received = await _receive(ctx, first, _BUFFERS._replace(part=part))
-    check_alike(received, piece)
-    await ctx.compute(piece.copy_, received)
+    check_alike(received, piece[: length_of(blocks)])
+    await ctx.compute(scatter, piece, blocks, received)
 
 
 async def _take_frozen(ctx: Context, first: int, names: Sequence[str]) -> None:
@@ -266,8 +352,8 @@ async def _take_frozen(ctx: Context, first: int, names: Sequence[str]) -> None:
     await ctx.compute(take)
 
 
-async def _receive(ctx: Context, first: int, tag: Tag) -> Tensor:
-    received = await recv_until_delivered(ctx, first, tag)
+async def _receive(ctx: Context, first: int, tag: Tag, timeout_s: float | None = None) -> Tensor:
+    received = await recv_until_delivered(ctx, first, tag, timeout=timeout_s)
     if received is None:
         raise _no_start(first)
     return received
