@@ -18,8 +18,9 @@ import torch
 
 from gossamer.cluster.storage.output_lock import lock_output
 from gossamer.integrations.hooks import wrap
+from gossamer.integrations.hub_uploads import HubUploads
 from gossamer.program.run import Run
-from gossamer.program.trainer_site import is_site
+from gossamer.program.trainer_site import TrainerSite, is_site
 from gossamer.utils.run_files import worker_folder
 
 _STATE_FILE = "trainer_state.json"  # the last file of a checkpoint
@@ -48,6 +49,8 @@ class OutputFolder:
         for name in ("save_model", "save_metrics", "save_state", "create_model_card"):
             wrap(trainer, name, self._in_turn)
         wrap(trainer, "_save_checkpoint", self._save_checkpoint)
+        if is_site(run):
+            HubUploads(TrainerSite(run), trainer)
         # Each site has its own best checkpoint, which another site's rotation would delete.
         if self._keeps_best and not self._on_leader(self._claim):
             self._path = worker_folder(self._path, run.worker)
@@ -87,6 +90,14 @@ class OutputFolder:
                 with self._run.writing_for_trainer() if is_site(self._run) else nullcontext():
                     save(*given, **named)
                 self._trainer.accelerator.wait_for_everyone()
+            elif self._args.push_to_hub:
+                self._push_saved()
+
+    def _push_saved(self) -> None:
+        """Upload the checkpoint that another site has saved here, if this site is to upload."""
+        checkpoint = self._path / f"checkpoint-{self._trainer.state.global_step}"
+        if read_state(checkpoint):
+            self._trainer._push_from_checkpoint(str(checkpoint))
 
     def _in_turn(self, save: Callable[..., Any], *given: Any, **named: Any) -> Any:
         with self._turn():

@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeGuard
 
 from gossamer.cluster.process.evaluation import DELIVERY_S
+from gossamer.cluster.process.run_end import finished_workers
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import HeldOutLoss
@@ -35,6 +36,19 @@ class TrainerSite:
     @property
     def _process(self) -> WorkerProcess | None:
         return self._run.network.process
+
+    def earlier_site(self) -> int | None:
+        """Return the run's first site, unless it is this one. Only rank 0 knows, and need call."""
+        process = self._process
+        if process is None:
+            return None
+        if process.summary is None:
+            view = process.member.view()
+            finished = [peer.worker for peer in finished_workers(view)]
+            first = min([*finished, *view.running_workers()], default=process.worker)
+        else:
+            first = process.first_site
+        return None if first == process.worker else first
 
     # ------------------------------------------------------------------------------- while training
 
