@@ -121,8 +121,9 @@ def test_changing_buffers_are_merged_in_each_round() -> None:
         timing=Timing(step_time=1.0),
         measure=QUIET,
     )
-    # Each mean arrives one step after its boundary, and replaces that step's change.
-    mean = (H + (rounds - 2) * (H - 1)) / 2
+    # The large chunk is pulled from the second boundary on. Each mean arrives one step after its
+    # boundary, and replaces that step's change.
+    mean = (2 * H + (rounds - 3) * (H - 1)) / 2
     assert task.seen == {0: (mean, rounds * H), 1: (mean + H - 1, rounds * H)}
     assert result.summary["bytes_by_kind"]["buffers"] < 4 << 20
 

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from gossamer.notices import notify_once
 
+CONTROL_BYTES_MAX = 1 << 16  # between hosts, larger control messages go with the payload
+
 
 @dataclass(frozen=True, slots=True)
 class Traffic:

@@ -32,7 +32,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.comm.traffic import CONTROL, CONTROL_BYTES_MAX, PAYLOAD, Traffic
 from gossamer.errors import LinkFailed
 from gossamer.printing import printable
 from gossamer.utils.host_memory import returned_memory
@@ -41,7 +41,6 @@ PROTOCOL_VERSION = 8
 HEADER_BYTES_MAX = 4096
 EAGER_BYTES = 1 << 20  # of one message, that may be sent before the receiver asks for them
 CHUNK_BYTES_MAX = 1 << 20
-CONTROL_BYTES_MAX = 1 << 16  # larger control messages go with the payload
 REASON_BYTES_MAX = 512
 DIMENSIONS_MAX = 64  # as torch has it
 NOTE_NUMBERS_MAX = 255

@@ -327,6 +327,22 @@ class MergedBuffers(Message):
 
 
 @dataclass(frozen=True, kw_only=True)
+class ChangedBuffers(Message):
+    """A learner's word, at its local `step`, that large chunks of its buffers have changed."""
+
+    kind = "changed_buffers"
+    round_ms: int  # the duration of its rounds
+    bytes_per_s: int  # from that syncer; 0: unknown
+    chunk_bytes: tuple[int, ...] = ()  # 0 for a chunk that is small or unchanged
+
+
+class BufferPull(Message):
+    """A syncer's request for chunk `part`, in reply to the `ChangedBuffers` of `step`."""
+
+    kind = "buffer_pull"
+
+
+@dataclass(frozen=True, kw_only=True)
 class TokensTrained(Message):
     """A learner's report of the tokens that it has trained on in its `step` steps since joining."""
 

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import NOTHING, Letter
+from gossamer.comm.traffic import CONTROL_BYTES_MAX
 from gossamer.errors import CommError, DataRace
 from gossamer.runtime.letterbox import Letterbox, LetterKey
 from gossamer.sim.network.flow import Flow, FlowState
@@ -136,7 +137,8 @@ class SimLetters:
 
     def _measure(self, flow: Flow) -> None:
         """Count a payload from its first byte to its last, as a real receiver does."""
-        if flow.traffic.is_scaled and flow.num_bytes >= MEASURED_BYTES_LEAST:
+        goes_with_payload = flow.traffic.is_scaled or flow.num_bytes > CONTROL_BYTES_MAX
+        if goes_with_payload and flow.num_bytes >= MEASURED_BYTES_LEAST:
             since_ns = flow.started_ns + self._network.latency_ns(flow.src, flow.dst)
             achieved = self._achieved[flow.src, flow.dst]
             achieved.add(flow.num_bytes, since_ns / 1e9, flow.arrives_ns / 1e9)

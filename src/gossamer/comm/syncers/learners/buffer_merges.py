@@ -4,11 +4,13 @@ Between rounds a learner sends the chunks of its buffers that have changed. The 
 their mean, or for integers their maximum, and keeps nothing. The answer replaces the learner's
 values as soon as it arrives. Adding the local change since sending, as for parameters, would keep
 codebooks apart, and could make a variance negative.
+
+A large chunk is sent only after the syncer has pulled it (`serving.buffer_pulls`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -16,8 +18,17 @@ from torch import Tensor
 from gossamer.comm.checks import checksum
 from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.comm.syncers.letters import LetterContext
-from gossamer.comm.syncers.messages import Buffers, MergedBuffers, read, read_all, send
+from gossamer.comm.syncers.messages import (
+    BufferPull,
+    Buffers,
+    ChangedBuffers,
+    MergedBuffers,
+    read,
+    read_all,
+    send,
+)
 from gossamer.comm.syncers.shards import in_charge
+from gossamer.comm.traffic import CONTROL_BYTES_MAX
 from gossamer.mixing.merge import weighted_average
 from gossamer.training.turn import BufferWrite
 from gossamer.utils.tensors import is_finite
@@ -30,9 +41,16 @@ _KEPT_RATIO = 3  # steps to train before sending again, for each step that an an
 
 
 class LearnerBuffers:
-    """Sends a learner's model buffers to the syncer, and receives their mean over learners."""
+    """Sends a learner's model buffers to the syncer, and receives their mean over learners.
 
-    def __init__(self, ctx: LetterContext, state: LearnerState, round_steps: int) -> None:
+    Args:
+        awaits_pulls: see `Tuning.pulls_buffers`.
+    """
+
+    def __init__(
+        self, ctx: LetterContext, state: LearnerState, round_steps: int, *, awaits_pulls: bool
+    ) -> None:
+        self._awaits_pulls = awaits_pulls
         self._round_steps = round_steps
         self._ctx = ctx
         self._state = state
@@ -50,22 +68,43 @@ class LearnerBuffers:
         for known in self._state.buffers_sent.values():
             known.update(counts=0, step=-1, next=0)
 
-    async def send(self) -> None:
-        """At a round's start, send the syncer each changed chunk of the model's buffers."""
+    async def send(self, step_s: float) -> None:
+        """At a round's start, send the syncer the changed chunks that are small or pulled."""
         ctx = self._ctx
         state = self._state
         step = self._state.step
+        large_bytes = [0] * len(self._chunks)
         for index, chunk in enumerate(self._chunks):
             digest = await ctx.compute(checksum, chunk)
             first = {"mark": digest, "counts": 1, "step": -1, "next": 0}
             known = state.buffers_sent.setdefault(str(index), first)
-            if digest != known["mark"] and step >= known["next"]:
-                lost_at = step + _ROUNDS_AWAITED * self._round_steps
-                known.update(mark=digest, step=step, next=lost_at)
-                sent = await ctx.compute(chunk.clone)
-                state.residuals[f"{_SENT}{index}"] = sent
-                message = Buffers(step=step, part=index, payload=sent, is_current=known["counts"])
-                send(ctx, in_charge(ctx, 0), message)
+            if digest == known["mark"]:
+                continue
+            needs_pull = self._awaits_pulls and chunk.nbytes > CONTROL_BYTES_MAX
+            if needs_pull:
+                large_bytes[index] = chunk.nbytes
+            if step < known["next"]:
+                continue
+            if needs_pull and not read(ctx, BufferPull, in_charge(ctx, 0), index):
+                continue
+            lost_at = step + _ROUNDS_AWAITED * self._round_steps
+            known.update(mark=digest, step=step, next=lost_at)
+            sent = await ctx.compute(chunk.clone)
+            state.residuals[f"{_SENT}{index}"] = sent
+            message = Buffers(step=step, part=index, payload=sent, is_current=known["counts"])
+            send(ctx, in_charge(ctx, 0), message)
+        if any(large_bytes):
+            self._name_changes(large_bytes, step_s)
+
+    def _name_changes(self, chunk_bytes: Sequence[int], step_s: float) -> None:
+        syncer = in_charge(self._ctx, 0)
+        changes = ChangedBuffers(
+            step=self._state.step,
+            round_ms=round(1000 * self._round_steps * step_s),
+            bytes_per_s=self._ctx.link_rate(syncer),
+            chunk_bytes=tuple(chunk_bytes),
+        )
+        send(self._ctx, syncer, changes)
 
     def have_come(self) -> bool:
         """Return whether merged buffers have arrived from the syncer, for `receive` to read."""
@@ -112,10 +151,12 @@ def _enter(target: Tensor, mean: Tensor, sent: Tensor) -> None:
     target.copy_(torch.where(mean == sent.to(target.device), target, mean))
 
 
-async def merge_buffers(ctx: LetterContext, awaited: Callable[[], list[int]]) -> None:
+async def merge_buffers(
+    ctx: LetterContext, arrived: Sequence[tuple[int, str, int]], awaited: Callable[[], list[int]]
+) -> None:
     """On a syncer, merge each buffer chunk that all `awaited` learners have sent, and reply."""
     senders: dict[int, set[int]] = {}
-    for learner, kind, index in ctx.arrived():
+    for learner, kind, index in arrived:
         if kind == Buffers.kind:
             senders.setdefault(index, set()).add(learner)
     for index, learners in sorted(senders.items()):

@@ -113,7 +113,8 @@ class DefaultLearner(Learner):
         self._asks_for_updates = ctx.rules.logs_updates and sends_steps(ctx) and not rule.beside
         self._steps_here = 0  # steps since this learner object was created
         self._has_work = asyncio.Event()
-        self._buffers = LearnerBuffers(ctx, state, rule.schedule.period)
+        awaits_pulls = rule.tuning.pulls_buffers
+        self._buffers = LearnerBuffers(ctx, state, rule.schedule.period, awaits_pulls=awaits_pulls)
         self._has_buffers = False  # merged buffers have arrived, and are not applied yet
         self._cost = MergeCost(self._estimated_cost_s(), len(fragments), ctx.overhead_s)
         # Only a program's data order can give a learner more work after an outage.
@@ -144,7 +145,7 @@ class DefaultLearner(Learner):
 
     async def train(self, round_index: int) -> None:
         self._is_last_round = round_index + 1 == self.ctx.num_rounds
-        await self._buffers.send()
+        await self._buffers.send(self._step_s)
         await self._train_round()
         await self._merge_rest(round_index + 1)
         while self.length.steps_left():  # the data order has new examples, as after an outage

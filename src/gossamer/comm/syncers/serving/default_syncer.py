@@ -16,6 +16,7 @@ from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.message_size import MessageSizes, may_be_partial
 from gossamer.comm.syncers.messages import Answer, RestoredWeights
 from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.serving.buffer_pulls import BufferPulls
 from gossamer.comm.syncers.serving.overlap import OverlappedPulls
 from gossamer.comm.syncers.serving.syncer import Averaging, SyncerFragments, SyncerState
 from gossamer.comm.syncers.timing.former_merge_policy import FormerMergePolicy
@@ -50,6 +51,7 @@ class DefaultSyncer(SyncerFragments):
         self._began_s = 0.0  # the arithmetic of the merge under way
         self._were_apart = False  # the replicas, in some merge; see `weights_if_apart`
         saved = state.reports if ctx.continues else {}
+        self._buffer_pulls = BufferPulls(ctx, saved)
         self._sizes = None
         if may_be_partial(ctx, fragments):
             numel = sum(part.numel for part in fragments)
@@ -209,7 +211,9 @@ class DefaultSyncer(SyncerFragments):
         if self._tally is not None:
             self._tally.update()
         if self._ctx.rules.trains_in_turns:
-            await merge_buffers(self._ctx, self._pulls.policy.reporting)
+            arrived = self._ctx.arrived()
+            self._buffer_pulls.serve(arrived, self._pulls.policy.reporting)
+            await merge_buffers(self._ctx, arrived, self._pulls.policy.reporting)
 
     def _post(self, learner: int, p: int, payload: Tensor | None, step: int) -> None:
         policy = self._pulls.policy
@@ -221,7 +225,7 @@ class DefaultSyncer(SyncerFragments):
         super()._post(learner, p, payload, step)
 
     def _saved(self) -> dict[str, Any]:
-        saved = super()._saved() | self._pulls.policy.saved()
+        saved = super()._saved() | self._pulls.policy.saved() | self._buffer_pulls.saved()
         return saved | self._sizes.saved() if self._sizes else saved
 
     # ------------------------------------------------------------------ after a crash or a takeover
