@@ -97,11 +97,14 @@ def test_the_bill_has_setups_and_moves_but_no_time_after_an_end(
     bill.begin(tmp_path, 3, began_s=0)
     at(10, "running", 3)
     at(900, "ended", 0, ago_s=790)  # the launcher was away
-    assert bill.read(tmp_path) == ((110, 330, 3), None)
+    assert bill.read(tmp_path)[:2] == ((110, 330, 3), None)
     at(1000, "setup", 3)  # which is refused
     at(2000, "setup", 3)
     at(2005, "running", 3)
     at(2055, "moving", 2)
     at(2075, "running", 2)
     at(2105, "ended", 0)
-    assert bill.read(tmp_path) == ((215, 3 * 165 + 2 * 50, 3), (200, 3 * 150 + 2 * 50, 3))
+    with_moves = (200, 3 * 150 + 2 * 50, 3)
+    assert bill.read(tmp_path)[:2] == ((215, 3 * 165 + 2 * 50, 3), with_moves)
+    bill.add_download(tmp_path, sites=2, time_s=30, num_bytes=1000)
+    assert bill.read(tmp_path)[:2] == ((245, 3 * 165 + 2 * 80, 3), with_moves)

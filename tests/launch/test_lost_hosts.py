@@ -182,8 +182,8 @@ def test_a_move_survives_the_loss_of_its_target(
     record = launch(hosts, "a,b,c")
     settle = startup.settle
 
-    def settle_and_lose(folder: Path, former: list[Node], each: Node) -> None:
-        settle(folder, former, each)
+    def settle_and_lose(folder: Path, each: Node) -> None:
+        settle(folder, each)
         if each.label == "b/coordinator":
             hosts.power_off("b")
 

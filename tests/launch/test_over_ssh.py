@@ -26,6 +26,7 @@ from gossamer.commands import hosts_ending
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.ssh import login, models, monitor, startup, supplies, transfer, working_folder
 from gossamer.launch.ssh.address import split_given
+from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host import code_copy, folders, ports, processes
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.host_list import destination_of, parse_hosts
@@ -623,7 +624,7 @@ def test_a_run_that_rewrites_a_file_leaves_that_of_the_run_before(
     put(tmp_path, {"site-0.json": "", "losses.csv": "none"})
     for run in ("a/first", "a/second"):
         nodes[1].record.remote = run
-        startup.settle(tmp_path, [], nodes[1])
+        startup.settle(tmp_path, nodes[1])
         supplies.give_current(supplies.Current(["losses.csv"], []), [nodes[1]])
     first, second = sorted(tmp_path.glob("gossamer-runs/a/*/site-0/code/losses.csv"))
     second.write_text("0.5")
@@ -652,7 +653,7 @@ def test_a_bad_checkpoint_hides_no_sound_one(nodes: list[Node], tmp_path: Path, 
         assert models.newest_round(nodes) == 3
     here = tmp_path / "here"
     here.mkdir()
-    assert models.fetch_model(here, nodes)
+    assert models.fetch_model(here, nodes, Download())
     fetched = sorted(str(path.relative_to(here)) for path in here.rglob("round-*"))
     assert fetched == ["worker-000/round-000003", "worker-001/round-000003"]
 

@@ -29,6 +29,7 @@ from gossamer.launch.ssh import (
     supplies,
     transfer,
 )
+from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host import (
     authorized_keys,
     code_copy,
@@ -316,7 +317,7 @@ def test_a_new_host_gets_the_runs_own_code_and_no_other_data(supply: Supply, wor
     put(work, {"train.py": "second", "site-1.json": ""})
     new = Node(donor.record, "localhost", 1)
     new.connect()
-    startup.settle(work, [], new)
+    startup.settle(work, new)
     supplies.give_kept(work, donor, [new], [])
     assert [(code_of("a", 1) / name).read_text() for name in ("train.py", "data/a")] == [
         "first",
@@ -420,6 +421,12 @@ def test_progress_adds_up_the_files_of_any_rsync() -> None:
     lines = ["a", " 500  50% 1kB/s", "  1,000 100% 1kB/s 0:00:01 (xfr#1, to-chk=2/3)", "b"]
     progress.follow([*lines, "  2000 100% 1kB/s (xfer#2, to-check=1/3)", "c", "  30  1% 1kB/s"])
     assert progress._moved_bytes == 3030
+
+
+def test_progress_has_the_total_and_the_time_left() -> None:
+    progress = transfer._Progress("a: fetching", total_bytes=4_000_000)
+    progress.follow(["  1,000,000  25% 1kB/s"])
+    assert progress.line(elapsed_s=10) == "a: fetching: 1 MB of 4 MB, about 30 s left"
 
 
 @needs_rsync
@@ -641,14 +648,14 @@ def test_stop_fetches_a_sites_round_only_if_it_is_newer_than_the_delivered_one(
     delivered: int | None, fetched: list[int], supply: Supply, work: Path
 ) -> None:
     nodes = supply("a")
-    assert not models.fetch_model(work, nodes)
+    assert not models.fetch_model(work, nodes, Download())
     there = folders.root() / "project/a"
     for number in (8, 9):
         put_checkpoint(there / "site-0/run/worker-000", number)
     if delivered:  # at an earlier stop, or at this one
         put_checkpoint(there / "coordinator/run/delivered/worker-000", delivered)
     put(there, {"coordinator/console.log": ""})
-    assert models.fetch_model(work, nodes)
+    assert models.fetch_model(work, nodes, Download())
     assert [int(path.name[-6:]) for path in work.glob("worker-000/round-*")] == fetched
 
 

@@ -135,10 +135,23 @@ def only_bucket(hosts: SshHosts) -> None:
     assert len(seen(hosts, "gpu3")) < EXAMPLES * 2 // 3
 
 
+def replaced(kept: tuple[str, ...], hosts: SshHosts) -> None:
+    """A stopped run on gpu1 and gpu2 goes on with gpu3 in place of the first, or of both."""
+    launcher = launch(hosts, NAMES[:2], DEADLINE)
+    train_until(hosts, launcher, EXAMPLES // 3)
+    hosts.gossamer("stop", "run").output()
+    names = ",".join(address_of(hosts, name) for name in ("gpu3", *kept))
+    output = hosts.gossamer("launch", "--resume=run", f"--hosts={names}").output()
+    assert output.count("without checkpoints") == 1 + len(kept)  # of the coordinator and a site
+    assert len(seen(hosts)) == EXAMPLES
+
+
 def all_cases() -> dict[str, Callable[[SshHosts], None]]:
     cases = {f"undisturbed-{seed}": partial(undisturbed, seed) for seed in SEEDS}
     for words in product(NAMES, MOMENTS, ("watched", "unwatched")):
         cases["-".join(words)] = partial(lose, *words)
+    cases["replaced_first"] = partial(replaced, ("gpu2",))
+    cases["replaced_all"] = partial(replaced, ())
     others = (returning, second_loss, offline_laptop, full_disk, only_bucket)
     return cases | {case.__name__: case for case in others}
 

@@ -12,6 +12,7 @@ from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import console, fencing, results, startup, tunnels
 from gossamer.launch.ssh.access import answering_hosts
+from gossamer.launch.ssh.download import Download, billed
 from gossamer.launch.ssh.host import holdings, processes
 from gossamer.launch.ssh.host.folders import LOG
 from gossamer.launch.ssh.host.processes import FAILED
@@ -90,8 +91,9 @@ def _fetch_finished(folder: Path, monitor: Monitor) -> None:
     finished = [site for site in nodes[1:] if monitor.states[site] == "finished"]
     failed = [site for site in nodes[1:] if monitor.states[site] in FAILED]
     try:
-        _fetch_model(folder, nodes)
-        has_files = results.fetch_outputs(folder, finished or failed)
+        with billed(folder, nodes) as download:
+            _fetch_model(folder, nodes, download)
+            has_files = results.fetch_outputs(folder, finished or failed, download)
     except GossamerError as error:
         error.add_note(_how_to_continue(folder))
         raise
@@ -164,26 +166,28 @@ def _stop(first: Node, nodes: list[Node]) -> int | None:
 
 def _fetch_ended(folder: Path, nodes: list[Node]) -> bool:
     """Fetch the model and the files that an ended run has left; return whether it has a model."""
-    if not _fetch_model(folder, nodes):
-        print_note(f"the run in {folder} has ended before it saved a model")
-        return False
-    nodes = [node for node in nodes if node.is_connected]
-    is_finished = HostsRecord.read(folder).is_fetched or results.has_finished(nodes)
-    has_files = results.fetch_outputs(folder, [node for node in nodes if node.index is not None])
+    with billed(folder, nodes) as download:
+        if not _fetch_model(folder, nodes, download):
+            print_note(f"the run in {folder} has ended before it saved a model")
+            return False
+        nodes = [node for node in nodes if node.is_connected]
+        is_finished = HostsRecord.read(folder).is_fetched or results.has_finished(nodes)
+        sites = [node for node in nodes if node.index is not None]
+        has_files = results.fetch_outputs(folder, sites, download)
     _write_results(folder, is_finished=is_finished, has_files=has_files)
     if not is_finished:
         print_note(_how_to_continue(folder))
     return True
 
 
-def _fetch_model(folder: Path, nodes: list[Node]) -> bool:
+def _fetch_model(folder: Path, nodes: list[Node], download: Download) -> bool:
     """Fetch the newest model, and the best round too, as the hosts may be cleaned next."""
     from gossamer.launch.ssh.best_round import fetch_best
     from gossamer.launch.ssh.models import fetch_model  # only now, as both import PyTorch
 
-    has_model = fetch_model(folder, nodes)
+    has_model = fetch_model(folder, nodes, download)
     if has_model:
-        fetch_best(folder, nodes)
+        fetch_best(folder, nodes, download)
     return has_model
 
 
@@ -207,7 +211,9 @@ def _report_unfinished(folder: Path, nodes: list[Node]) -> None:
         _note_verdict(folder, status)
         return
     try:
-        if _fetch_model(folder, nodes):
+        with billed(folder, nodes) as download:
+            has_model = _fetch_model(folder, nodes, download)
+        if has_model:
             _write_results(folder, is_finished=False, has_files=False)
     except (GossamerError, OSError) as error:  # which must not hide the run's own failure
         notify("download_failed", f"the results are missing in {folder}: {error}")

@@ -12,6 +12,7 @@ from gossamer.cluster.net.addresses import split_address
 from gossamer.errors import RunFailed
 from gossamer.launch.site_file import COORDINATOR_FILE, read_site_file
 from gossamer.launch.ssh.census import Census
+from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.host_watch import is_coordinator_reached
 from gossamer.launch.ssh.node import Node, nodes_of
@@ -85,9 +86,10 @@ def reach(folder: Path, *, with_model: bool, with_best: bool = False) -> Path:
             from gossamer.launch.ssh.models import fetch_model  # only now, as both import PyTorch
 
             with closing(answering_hosts(folder)) as census:
-                fetch_model(folder, census.connected)
+                download = Download()
+                fetch_model(folder, census.connected, download)
                 if with_best:
-                    fetch_best(folder, census.connected)
+                    fetch_best(folder, census.connected, download)
         return folder
     if _is_forwarded(port):
         file = file.model_copy(update={"coordinator": f"127.0.0.1:{port}"})

@@ -9,8 +9,8 @@ from gossamer.cluster.storage.best_copy import lacks_best, stands_alone
 from gossamer.cluster.storage.best_record import best_in
 from gossamer.cluster.storage.selection import newest_folder, result_in, select_models
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh import transfer
-from gossamer.launch.ssh.host import processes
+from gossamer.launch.ssh.download import Download
+from gossamer.launch.ssh.host import file_lists, processes
 from gossamer.launch.ssh.node import Node, persistently
 from gossamer.membership.protocol import BestRound
 from gossamer.notices import notify
@@ -27,7 +27,7 @@ from gossamer.utils.run_files import (
 _COPIER = "gossamer.cluster.storage.best_copy"
 
 
-def fetch_best(folder: Path, nodes: list[Node]) -> None:
+def fetch_best(folder: Path, nodes: list[Node], download: Download) -> None:
     """Add one copy of the best round to the newest model that was fetched, if that lacks it."""
     newest = newest_folder(folder)
     best = _missing_best(newest)
@@ -39,7 +39,7 @@ def fetch_best(folder: Path, nodes: list[Node]) -> None:
     sites = {n: worker_name(w) for w in best.workers for n in nodes if n.index == w}
     try:
         with written_atomically(folder / FETCHED_BEST) as target:
-            _copy_from(sites, best.round, target)
+            _copy_from(sites, best.round, target, download)
             with suppress(FileNotFoundError):
                 shutil.copy(newest / DELIVERED_RECIPE, target)
     except RunFailed as error:
@@ -62,13 +62,13 @@ def _missing_best(newest: Path) -> BestRound | None:
     return best if lacks_best(selection, best) and not _holds(newest / BEST, best) else None
 
 
-def _copy_from(sites: Mapping[Node, str], number: int, target: Path) -> None:
+def _copy_from(sites: Mapping[Node, str], number: int, target: Path, download: Download) -> None:
     """Fetch a round from the first of the sites' folders that has it. Raises `RunFailed`."""
 
     def copy(site: Node) -> None:
         words = [_COPIER, f"run/{sites[site]}", BEST]
         site.call(processes.run_module, site.record.import_roots, words)
-        transfer.fetch(site, BEST, target)
+        download.fetch(site, BEST, target, site.call(file_lists.files_in, BEST))
 
     failures = []
     for site, worker in sites.items():

@@ -145,7 +145,7 @@ def add(folder: Path, nodes: list[Node], hosts: list[Host]) -> list[Node]:
         supplies.report_hosts(new)
         gpu_use.report([site for site in nodes[1:] if site.is_connected])
         tunnels.make_key(folder, record)
-        on_all(partial(persistently, partial(startup.settle, folder, [])), new)
+        on_all(partial(persistently, partial(startup.settle, folder)), new)
         supplies.give_kept(folder, donor, new, [])
         supplies.give_environments(new)
         gpu_use.check_pytorch(new)

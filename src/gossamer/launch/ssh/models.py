@@ -11,12 +11,14 @@ from pathlib import Path
 
 from gossamer.cluster.storage.selection import SavedModel, is_whole, select_newest
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh import transfer
-from gossamer.launch.ssh.host import storage
+from gossamer.launch.ssh.download import Download
+from gossamer.launch.ssh.host import file_lists, storage
 from gossamer.launch.ssh.node import Node
 from gossamer.launch.ssh.results import Sources, fetch_records
 from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.run_files import DELIVERED, ROUND_PREFIX, UPDATE_LOG, WORKER_GLOB, worker_name
+from gossamer.utils.run_files import DELIVERED, ROUND_PREFIX, WORKER_GLOB, worker_name
+
+_ABANDONED_PREFIX = "abandoned-"
 
 
 def newest_round(nodes: list[Node]) -> int | None:
@@ -29,7 +31,7 @@ def newest_round(nodes: list[Node]) -> int | None:
     return None
 
 
-def fetch_model(folder: Path, nodes: list[Node]) -> bool:
+def fetch_model(folder: Path, nodes: list[Node], download: Download) -> bool:
     """Copy the run's newest whole model here, from the coordinator or the sites that answer.
 
     Returns whether any of these nodes has a model. Raises `RunFailed` if none of those arrives.
@@ -42,7 +44,7 @@ def fetch_model(folder: Path, nodes: list[Node]) -> bool:
         if not any(labels.rglob(WORKER_GLOB)):
             return False
         try:
-            select_newest(labels, is_valid=_Download(folder, labels, sources).fetch)
+            select_newest(labels, is_valid=_ChosenModels(folder, labels, sources, download).fetch)
         except ConfigError as error:
             raise RunFailed(str(error).replace(staging, str(folder))) from None
     return True
@@ -57,16 +59,16 @@ def _copy_labels(labels: Path, node: Node) -> None:
         path.write_text(text, "utf-8")
 
 
-class _Download:
+class _ChosenModels:
     """Copies the models that are chosen in `labels` to the same places in `folder`."""
 
-    def __init__(self, folder: Path, labels: Path, sources: Sources) -> None:
+    def __init__(self, folder: Path, labels: Path, sources: Sources, download: Download) -> None:
+        self._download = download
         self._folder = folder
         self._labels = labels
         self._sources = sources
         self._nodes = {node.index: node for node in sources.nodes}
         self._has_delivered = False
-        self._last_worker: str | None = None
 
     def fetch(self, model: SavedModel) -> bool:
         """Fetch a model, and return whether it has arrived whole."""
@@ -84,15 +86,19 @@ class _Download:
 
     def _copy_delivered(self, coordinator: Node) -> None:
         if not self._has_delivered:
+            source = f"run/{DELIVERED}"
+            names = coordinator.call(file_lists.files_in, source)
+            self._download.fetch(coordinator, source, self._folder / DELIVERED, names)
             fetch_records(self._folder, coordinator, with_model=True)
         self._has_delivered = True
 
     def _copy_from_site(self, model: SavedModel, site: Node) -> None:
-        flags = [f"--exclude=/{ROUND_PREFIX}*", f"--exclude=/{UPDATE_LOG}"]
-        if not model.is_final:
-            flags.insert(0, f"--include=/{model.path.parent.name}/")
-        elif self._last_worker:  # the sites' final models are mostly the same
-            flags += ["--checksum", f"--copy-dest=../{self._last_worker}"]
         worker = worker_name(model.worker)
-        transfer.fetch(site, f"run/{worker}", self._folder / worker, *flags)
-        self._last_worker = worker
+        source = f"run/{worker}"
+        chosen = f"{model.path.parent.name}/"
+        names = [
+            name
+            for name in site.call(file_lists.files_in, source)
+            if name.startswith(chosen) or not name.startswith((ROUND_PREFIX, _ABANDONED_PREFIX))
+        ]
+        self._download.fetch(site, source, self._folder / worker, names)

@@ -9,6 +9,7 @@ from pathlib import Path
 from gossamer.cluster.outcome import Ending, Outcome
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import transfer
+from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host import code_copy, processes
 from gossamer.launch.ssh.host.folders import CODE, LOG
 from gossamer.launch.ssh.login import ConnectionLost, LoginRefused
@@ -115,7 +116,7 @@ def _localize_recipe_paths(folder: Path, record: HostsRecord) -> None:
         path.write_text(text, "utf-8")
 
 
-def fetch_outputs(folder: Path, sites: list[Node]) -> bool:
+def fetch_outputs(folder: Path, sites: list[Node], download: Download) -> bool:
     """Copy the programs' own files here; return whether there are any.
 
     Of files with one name, the first site's counts.
@@ -124,8 +125,7 @@ def fetch_outputs(folder: Path, sites: list[Node]) -> bool:
 
     def fetch(site: Node) -> None:
         files = set(site.call(code_copy.outputs)) - fetched
-        if files:
-            transfer.fetch(site, CODE, folder / FILES, files=sorted(files))
+        download.fetch(site, CODE, folder / FILES, sorted(files))
         fetched.update(files)
 
     sources = Sources(sites)

@@ -1,18 +1,16 @@
 """The steps before a run over SSH trains: checks of the hosts, site files and supplies."""
 
 import signal
-import tempfile
 import time
 from functools import partial
 from pathlib import Path
 
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh import address, fencing, gpu_use, supplies, transfer, tunnels
+from gossamer.launch.ssh import address, fencing, gpu_use, supplies, tunnels
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.host import code_copy, holdings, processes
 from gossamer.launch.ssh.node import Node, failures_of, on_all, persistently
 from gossamer.notices import notify
-from gossamer.utils.run_files import UPDATE_LOG
 
 SAVING_S = 600.0  # for a leftover node, until it is killed
 KILLED_S = 30.0
@@ -100,7 +98,8 @@ def supply(
     stored = former[0].record if former else record
     stored.is_restarting = bool(former)
     stored.write(folder)
-    on_all(partial(persistently, partial(settle, folder, former)), nodes)
+    _replace_hosts(folder, nodes, former, with_code=isinstance(source, Node))
+    on_all(partial(persistently, partial(settle, folder)), nodes)
     sites = nodes[1:]
     if isinstance(source, Node):
         former_places = [(old.host, old.index) for old in former]
@@ -126,17 +125,31 @@ def start(nodes: list[Node]) -> None:
     failures_of(Node.start, [node for node in nodes if node.index is not None])
 
 
-def settle(folder: Path, former: list[Node], node: Node) -> None:
-    """Give a node its site file, its tunnel, and the files of a host that it replaces."""
-    site_file = (folder / f"{node.name}.json").read_text("utf-8")
-    for old in former:
-        is_replaced = old.index == node.index and old.host != node.host
-        if is_replaced and old.is_connected:
-            node.call(code_copy.prepare, site_file)
-            _move(folder, old, node)
-    node.call(code_copy.prepare, site_file)
+def settle(folder: Path, node: Node) -> None:
+    """Give a node its site file and its tunnel."""
+    node.call(code_copy.prepare, _site_file(folder, node))
     node.call(holdings.stamp, node.record.moves)
     tunnels.install(folder, node)
+
+
+def _site_file(folder: Path, node: Node) -> str:
+    return (folder / f"{node.name}.json").read_text("utf-8")
+
+
+def _replace_hosts(folder: Path, nodes: list[Node], former: list[Node], *, with_code: bool) -> None:
+    """Give the nodes that have new hosts what they need from their old ones, if those answer."""
+    hosts = {node.index: node.host for node in nodes}
+    if all(hosts.get(old.index, old.host) == old.host for old in former if old.is_connected):
+        return
+    from gossamer.launch.ssh.replacement import Replacements  # only now, as it imports PyTorch
+
+    replacements = Replacements(former, nodes, with_code=with_code)
+
+    def copy_to(node: Node) -> None:
+        node.call(code_copy.prepare, _site_file(folder, node))
+        replacements.copy_to(node, folder)
+
+    on_all(partial(persistently, copy_to), list(filter(replacements.has_files_for, nodes)))
 
 
 def _check_state_remains(nodes: list[Node], census: Census) -> None:
@@ -185,11 +198,3 @@ def _ends_within(node: Node, timeout_s: float) -> bool:
             return False
         time.sleep(0.2)
     return True
-
-
-def _move(folder: Path, old: Node, new: Node) -> None:
-    notify("moving", f"copying {new.name} from {old.host} to {new.host}", severity="info")
-    with tempfile.TemporaryDirectory(dir=folder) as staging:
-        without_log = f"--exclude={UPDATE_LOG}"  # which is larger than what it could save
-        persistently(lambda node: transfer.fetch(node, ".", Path(staging), without_log), old)
-        persistently(lambda node: transfer.send(node, Path(staging), ".", "--delete"), new)

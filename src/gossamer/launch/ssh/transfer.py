@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from gossamer.launch.ssh.host.agent import MARK
 from gossamer.launch.ssh.login import ConnectionLost, shell_on
 from gossamer.launch.ssh.node import Node
 from gossamer.notices import notify
-from gossamer.utils.units import format_bytes
+from gossamer.utils.units import format_bytes, format_duration
 
 PROGRESS_S = 10.0
 _PARTS = ".gossamer-partial"
@@ -39,19 +40,38 @@ _FULL_DISK = re.compile(r"No space left|quota exceeded")  # which also ends the 
 _PROGRESS = re.compile(r" *(?P<bytes>\d[\d,.]*) +\d+%.*?(?P<end>\(xfe?r#.*)?")
 
 
-def send(node: Node, source: Path, target: str, *flags: str, files: Sequence[str] = ()) -> None:
+def send(
+    node: Node,
+    source: Path,
+    target: str,
+    *flags: str,
+    files: Sequence[str] = (),
+    total_bytes: int | None = None,
+) -> None:
     """Copy a folder, or its `files`, to a folder in the node's. Raises `RunFailed`."""
-    activity = f"{node.host}: sending from {source}"
-    _copy(node, [*flags, f"{source.absolute()}/", f"_:{target}/"], files, activity)
+    progress = _Progress(f"{node.host}: sending from {source}", total_bytes)
+    _copy(node, [*flags, f"{source.absolute()}/", f"_:{target}/"], files, progress)
 
 
-def fetch(node: Node, source: str, target: Path, *flags: str, files: Sequence[str] = ()) -> None:
+def fetch(
+    node: Node,
+    source: str,
+    target: Path,
+    *flags: str,
+    files: Sequence[str] = (),
+    total_bytes: int | None = None,
+) -> None:
     """Copy a folder in the node's, or its `files`, to this machine. Raises `RunFailed`."""
-    activity = f"{node.host}: fetching into {target}"
-    _copy(node, [*flags, f"_:{source}/", f"{target.absolute()}/"], files, activity)
+    progress = _Progress(f"{node.host}: fetching into {target}", total_bytes)
+    _copy(node, [*flags, f"_:{source}/", f"{target.absolute()}/"], files, progress)
 
 
-def _copy(node: Node, arguments: list[str], files: Sequence[str], activity: str) -> None:
+def partial_of(path: Path) -> Path:
+    """Return the file from which the next copy to `path` continues."""
+    return path.parent / _PARTS / path.name
+
+
+def _copy(node: Node, arguments: list[str], files: Sequence[str], progress: "_Progress") -> None:
     choice = ["--from0", "--files-from=-"] if files else ["-r"]
     with tempfile.TemporaryFile() as names, tempfile.TemporaryFile() as errors:
         names.writelines(os.fsencode(f"./{name}\0") for name in files)
@@ -64,7 +84,7 @@ def _copy(node: Node, arguments: list[str], files: Sequence[str], activity: str)
             env=os.environ | {"GOSSAMER_RSH": _remote_shell(node)},
             errors="replace",
         )
-        with rsync, _Progress(activity) as progress:
+        with rsync, progress:
             progress.follow(rsync.stdout or ())
         errors.seek(0)
         said = " ".join(errors.read().decode(errors="replace").splitlines()[-6:])
@@ -75,9 +95,10 @@ def _copy(node: Node, arguments: list[str], files: Sequence[str], activity: str)
 
 
 class _Progress:
-    """Tells the user now and then how much a copy has moved."""
+    """Tells the user now and then how much a copy has moved, and of how much if that is known."""
 
-    def __init__(self, activity: str) -> None:
+    def __init__(self, activity: str, total_bytes: int | None = None) -> None:
+        self._total_bytes = total_bytes
         self._activity = activity
         self._moved_bytes = 0
         self._has_ended = threading.Event()
@@ -100,9 +121,21 @@ class _Progress:
                     of_whole_files = self._moved_bytes
 
     def _tell(self) -> None:
+        began_s = time.monotonic()
         while not self._has_ended.wait(PROGRESS_S):
-            text = f"{self._activity}: {format_bytes(self._moved_bytes)} so far"
-            notify("copying", text, severity="info")
+            notify("copying", self.line(time.monotonic() - began_s), severity="info")
+
+    def line(self, elapsed_s: float) -> str:
+        """Return the copy's progress after so much time."""
+        moved = f"{self._activity}: {format_bytes(self._moved_bytes)}"
+        if self._total_bytes is None:
+            return f"{moved} so far"
+        moved += f" of {format_bytes(self._total_bytes)}"
+        missing_bytes = self._total_bytes - self._moved_bytes
+        if not self._moved_bytes or missing_bytes <= 0:
+            return moved
+        left_s = elapsed_s * missing_bytes / self._moved_bytes
+        return f"{moved}, about {format_duration(left_s)} left"
 
 
 def _remote_shell(node: Node) -> str:

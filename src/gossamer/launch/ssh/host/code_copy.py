@@ -19,12 +19,12 @@ from gossamer.launch.ssh.host.folders import (
 )
 
 # In a node's folder, lists of the files that are no outputs unless they have changed since.
-_COPIED = "copied.json"  # by the launcher
+COPIED = "copied.json"  # by the launcher
 _SET_UP = "set-up.json"  # by the command of --setup
 # Folders that are no outputs: by a file in them, or by their names. Those with `--` are the hub's.
 _MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 _CACHES = re.compile(r"__pycache__|\.cache|\.locks|.*\.egg-info|(models|datasets)--.+")
-_CHECKPOINT = re.compile(r".*checkpoint-\d+")
+TRAINER_CHECKPOINT = re.compile(r".*checkpoint-\d+")
 
 
 def is_environment_or_cache(folder: Path) -> bool:
@@ -55,13 +55,13 @@ def expect(folder: Path, names: list[str]) -> None:
         path = code / name
         if is_inside(path.parent, code) and (path.is_symlink() or path.is_file()):
             path.unlink()
-    write_private(folder / _COPIED, json.dumps(names))
+    write_private(folder / COPIED, json.dumps(names))
 
 
 def copied(folder: Path) -> list[str]:
     """Return the names of the files that the launcher has sent."""
     try:
-        return list(json.loads((folder / _COPIED).read_bytes()))
+        return list(json.loads((folder / COPIED).read_bytes()))
     except FileNotFoundError:
         return []
 
@@ -74,7 +74,7 @@ def has_started(folder: Path) -> bool:
 def copies_of_other_runs(folder: Path) -> list[str]:
     """Return the project's other copies, relative to this node's, and the newest last."""
     run = folder.parent
-    sites = [listing.parent for listing in run.parent.glob(f"*/site-*/{_COPIED}")]
+    sites = [listing.parent for listing in run.parent.glob(f"*/site-*/{COPIED}")]
     copies = sorted((site / CODE for site in sites if site.parent != run), key=os.path.getctime)
     return [os.path.relpath(copy, folder / CODE) for copy in copies]
 
@@ -89,7 +89,7 @@ def note_set_up(folder: Path, outputs_before: list[str]) -> None:
 def outputs(folder: Path) -> list[str]:
     """Return the files that the program has written, without checkpoints, caches or data."""
     listed_at_s: dict[str, float] = {}
-    for listing in (folder / _COPIED, folder / _SET_UP):
+    for listing in (folder / COPIED, folder / _SET_UP):
         with suppress(FileNotFoundError):
             at_s = listing.stat().st_mtime
             for name in json.loads(listing.read_bytes()):
@@ -110,6 +110,6 @@ def _files_in(folder: Path) -> Iterator[Path]:
         if path.is_file():
             yield path
         elif path.is_dir() and not path.is_symlink():
-            is_checkpoint = _CHECKPOINT.fullmatch(path.name)
+            is_checkpoint = TRAINER_CHECKPOINT.fullmatch(path.name)
             if not is_checkpoint and not is_environment_or_cache(path):
                 yield from _files_in(path)

@@ -7,6 +7,7 @@ processes may have trained on by themselves, so nothing in it may enter the run 
 
 import shutil
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TypedDict
 
@@ -15,6 +16,7 @@ from gossamer.launch.ssh.host.folders import is_running, remove_tree, root, writ
 
 SUPERSEDED = "superseded"  # in a run's folder, for the nodes that were set aside
 _MOVES = "moves"
+MARK = ".mark-"
 _ROOM_BYTES_MIN = 16 << 20  # for a node's logs and the coordinator's store
 _KILL_S = 30.0
 _POLL_S = 0.1
@@ -48,6 +50,22 @@ def is_disk_full() -> bool:
 def stamp(folder: Path, moves: int) -> None:
     """Record the run's number of moves in a node's folder."""
     write_private(folder / _MOVES, str(moves))
+
+
+def mark(folder: Path, token: str) -> None:
+    """Mark a node's folder, so that another host can tell whether it has the same one.
+
+    A full disk may get no mark; a host that shares it takes no node anyway.
+    """
+    for earlier in folder.glob(f"{MARK}*"):
+        earlier.unlink()
+    with suppress(OSError):
+        (folder / f"{MARK}{token}").touch()
+
+
+def has_mark(folder: Path, token: str) -> bool:
+    """Return whether a node's folder on this host has that mark."""
+    return (folder / f"{MARK}{token}").exists()
 
 
 def fence(remote: str, moves: int, public_key: str | None) -> list[str]:

@@ -23,7 +23,7 @@ _BLOCK_BYTES = 512
 _CHECKPOINTS = "run/worker-*/round-*[0-9]/state.json"
 _MODELS = (_CHECKPOINTS, "run/worker-*/summary.json", "run/delivered/worker-*")
 # Below a worker's folder:
-_LABELS = ("round-*[0-9]/state.json", "summary.json", "rollbacks.json")
+_LABELS = ("round-*[0-9]/state.json", "summary.json", "rollbacks.json", "best.json")
 _RESULTS = ("model/*", "final.safetensors")
 
 

@@ -1,0 +1,152 @@
+"""The download of a run's results, in which equal tensors cross a link only once.
+
+A program saves the same weights that the run delivers, under other names and in other formats. So
+a file whose tensors have come already is first drafted from those. rsync then takes the draft for
+an interrupted copy: it fetches what differs, and checks the whole.
+"""
+
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from gossamer.errors import RunFailed
+from gossamer.launch.ssh import transfer
+from gossamer.launch.ssh.host import file_lists
+from gossamer.launch.ssh.host.file_lists import FileOutline
+from gossamer.launch.ssh.node import Node
+from gossamer.notices import notify
+from gossamer.report import bill
+from gossamer.utils.units import format_bytes
+
+_ANNOUNCED_BYTES_MIN = 100_000_000
+_BLOCK_BYTES = 1 << 20
+
+
+@contextmanager
+def billed(folder: Path, nodes: Sequence[Node]) -> Iterator["Download"]:
+    """Yield a download, whose time and bytes then enter the bill of the run in `folder`."""
+    download = Download()
+    began_s = time.monotonic()
+    try:
+        yield download
+    finally:
+        if download.num_bytes:
+            sites = sum(node.index is not None for node in nodes)
+            bill.add_download(folder, sites, time.monotonic() - began_s, download.num_bytes)
+
+
+class Download:
+    """Fetches files from any of a run's nodes. Failures raise `RunFailed`.
+
+    Attributes:
+        num_bytes: that had to cross a link so far.
+    """
+
+    def __init__(self) -> None:
+        self.num_bytes = 0
+        self._held: dict[str, tuple[Path, int]] = {}  # by fingerprint: a file here, and an offset
+
+    def fetch(self, node: Node, source: str, target: Path, names: Sequence[str]) -> None:
+        """Copy these files in a node's folder `source` to `target`, unless they are there."""
+        outlines = node.call(file_lists.outlines, source, list(names))
+        missing = {}
+        for name, outline in sorted(outlines.items()):
+            if Path(name).is_absolute() or ".." in Path(name).parts:
+                raise RunFailed(f"{node.label}: names a file outside its run's folder: {name!r}")
+            if _is_current(target / name, outline):
+                self._note(target / name, outline)
+            else:
+                missing[name] = outline
+        self._announce(node, target, missing)
+        while missing:
+            batch = self._next_batch(missing)
+            self._fetch_batch(node, source, target, batch)
+            missing = {name: outline for name, outline in missing.items() if name not in batch}
+
+    def _announce(self, node: Node, target: Path, files: Mapping[str, FileOutline]) -> None:
+        distinct = _without_links(files).values()
+        total_bytes = sum(outline["size"] for outline in distinct)
+        if total_bytes < _ANNOUNCED_BYTES_MIN:
+            return
+        new_bytes = self._new_bytes(distinct)
+        text = f"{node.host}: fetching {format_bytes(new_bytes)} into {target}"
+        if new_bytes < total_bytes:
+            text += f"; another {format_bytes(total_bytes - new_bytes)} are equal to what is here"
+        notify("copying", text, severity="info")
+
+    def _new_bytes(self, files: Iterable[FileOutline]) -> int:
+        """Return the bytes of these files, without the parts that are here or in an earlier one."""
+        known = set(self._held)
+        num_bytes = 0
+        for outline in files:
+            parts = outline["parts"]
+            num_bytes += outline["size"] - sum(size for _, size, mark in parts if mark in known)
+            known.update(mark for _, _, mark in parts)
+        return num_bytes
+
+    def _next_batch(self, missing: Mapping[str, FileOutline]) -> dict[str, FileOutline]:
+        """Return the files that need not wait for a part of another, with their hard links."""
+        coming: set[str] = set()
+        inodes = set()
+        for outline in _without_links(missing).values():
+            new = {mark for _, _, mark in outline["parts"]}.difference(self._held)
+            if coming.isdisjoint(new):
+                coming |= new
+                inodes.add(outline["inode"])
+        return {name: outline for name, outline in missing.items() if outline["inode"] in inodes}
+
+    def _fetch_batch(
+        self, node: Node, source: str, target: Path, batch: Mapping[str, FileOutline]
+    ) -> None:
+        distinct = _without_links(batch)
+        for name, outline in distinct.items():
+            self._draft(transfer.partial_of(target / name), outline)
+        total_bytes = sum(outline["size"] for outline in distinct.values())
+        transfer.fetch(node, source, target, files=list(batch), total_bytes=total_bytes)
+        self.num_bytes += self._new_bytes(distinct.values())
+        for name, outline in distinct.items():
+            self._note(target / name, outline)
+
+    def _note(self, path: Path, outline: FileOutline) -> None:
+        for offset, _, mark in outline["parts"]:
+            self._held[mark] = path, offset
+
+    def _draft(self, draft: Path, outline: FileOutline) -> None:
+        """Write the parts of a file that are here to their places, and leave the rest empty."""
+        known = [part for part in outline["parts"] if part[2] in self._held]
+        if not known:
+            return
+        with suppress(OSError):  # rsync fetches what is missing, or reports the full disk
+            draft.parent.mkdir(parents=True, exist_ok=True)
+            draft.touch()
+            with draft.open("r+b") as file:
+                file.truncate(outline["size"])
+                for offset, size, mark in known:
+                    file.seek(offset)
+                    _copy_part(*self._held[mark], size, file)
+
+
+def _copy_part(source: Path, offset: int, size: int, target: BinaryIO) -> None:
+    with suppress(FileNotFoundError), source.open("rb") as file:  # such as a damaged checkpoint
+        file.seek(offset)
+        for start in range(0, size, _BLOCK_BYTES):
+            target.write(file.read(min(_BLOCK_BYTES, size - start)))
+
+
+def _without_links(files: Mapping[str, FileOutline]) -> dict[str, FileOutline]:
+    """Return the first name of each file; rsync makes the others hard links to it."""
+    first_names: dict[str, str] = {}
+    for name, outline in files.items():
+        first_names.setdefault(outline["inode"], name)
+    return {name: files[name] for name in first_names.values()}
+
+
+def _is_current(path: Path, outline: FileOutline) -> bool:
+    """Return whether a file has come already, by the test that rsync makes."""
+    try:
+        status = path.lstat()
+    except OSError:
+        return False
+    return (status.st_size, int(status.st_mtime)) == (outline["size"], outline["modified_s"])

@@ -1,0 +1,217 @@
+"""Over SSH, a model travels only if it is needed: to a new host, and home at the run's end."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from gossamer.cluster.storage.best_record import BestRecord
+from gossamer.launch.ssh import transfer
+from gossamer.launch.ssh.download import Download, billed
+from gossamer.launch.ssh.host import code_copy
+from gossamer.launch.ssh.host_list import parse_hosts
+from gossamer.launch.ssh.node import Node, nodes_of
+from gossamer.launch.ssh.record import HostsRecord
+from gossamer.launch.ssh.replacement import Replacements
+from gossamer.membership.protocol import STATE_COPY_BYTES, BestRound, BestVerdict
+from gossamer.report import bill
+from gossamer.utils.checkpoint_folders import seal
+from gossamer.utils.run_files import EMA_STEPS, round_name
+from harnesses.folder_hosts import FolderHosts
+from harnesses.ssh_hosts import put
+
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.processes,
+    pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync"),
+]
+
+WITH_SYNCERS = {"method": {"fragmentation": "", "grace": ""}}
+
+
+class Run:
+    """A run that has ended on the hosts a and b, each with the rounds 3 to 5."""
+
+    def __init__(self, root: Path, logins: ExitStack) -> None:
+        self.root = root
+        self._logins = logins
+        put(self.folder("a", "coordinator"), {"run/coordinator.sqlite": "store"})
+        for name in ("merge-000000040", "merge-000000041", "round-000005"):
+            self.save(self.folder("a", "coordinator") / "run/syncer-000" / name)
+        for host in "ab":
+            put(self.worker(host), {"metrics.jsonl": host, ".updates-1/snapshot": ""})
+            for number in (3, 4, 5):
+                self.save(self.worker(host) / round_name(number))
+
+    def folder(self, host: str, node: str) -> Path:
+        return self.root / host / "gossamer-runs/project/run" / node
+
+    def worker(self, host: str) -> Path:
+        """Return the worker's folder on a or b, or on c and d, which replace them."""
+        index = "abcd".index(host) % 2
+        return self.folder(host, f"site-{index}") / f"run/worker-00{index}"
+
+    def save(self, checkpoint: Path, tensor: str = "parameters", **label: Any) -> None:
+        checkpoint.mkdir(parents=True, exist_ok=True)
+        (checkpoint / "state.json").unlink(missing_ok=True)
+        save_file({tensor: torch.ones(1)}, checkpoint / "worker.safetensors")
+        seal(checkpoint, {"schema_version": 1, "settings": WITH_SYNCERS, **label})
+
+    def nodes(self, hosts: str) -> list[Node]:
+        record = HostsRecord(
+            directory=self.root, hosts=parse_hosts(hosts), indices=[0, 1], remote="project/run"
+        )
+        nodes = [self._logins.enter_context(closing(node)) for node in nodes_of(record)]
+        for node in nodes:
+            node.connect()
+        return nodes
+
+    def move_to(self, hosts: str, *, with_code: bool = True) -> list[str]:
+        """Replace hosts; return the checkpoints on the new ones, as HOST/PROCESS/NUMBER."""
+        nodes = self.nodes(hosts)
+        replacements = Replacements(self.nodes("a,b"), nodes, with_code=with_code)
+        for node in filter(replacements.has_files_for, nodes):
+            node.call(code_copy.prepare, "")
+            replacements.copy_to(node, self.root)
+        found = []
+        for host in "cd":
+            for label in sorted((self.root / host).rglob("state.json")):
+                process = label.parents[1].name.partition("-")[0]
+                found.append(f"{host}/{process}/{int(label.parent.name.partition('-')[2])}")
+        return found
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
+    with closing(FolderHosts(tmp_path)), ExitStack() as logins:
+        yield Run(tmp_path, logins)
+
+
+def files_below(folder: Path) -> set[str]:
+    return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+
+
+def test_only_records_travel_if_another_host_has_the_newest_round(run: Run) -> None:
+    for host in "ab":
+        put(run.worker(host), {"model/model.safetensors": ""})
+    put(run.folder("a", "coordinator"), {"run/delivered/worker-000/model/model.safetensors": ""})
+    assert run.move_to("c,b") == []
+    assert files_below(run.worker("c")) == {"metrics.jsonl"}
+    assert files_below(run.folder("c", "coordinator") / "run") == {"coordinator.sqlite"}
+
+
+def test_one_whole_checkpoint_travels_if_all_hosts_are_replaced(run: Run) -> None:
+    run.save(run.worker("b") / round_name(6))
+    run.save(run.worker("b") / round_name(7))
+    put(run.worker("b"), {"round-000007/worker.safetensors": "torn"})
+    assert run.move_to("c,d") == ["d/worker/6"]
+
+
+def test_a_syncer_takes_its_newest_merge_along_if_no_worker_is_as_far(run: Run) -> None:
+    run.save(run.folder("a", "coordinator") / "run/syncer-000/round-000006")
+    assert run.move_to("c,b") == ["c/syncer/41"]
+
+
+def test_the_best_round_and_milestones_travel_unless_another_host_has_them(run: Run) -> None:
+    best = BestRound(round=3, loss=1.0, workers=(1,))
+    BestRecord(run_id=None, verdict=BestVerdict(generation=0, best=best)).write(run.worker("b"))
+    run.save(run.worker("b") / round_name(1), milestone=True)
+    run.save(run.worker("b") / round_name(4), milestone=True)
+    assert run.move_to("a,d") == ["d/worker/1", "d/worker/3"]
+
+
+@pytest.mark.parametrize(
+    ("own", "travels"),
+    [
+        ("data", True),
+        ("EMA", True),
+        ("large state", True),
+        ("state without a copy", True),
+        ("state", False),
+    ],
+)
+def test_the_newest_checkpoint_travels_for_what_only_its_site_has(
+    run: Run, own: str, travels: bool
+) -> None:
+    newest = run.worker("b") / round_name(5)
+    if "state" in own:
+        size = 2 * STATE_COPY_BYTES if own == "large state" else 100
+        save_file({"loader@0": torch.zeros(size, dtype=torch.uint8)}, newest / "user.safetensors")
+        copied_round = 4 if own == "state without a copy" else 5
+        copy = f"run/coordinator.sqlite.states/id/1/0-{copied_round}.safetensors"
+        put(run.folder("a", "coordinator"), {copy: ""})
+    tensor = f"kept.{EMA_STEPS}" if own == "EMA" else "parameters"
+    run.save(newest, tensor, data_weights=[0.5, 0.5] if own == "data" else None)
+    assert run.move_to("a,d") == (["d/worker/5"] if travels else [])
+
+
+def test_a_programs_files_travel_but_of_a_trainers_checkpoints_only_the_best(run: Run) -> None:
+    site = run.folder("b", "site-1")
+    put(site / "code", {"train.py": ""})
+    code_copy.expect(site, ["train.py"])
+    put(site / "code", {"losses.csv": "", ".cache/model": ""})
+    for step in (10, 20, 30):
+        state = {"global_step": step, "best_model_checkpoint": f"out/checkpoint-{min(step, 20)}"}
+        files = {"trainer_state.json": json.dumps(state), "weights": "", "optimizer.pt": ""}
+        put(site / f"code/out/checkpoint-{step}", files)
+    run.move_to("a,d", with_code=False)
+    best = {"out/checkpoint-20/trainer_state.json", "out/checkpoint-20/weights"}
+    assert files_below(run.folder("d", "site-1") / "code") == {"losses.csv", *best}
+
+
+def test_a_new_host_with_the_same_home_keeps_all_files(run: Run) -> None:
+    (run.root / "d").rmdir()
+    (run.root / "d").symlink_to("b")
+    run.move_to("a,d")
+    assert len(list(run.worker("d").glob("round-*/state.json"))) == 3
+
+
+def test_equal_tensors_come_home_once_in_any_file(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    generator = torch.Generator().manual_seed(0)
+    weights = {f"layer{n}": torch.randn(1 << 16, generator=generator) for n in range(8)}
+    almost = weights | {"layer3": weights["layer3"].clone()}
+    almost["layer3"][5000] = 0  # where no fingerprint looks
+    first, second = (run.folder(host, f"site-{n}") / "code" for n, host in enumerate("ab"))
+    put(first, {"out/notes": "small"})
+    put(second, {"out/notes": "small"})
+    save_file(weights, first / "model.safetensors")
+    (first / "link.safetensors").hardlink_to(first / "model.safetensors")
+    torch.save(weights, first / "out/model.pt")
+    renamed = {f"module.{name}": tensor for name, tensor in almost.items()}
+    save_file(renamed, second / "out/other.safetensors", {"format": "pt"})
+
+    wire = run.root / "wire"
+    shell = transfer._remote_shell
+    monkeypatch.setattr(transfer, "_remote_shell", lambda n: f"{{ {shell(n)}; }} | tee -a {wire}")
+    home = run.root / "home"
+    home.mkdir()
+    bill.begin(home, 2, began_s=0)
+    bill.enter(home, "running", 2)
+    bill.enter(home, "ended", 0)
+    nodes = run.nodes("a,b")
+    with billed(home, nodes) as download:
+        for site, code in zip(nodes[1:], (first, second), strict=True):
+            download.fetch(site, "code", home / site.name, sorted(files_below(code)))
+    for name, code in (("site-0", first), ("site-1", second)):
+        assert files_below(home / name) == files_below(code)
+        for file in files_below(code):
+            assert (home / name / file).read_bytes() == (code / file).read_bytes()
+    model_bytes = 4 * 8 << 16
+    assert wire.stat().st_size == pytest.approx(model_bytes, rel=0.05)
+    assert download.num_bytes == pytest.approx(model_bytes, rel=0.05)
+
+    again = Download()
+    again.fetch(nodes[1], "code", home / "site-0", sorted(files_below(first)))
+    assert again.num_bytes == 0
