@@ -11,7 +11,8 @@ DEMO_STAMP := .venv/.made-for-demo
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 FASHION := /usr/share/datasets/fashion-mnist
 KUBERNETES := $(CURDIR)/build/kubernetes
-SITE_CHECKS := site_files over_ssh lost_hosts shared_merging slurm kubernetes torchtitan_sites
+SEAWEEDFS := $(CURDIR)/build/seaweedfs
+SITE_CHECKS := site_files over_ssh lost_hosts shared_merging s3_server slurm kubernetes torchtitan_sites
 DEBIAN_FOR_SITES := slurm-wlm munge iproute2 nftables openssl openssh-server rsync tcsh
 
 .PHONY: help demo test quick sites check-sites lint docs format environment constraints data clean
@@ -26,7 +27,7 @@ help:
 	@echo 'make test         the short tests, and each feature once between real processes'
 	@echo '                  TIER=extended: the other tests; TIER=full: all, with all cases; WORKERS=N'
 	@echo 'make quick        the first tests of each file, in about two minutes'
-	@echo 'make sites        site files, SSH, Slurm, Kubernetes and torchtitan (Debian, as root)'
+	@echo 'make sites        site files, SSH, S3, Slurm, Kubernetes and torchtitan (Debian, as root)'
 	@echo 'make lint         ruff and mypy'
 	@echo 'make docs         the documentation site, in build/docs/site'
 	@echo 'make format       let ruff rewrite the sources'
@@ -54,17 +55,19 @@ quick: $(STAMP)
 sites: $(STAMP)
 	@[ "$$(id -u)" = 0 ] && command -v apt-get > /dev/null && command -v micromamba > /dev/null || { \
 	  echo 'make sites needs root for network namespaces, apt-get for Slurm, and micromamba for'; \
-	  echo 'Kubernetes. Run it as root on a Debian machine that has both.'; exit 1; } >&2
+	  echo 'Kubernetes and SeaweedFS. Run it as root on a Debian machine that has both.'; exit 1; } >&2
 	apt-get install -y --no-install-recommends $(DEBIAN_FOR_SITES) || \
 	  { apt-get update && apt-get install -y --no-install-recommends $(DEBIAN_FOR_SITES); }
 	[ -x '$(KUBERNETES)/bin/kube-apiserver' ] || micromamba create -y -p '$(KUBERNETES)' \
 	  --override-channels -c conda-forge kubernetes-server kubernetes-client etcd
+	[ -x '$(SEAWEEDFS)/bin/weed' ] || micromamba create -y -p '$(SEAWEEDFS)' \
+	  --override-channels -c conda-forge seaweedfs
 	@$(MAKE) --no-print-directory check-sites
 
 # A failure of one script must not hide the others.
 check-sites: $(STAMP)
 	@report=; status=0; for name in $(SITE_CHECKS); do \
-	  if PATH="$(KUBERNETES)/bin:$$PATH" $(BIN)/python tests/stress/$$name.py; \
+	  if PATH="$(KUBERNETES)/bin:$(SEAWEEDFS)/bin:$$PATH" $(BIN)/python tests/stress/$$name.py; \
 	  then report="$$report $$name passed"; else report="$$report $$name FAILED"; status=1; fi; \
 	done; printf '%s: %s\n' $$report; exit $$status
 

@@ -19,7 +19,7 @@ INPUTS = 16
 _CODEC_BLOCK = 320  # with one mark in each, none is rounded away beside a larger value
 _FAINTEST_MARK = 1e-5  # a step moves it by 0.01, and a merge divides that among the sites
 _NAMESPACE = "/proc/self/ns/net"
-_TRAIN = f"""
+TRAIN = f"""
 import os, sys, time, torch, gossamer as gm
 
 root, seed = sys.argv[1], int(sys.argv[2])
@@ -66,7 +66,7 @@ def launch(
 ) -> Command:
     """Start a run, by default through tunnels, with the folder `run`."""
     check_namespace(hosts)
-    put(hosts.work, {"train.py": _TRAIN})
+    put(hosts.work, {"train.py": TRAIN})
     addresses = ",".join(address_of(hosts, name) for name in names)
     words = ["launch", f"--hosts={addresses}", way, "--out=run", *ACTIVATE, *options]
     return hosts.gossamer(*words, "--", "python", "train.py", str(hosts.root), str(seed))
