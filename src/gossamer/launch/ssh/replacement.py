@@ -46,7 +46,7 @@ _RESULT = re.compile(rf"run/worker-\d+/({'|'.join(map(re.escape, RESULTS))})")
 _DELIVERED = f"run/{DELIVERED}"
 _UNNEEDED = re.compile(
     rf"run/.*/({re.escape(UPDATE_LOG)}|abandoned-[^/]*|\.reserved|\.[^/]*\.(partial|replaced))"
-    rf"|run/.*\.needs-[^/]*|{re.escape(holdings.MARK)}.*|{BEST}"
+    rf"|run/.*\.needs[^/]*|{re.escape(holdings.MARK)}.*|{BEST}"
 )
 
 
