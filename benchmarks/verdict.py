@@ -2,9 +2,9 @@
 
     python benchmarks/verdict.py [CASE ...]
 
-Two launched sites train with sleeping steps, so that they do not compete for cores. The same
-program then runs alone, at the speed of the faster site. The exit code is 1 if an estimate is off
-by more than 15 % and its range does not hold the true time, or if a cause is wrong.
+Two launched sites train a model that sleeps in its passes, so that they do not compete for cores;
+only in the case "computes" it really works. The same program then runs alone, at the speed of the
+faster site. The exit code is 1 unless each estimate is one figure within 15 %, and its cause right.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-EXAMPLES = 1600
+EXAMPLES = 800
 BATCH = 16
 EPOCHS = 2
-STEPS = 120
+STEPS = 100
 TOLERANCE = 0.15
 VALIDATE_EVERY = 20
 
@@ -31,22 +31,31 @@ class Case(NamedTuple):
     cause: str | None
     counts_steps: bool = False
     example_s: float = 0.02
-    step_s: float = 0.0  # whatever the batch
+    pass_s: float = 0.0  # whatever the batch
+    optimizer_s: float = 0.0
+    accumulate: int = 1
+    width: int = 16
+    depth: int = 1
+    tokens: int = 1
     validation_s: float = 0.0
     slowdown: float = 1.0
     rate: str | None = None
     options: tuple[str, ...] = ()
 
 
+ANY = "any"  # the cause depends on the machine
 KEEP = ("--set=train.global_batch=keep",)
 CASES = {
     "equal": Case(None),
     "unequal": Case("slow_site", slowdown=2.5),
     "counts-steps": Case("undivided_batch", counts_steps=True),
-    "divided": Case(None, counts_steps=True, example_s=0.06, options=KEEP),
-    "unfilled-gpu": Case(None, counts_steps=True, example_s=0.005, step_s=0.3, options=KEEP),
-    "validates": Case("repeated_work", counts_steps=True, validation_s=4, options=KEEP),
-    "slow-link": Case("slow_link", rate="1Mbit/s"),
+    "accumulates": Case("fixed_step_time", example_s=0.01, optimizer_s=0.25, accumulate=2),
+    "divided": Case(None, counts_steps=True, example_s=0.03, options=KEEP),
+    "unfilled-gpu": Case("fixed_step_time", example_s=0.004, pass_s=0.2, options=KEEP),
+    "validates": Case("repeated_work", counts_steps=True, validation_s=3, options=KEEP),
+    "validates-more-alone": Case(None, validation_s=2),
+    "slow-link": Case("slow_link", width=1024, rate="1Mbit/s"),
+    "computes": Case(ANY, example_s=0, width=256, depth=24, tokens=128, options=KEEP),
 }
 
 
@@ -59,11 +68,20 @@ def train(case: Case) -> None:
     import gossamer as gm
 
     torch.manual_seed(0)
-    width = 1024 if case.rate else 16
-    model = nn.Linear(width, width)
+    torch.set_num_threads(1)
+
+    class Model(nn.Sequential):
+        def forward(self, batch: torch.Tensor) -> torch.Tensor:
+            time.sleep(case.pass_s + len(batch) * example_s)
+            outputs: torch.Tensor = super().forward(batch.unsqueeze(1).repeat(1, case.tokens, 1))
+            return outputs.mean(1)
+
+    model = Model(*(nn.Linear(case.width, case.width) for _ in range(case.depth)))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+    optimizer.register_step_pre_hook(lambda *_: time.sleep(case.optimizer_s))
     run = gm.join(model=model, optimizer=optimizer, rate=case.rate)
-    loader = run.prepare(DataLoader(list(torch.randn(EXAMPLES, width)), batch_size=BATCH))
+    accumulate = run.accumulation(case.accumulate, by_epochs=not case.counts_steps)
+    loader = run.prepare(DataLoader(list(torch.randn(EXAMPLES, case.width)), batch_size=BATCH))
     example_s = case.example_s * (case.slowdown if run.worker == 1 else 1)
     if case.counts_steps:
         endless = (batch for _ in range(STEPS) for batch in loader)
@@ -71,15 +89,15 @@ def train(case: Case) -> None:
     else:
         batches = (batch for _ in run.epochs(EPOCHS) for batch in loader)
     starts = []
-    for batch in batches:
+    for number, batch in enumerate(batches, 1):
         starts.append(time.monotonic())
-        optimizer.zero_grad()
         loss = (model(batch) - batch).square().mean()
         loss.backward()
+        if number % accumulate:
+            continue
         optimizer.step()
-        due_s = starts[-1] + case.step_s + len(batch) * example_s
-        time.sleep(max(0.0, due_s - time.monotonic()))
-        if len(starts) % VALIDATE_EVERY == 0:
+        optimizer.zero_grad()
+        if number % VALIDATE_EVERY == VALIDATE_EVERY // 2:
             time.sleep(case.validation_s)
         run.step(loss)
     print(time.monotonic() - starts[0])
@@ -94,16 +112,13 @@ def check(name: str, folder: Path) -> bool:
     verdict = json.loads((folder / "run" / "summary.json").read_text())["verdict"]
     alone_s = float(subprocess.check_output(program, cwd=folder))
     error = verdict["alone_s"] / alone_s - 1
-    least_s = verdict["alone_least_s"]
-    most_s = verdict["alone_most_s"]
+    unknown = f", not measured, as {verdict['alone_unknown']}" if verdict["alone_unknown"] else ""
     print(
         f"== {name}: together {verdict['time_s']:.1f} s; alone {alone_s:.1f} s, estimated "
-        f"{verdict['alone_s']:.1f} s ({error:+.1%}), between {least_s:.1f} and {most_s:.1f} s; "
-        f"cause: {verdict['cause']}",
+        f"{verdict['alone_s']:.1f} s ({error:+.1%}){unknown}; cause: {verdict['cause']}",
         flush=True,
     )
-    is_true = abs(error) <= TOLERANCE or least_s <= alone_s <= most_s
-    return is_true and verdict["cause"] == case.cause
+    return abs(error) <= TOLERANCE and not unknown and case.cause in (ANY, verdict["cause"])
 
 
 def main(names: list[str]) -> None:

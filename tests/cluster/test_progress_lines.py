@@ -31,7 +31,7 @@ def shown(positions: list[ProgressPoint]) -> dict[int, str]:
 def test_short_rounds_of_a_resumed_run_get_a_line_in_five_seconds() -> None:
     lines = shown([at(400 + 10 * second) for second in range(20)])
     assert list(lines) == [3, 8, 13, 18]
-    left = f"about {format_duration(52)} left"
+    left = f"48% done · about {format_duration(52)} left"
     assert lines[8] == f"round 240 done (of 500) · step 480 · loss 2.5 · goodput 90% · {left}"
 
 

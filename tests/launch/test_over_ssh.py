@@ -666,6 +666,7 @@ def test_a_traceback_of_all_hosts_is_shown_once(
     for node in nodes:
         log = f'Traceback (most recent call last):\n  File "/{node.name}/a.py"\nNameError: x\n'
         put(tmp_path / "gossamer-runs/a/b" / node.name, {"console.log": log, "exit": "0"})
+        node.offset = 0
     Monitor(nodes).run()
     output = capsys.readouterr().out
     assert (output.count("NameError"), output.count("the same traceback")) == (1, 2)

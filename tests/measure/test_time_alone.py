@@ -8,7 +8,7 @@ import pytest
 
 from gossamer.measure.costs import Bill, RunCosts, Setup, SiteCosts, Span, Tally, Workload
 from gossamer.measure.pauses import LoopPauses
-from gossamer.measure.verdict import verdict_of
+from gossamer.measure.verdict import Verdict, verdict_of
 
 EPOCHS, EPOCH_EXAMPLES, BATCH, SITES = 3, 1600, 16, 2
 EXAMPLES = EPOCHS * EPOCH_EXAMPLES
@@ -22,6 +22,7 @@ class Program(NamedTuple):
     evaluation_s: float = 0.0
     every: int = 0
     declares: bool = False
+    is_timed: bool = True
 
     def steps(self, sites: int, batch: int) -> list[tuple[float, float]]:
         """Return the time of each step of one site, and of the evaluation before it."""
@@ -44,7 +45,11 @@ class Program(NamedTuple):
         tally = Tally(
             examples=EXAMPLES / SITES, examples_s=sum(timed), stepping_s=sum(timed),
             alive_s=time_s, own_work_s=time_s - sum(timed), pauses_s=pauses.total_s(),
+            epoch_work_s=0 if self.every else EPOCHS * self.evaluation_s,
         )  # fmt: skip
+        if self.is_timed:
+            whole_s = self.fixed_s + BATCH * self.example_s
+            tally += Tally(timed_step_s=steps[0][0], timed_alone_s=whole_s / divisor)
         work = Workload(
             unit="examples", planned=EXAMPLES, share_done=1, is_shared=True, batch_divisor=divisor
         )
@@ -60,18 +65,43 @@ def test_evaluations_count_once(declares: bool, divisor: int) -> None:
     assert verdict.cause == "repeated_work"
 
 
-@pytest.mark.parametrize("declares", [True, False])
-def test_a_range_runs_from_one_to_the_other_of_two_programs_that_look_alike(declares: bool) -> None:
-    base = Program(evaluation_s=10, declares=declares)
-    unfilled_gpu = base._replace(example_s=0, fixed_s=0.08)
-    by_steps = base._replace(every=50)
-    for short, long, divisor in ((unfilled_gpu, base, 2), (base, by_steps, 1)):
-        assert short.together(divisor) == long.together(divisor)
-        verdict = verdict_of(short.together(divisor))
-        assert verdict.alone_least_s == pytest.approx(short.alone_s())
-        assert verdict.alone_most_s == pytest.approx(long.alone_s())
-        assert "alone: between" in verdict.lines()[1]
-        assert max(map(len, verdict.lines())) <= 100
+@pytest.mark.parametrize("divisor", [1, 2])
+@pytest.mark.parametrize("every", [0, 50])
+@pytest.mark.parametrize("fixed_s", [0, 0.3])
+def test_the_time_alone_is_one_figure(fixed_s: float, every: int, divisor: int) -> None:
+    program = Program(fixed_s=fixed_s, evaluation_s=10, every=every, declares=True)
+    verdict = verdict_of(program.together(divisor))
+    assert verdict.alone_least_s == verdict.alone_most_s == pytest.approx(program.alone_s())
+    assert "alone: about" in verdict.lines()[1] and max(map(len, verdict.lines())) <= 100
+
+
+def test_a_step_that_does_not_shrink_is_the_cost_of_a_run_that_does_not_pay() -> None:
+    verdict = verdict_of(Program(example_s=0, fixed_s=0.1).together(2))
+    assert verdict.cause == "fixed_step_time" and "(50% of" in verdict.cost
+    assert "gain: no faster, so the sites do not pay" in verdict.lines()
+    assert verdict.answer() == (
+        "The 2 sites took 30 s, and the fastest alone would take about 30 s: together they are no "
+        "faster."
+    )
+
+
+def test_a_reason_stands_in_place_of_a_wide_range() -> None:
+    run = Program(is_timed=False).together(2)
+    work = run.workload.model_copy(update={"why_untimed": "it is compiled"})
+    verdict = verdict_of(run._replace(workload=work))
+    assert (verdict.alone_least_s, verdict.alone_most_s) == pytest.approx((24, 48))
+    assert verdict.lines()[1].endswith("alone: not measured")
+    assert verdict.lines()[2] == "gain: unknown, as it is compiled"
+    assert verdict.answer().endswith("is not measured, as it is compiled.")
+    released = Verdict(**verdict.model_dump(exclude={"alone_unknown"}))
+    assert released.lines()[1].endswith("alone: between 24 s and 48 s")
+
+
+def test_only_the_first_steps_pause_is_not_repeated_with_more_steps() -> None:
+    pauses = LoopPauses()
+    for seconds in [9, 1, 1, 6, *[1] * 80]:
+        pauses.add_step(seconds)
+    assert (pauses.first_s(), pauses.total_s()) == (8, 13)
 
 
 def test_whole_batches_without_evaluations_need_no_range() -> None:

@@ -89,9 +89,10 @@ def test_a_hang_keeps_its_time_through_the_eviction() -> None:
 def test_long_steps_waits_and_declared_work_are_no_hang() -> None:
     assert Watched(step_s=20).after(60, advance=0) == []
     assert Watched().after(60, advance=0, waiting=True) == []
-    busy = Busy(number=1, reason="evaluation", at_most_s=100.0)
-    ((text, _),) = Watched().after(60, advance=0, busy=busy)
-    assert "worker 1 (gpu-1) is busy with evaluation" in text
+    busy = Busy(number=1, reason="evaluation", at_most_s=200.0)
+    assert Watched().after(60, advance=0, busy=busy) == []  # as nobody waits for it
+    ((text, _),) = Watched().after(150, advance=0, busy=busy)
+    assert text == "worker 1 (gpu-1) is busy with evaluation, for at most 200 s"
 
 
 def test_a_broken_link_is_a_trouble_while_it_lasts() -> None:

@@ -61,4 +61,6 @@ def test_stated_weights_and_a_missing_site_are_shown() -> None:
     table = recorded_table(work, [{"round": 7, "eval_loss": 0.03, "sites": sites, "missing": [1]}])
     assert table is not None
     assert table.rows == [["0", "-", "90.0%", "-", "0.03"], ["1", "-", "10.0%", "-", "-"]]
-    assert table.remarks == ["held-out loss 0.03 after round 7 (without worker 1)"]
+    pooled, influence = table.remarks
+    assert pooled == "held-out loss 0.03 after round 7 (without worker 1)"
+    assert "train.data_weights" in influence

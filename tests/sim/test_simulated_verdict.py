@@ -36,7 +36,8 @@ def test_a_healthy_run_takes_half_the_time_and_gets_no_advice() -> None:
     found = verdict()
     assert found.trained == found.planned
     assert found.alone_s == pytest.approx(2 * H * ROUNDS)
-    work, time, cost, note = found.lines()
+    work, time, gain, cost, note = found.lines()
+    assert gain == "gain: 2.0 times as fast, so the sites pay"
     assert "with a goodput of 100%;" in work and "not an equal model" in note
     assert time.startswith("virtual time: 40 s, 0.022 machine-hours; the fastest of 2 sites")
     assert (cost, found.remedy) == ("largest cost: none stands out", None)

@@ -27,6 +27,7 @@ from gossamer.training.devices import device_name, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
+from gossamer.training.step_watcher import WholeStep
 from gossamer.training.task import Prepares, Task
 from gossamer.training.trial_export import check_export
 from gossamer.training.turn import Turn
@@ -266,6 +267,9 @@ class WorkerJob(Work, Protocol):
     def with_examples(self, tally: Tally, workload: Workload) -> Tally:
         """Return a worker's tally with its examples in the workload's unit."""
 
+    def whole_step(self, engine: Any) -> WholeStep:
+        """Return what the worker's `StepTimer` has measured."""
+
 
 class SyncerWork(Work, Protocol):
     """The job of a syncer."""
@@ -424,10 +428,14 @@ class Job:
     def workload(
         self, engine: Engine, replica: Replica, share_done: float, step_offset: int
     ) -> Workload:
-        return recipe_workload(engine, share_done)
+        workload = recipe_workload(engine, share_done)
+        return workload.model_copy(update={"has_imitated_steps": self.step_time_s > 0})
 
     def with_examples(self, tally: Tally, workload: Workload) -> Tally:
         return tally
+
+    def whole_step(self, engine: Engine) -> WholeStep:
+        return engine.step_timer.result
 
     @cached_property
     def configuration(self) -> dict[str, Any]:

@@ -88,6 +88,7 @@ class ProgressPoint:
         step = f"step {self.step}"
         merges = f"merge {self.merges} done" if self.merges else ""
         goodput = "" if self.goodput is None else f"goodput {self.goodput:.0%}"
+        share = f"{self.share:.0%} done" if left_s else ""
         parts = [
             f"round {done} done (of {self.num_rounds})" if done else "first round",
             step,
@@ -98,10 +99,11 @@ class ProgressPoint:
             else f"held-out loss {self.held_out:.4g}{when}{self.held_out_note}",
             self.best_score and f"best checkpoint's {self.best_score}",
             goodput,
+            share,
             f"about {format_duration(left_s)} left" if left_s else "",
         ]
         parts = [part for part in parts if part]
-        for spare in (goodput, step):
+        for spare in (goodput, step, share):
             if len(" · ".join(parts)) > LINE_WIDTH and spare in parts:
                 parts.remove(spare)
         return " · ".join(parts)

@@ -134,10 +134,12 @@ def report(
 def _print_tables(records: Sequence[Record], workers: Sequence[Record]) -> None:
     """Print the results of runs, their states, and the rates that their pairs achieved."""
     from gossamer.report.pair_rates import rate_table
-    from gossamer.report.records import pairs_by_run, table_rows, verdict_lines
+    from gossamer.report.records import pairs_by_run, table_rows, verdict_answer, verdict_lines
     from gossamer.report.tables import comparison_table, stdout_console
 
     console = stdout_console()
+    if answer := verdict_answer(records):
+        console.print(answer, soft_wrap=True)
     console.print(comparison_table(table_rows([*records, *workers])))
     for record in (*records, *workers):
         is_real_run = record.is_real and record.run is None

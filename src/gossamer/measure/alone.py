@@ -1,26 +1,57 @@
 """The time that a run's program would take on the fastest site alone.
 
-A run cannot measure two things, and so gives a range:
-
-- A step with the whole batch takes at least as long as one with a site's part of it, as on a GPU
-  that neither fills, and at most proportionally longer.
-- Work beside the steps, such as validation, comes as often as at one site if it follows the epochs.
-  If it follows the steps, of which the program may take more alone, it comes more often.
+Its steps take as long as the site's, less what whole batches save; see `StepTimer`. Work
+between two epochs comes as often as at a site. Other work, such as validation, is taken to follow
+the steps, of which the program may take more alone.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from gossamer.measure.costs import RunCosts
+from gossamer.measure.costs import RunCosts, Tally
+
+CLOSE = 1.3  # the middle of such a range is within 15 % of both ends
+PAYS_FROM = 1.1  # a smaller speed-up is within the estimate's error
+_TOO_FEW_STEPS = "no site has timed enough steps"
 
 
 class TimeAlone(NamedTuple):
-    """Seconds; `estimate_s` holds if a step's time follows its batch, and other work the epochs."""
+    """Seconds. The ends differ only if whole batches were not timed, for the reason given."""
 
     least_s: float
-    estimate_s: float
     most_s: float
+    why_unknown: str | None = None
+
+    @property
+    def estimate_s(self) -> float:
+        """The geometric mean of the ends."""
+        return float((self.least_s * self.most_s) ** 0.5)
+
+    @property
+    def is_known(self) -> bool:
+        """True if the estimate is close to both ends."""
+        return self.most_s <= CLOSE * self.least_s
+
+    def pays(self, time_s: float) -> bool | None:
+        """Return whether sites that take this time are sooner; None if that is unknown."""
+        if self.is_known:
+            return self.estimate_s >= PAYS_FROM * time_s
+        if self.least_s >= PAYS_FROM * time_s:
+            return True
+        return False if self.most_s < PAYS_FROM * time_s else None
+
+    def gain(self, time_s: float) -> str:
+        """Return how sites that take this time compare, such as "2.4 times as fast"."""
+        pays = self.pays(time_s)
+        if pays is None:
+            return "unknown"
+        if not self.is_known:
+            return f"at least {self.least_s / time_s:.1f} times as fast" if pays else "no faster"
+        speedup = self.estimate_s / time_s
+        if pays:
+            return f"{speedup:.1f} times as fast"
+        return "no faster" if speedup * PAYS_FROM > 1 else f"{1 / speedup:.1f} times as slow"
 
 
 def seconds_at_fastest(run: RunCosts) -> float:
@@ -29,18 +60,45 @@ def seconds_at_fastest(run: RunCosts) -> float:
     return max(0.0, seconds - sum(syncer.discarded_s for syncer in run.syncers))
 
 
+def whole_batch_share(run: RunCosts) -> float | None:
+    """Return an example's time in whole batches, as a share of that at a site; None: not timed."""
+    work = run.workload
+    if work.batch_divisor == 1 or run.is_simulated or work.has_imitated_steps:
+        return 1.0
+    timed = [site.tally for site in run.sites if site.tally.timed_step_s]
+    if not timed:
+        return None
+    fastest = max(timed, key=lambda tally: tally.speed)
+    return fastest.timed_alone_s / fastest.timed_step_s
+
+
+def other_work_alone_s(run: RunCosts) -> float:
+    """Return the time of the program alone beside its steps, as for validation."""
+    work = run.workload
+    tallies = [site.tally for site in run.sites if site.tally.speed]
+    examples = seconds_at_fastest(run) * run.top_speed / work.surplus
+    step_ratio = max(1.0, examples / work.batch_divisor / max(each.examples for each in tallies))
+
+    def at_fastest_s(tally: Tally) -> float:
+        by_steps_s = max(0.0, tally.beside_steps_s - tally.epoch_work_s)
+        return (tally.epoch_work_s + step_ratio * by_steps_s) * tally.speed / run.top_speed
+
+    return max(map(at_fastest_s, tallies))
+
+
+def time_alone_with(run: RunCosts, steps_s: float, other_s: float) -> TimeAlone:
+    """Return the time of the program alone, for steps that take the fastest site `steps_s`."""
+    share = whole_batch_share(run)
+    if share is not None:
+        return TimeAlone(share * steps_s + other_s, share * steps_s + other_s)
+    # At best a whole batch takes as long as a site's part, as on a GPU that neither fills.
+    least_s = steps_s / run.workload.batch_divisor + other_s
+    return TimeAlone(least_s, steps_s + other_s, run.workload.why_untimed or _TOO_FEW_STEPS)
+
+
 def time_alone(run: RunCosts) -> TimeAlone:
     """Return the time of the program alone, for its share of the examples that were trained."""
-    work = run.workload
-    steps_s = seconds_at_fastest(run) / work.surplus
-    # A simulated step's time follows its batch.
-    quickest_steps_s = steps_s if run.is_simulated else steps_s / work.batch_divisor
-    tallies = [site.tally for site in run.sites if site.tally.speed]
-    beside_s = [tally.beside_steps_s for tally in tallies]
-    busiest_steps_s = max(tally.examples for tally in tallies) / run.top_speed
-    step_ratio = max(1.0, quickest_steps_s / busiest_steps_s)
-    return TimeAlone(
-        least_s=quickest_steps_s / run.timed_share + min(beside_s),
-        estimate_s=(steps_s + max(beside_s)) / run.timed_share,
-        most_s=(steps_s + step_ratio * max(beside_s)) / run.timed_share,
+    steps_s = seconds_at_fastest(run) / run.workload.surplus
+    return time_alone_with(
+        run, steps_s / run.timed_share, other_work_alone_s(run) / run.timed_share
     )

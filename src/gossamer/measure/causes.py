@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from gossamer.measure.alone import seconds_at_fastest
+from gossamer.measure.alone import other_work_alone_s, seconds_at_fastest, whole_batch_share
 from gossamer.measure.costs import RunCosts, SiteCosts, Tally
 from gossamer.measure.remedies import Facts, Kind, remedy_for
 
@@ -40,6 +40,7 @@ def main_cause(run: RunCosts) -> Cause | None:
     stalled_s = _stalled_by_weights_s(run, awaited_s)
     causes = [
         _undivided_batch(run),
+        _fixed_step_time(run),
         _repeated_work(run),
         slow_site,
         _absence(run),
@@ -66,10 +67,17 @@ def _undivided_batch(run: RunCosts) -> Cause:
     return Cause("undivided_batch", seconds_at_fastest(run) * (1 - 1 / surplus), text)
 
 
+def _fixed_step_time(run: RunCosts) -> Cause:
+    share = whole_batch_share(run) or 1.0
+    seconds = seconds_at_fastest(run) / run.workload.surplus * (1 - share)
+    text = "the part of a step that does not shrink with its batch"
+    return Cause("fixed_step_time", seconds, text)
+
+
 def _repeated_work(run: RunCosts) -> Cause:
-    beside_s = [site.tally.beside_steps_s for site in run.sites]
-    text = "pauses of the program at each site, as for validation"
-    return Cause("repeated_work", sum(beside_s) - max(beside_s), text)
+    beside_s = sum(site.tally.beside_steps_s for site in run.sites)
+    text = "evaluations and other pauses that every site repeats"
+    return Cause("repeated_work", beside_s - other_work_alone_s(run), text)
 
 
 def _lost_host(run: RunCosts) -> Cause:

@@ -40,6 +40,9 @@ class Workload(BaseModel):
         can_divide: `train.global_batch=keep` would divide that batch.
         batch_divisor: see `StepPlan`.
         shared_steps: each planned site's steps, if the sites divide one program's work; else 0.
+        epochs: the program's, if it counts them; else 0.
+        has_imitated_steps: they are slowed to a given time for each example (`run.play`).
+        why_untimed: why a step with the whole batch cannot be timed; see `StepTimer`.
     """
 
     model_config = ConfigDict(frozen=True, allow_inf_nan=False)
@@ -55,6 +58,9 @@ class Workload(BaseModel):
     can_divide: bool = False
     batch_divisor: Annotated[float, Field(ge=1)] = 1
     shared_steps: _Amount = 0
+    epochs: _Amount = 0
+    has_imitated_steps: bool = False
+    why_untimed: Annotated[str, Field(pattern=r"^[\w ,'%]{0,120}$")] = ""
     setup: Setup = Setup()
 
     def with_setup(self, setup: Setup) -> Workload:
@@ -73,6 +79,10 @@ class Tally(BaseModel):
         discarded_s: of steps that the method has discarded.
         own_work_s: in the program's other work, such as evaluation, which it would do alone too.
         pauses_s: of `stepping_s`, in such work that the program has not declared; see `pauses`.
+        epoch_work_s: the part of these two that more steps would not repeat: between two epochs,
+            and in the first step.
+        timed_step_s, timed_alone_s: the `WholeStep` that each process has measured.
+        bytes_sent: to other machines; on a single machine, to all processes.
         transfer_s: for which its link has carried payloads.
         weights_wait_s: in which it has waited for transfers of weights; see `comm.transfers`.
         first_weights_s: the part of that before `alive_s`.
@@ -90,6 +100,9 @@ class Tally(BaseModel):
     discarded_s: float = 0
     own_work_s: _Amount = 0
     pauses_s: _Amount = 0
+    epoch_work_s: _Amount = 0
+    timed_step_s: _Amount = 0
+    timed_alone_s: _Amount = 0
     bytes_sent: _Amount = 0
     transfer_s: _Amount = 0
     weights_wait_s: _Amount = 0
@@ -154,10 +167,13 @@ class Bill(NamedTuple):
     Args:
         total: with the setup of the hosts, and the start of the programs.
         with_moves: without the setup; None unless the run has moved off a lost host.
+        download_s, download_bytes: of the launcher's fetches of the results; `total` has that time.
     """
 
     total: Span
     with_moves: Span | None = None
+    download_s: float = 0.0
+    download_bytes: int = 0
 
 
 class RunCosts(NamedTuple):

@@ -9,6 +9,7 @@ from gossamer.measure.costs import Setup
 
 Kind = Literal[
     "undivided_batch",
+    "fixed_step_time",
     "repeated_work",
     "slow_site",
     "slow_link",
@@ -54,6 +55,7 @@ _REMEDIES: dict[Kind, tuple[_Remedy, ...]] = {
         _Remedy("set train.global_batch=keep", lambda facts: facts.can_divide),
         _Remedy("shorten the program's loop", lambda facts: not facts.can_divide),
     ),
+    "fixed_step_time": (_Remedy("give the program a larger batch"), _Remedy("use fewer sites")),
     "repeated_work": (_Remedy("evaluate and save less often"),),
     "slow_site": (
         _Remedy(

@@ -10,13 +10,11 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict
 
-from gossamer.measure.alone import time_alone
+from gossamer.measure.alone import TimeAlone, time_alone
 from gossamer.measure.causes import main_cause
 from gossamer.measure.costs import RunCosts
 from gossamer.measure.remedies import Kind
 from gossamer.utils.units import format_bytes, format_duration
-
-_CLOSE = 1.1  # a range whose ends differ by less than this factor is shown as one figure
 
 
 class Verdict(BaseModel):
@@ -27,6 +25,7 @@ class Verdict(BaseModel):
         machine_hours: the sum of the sites' times.
         alone_s: an estimate for the fastest site alone, at its speed in this run.
         alone_least_s, alone_most_s: the range of that time; see `measure.alone`. Since 0.10.0.
+        alone_unknown: why that range is too wide for one figure. Since 0.11.0.
         alone_share: the share of the examples that the program would train in that time.
         total_s, total_machine_hours: with the setup and the start, if a launcher has counted them.
         bytes_sent: by all sites and syncers.
@@ -47,6 +46,7 @@ class Verdict(BaseModel):
     alone_s: float
     alone_least_s: float | None = None
     alone_most_s: float | None = None
+    alone_unknown: str | None = None
     alone_share: float
     total_s: float | None = None
     total_machine_hours: float | None = None
@@ -64,12 +64,51 @@ class Verdict(BaseModel):
         lines = [self._work_line(), self._time_line()]
         if self.total_s is not None and self.total_machine_hours is not None:
             lines.append(f"with setup and start: {_bill(self.total_s, self.total_machine_hours)}")
-        lines.append(f"largest cost: {self.cost or 'none stands out'}")
+        if self.sites > 1:
+            lines.append(f"gain: {self._gain()}")
+        lines.append(f"largest cost: {self.cost or self._without_cost()}")
         if self.remedy:
             lines.append(f"remedy: {self.remedy}")
         if self.sites > 1:
             lines.append(self._caveat_line())
         return lines
+
+    def answer(self) -> str | None:
+        """Return whether the sites have saved time, as a sentence; None for a single site."""
+        if self.sites < 2:
+            return None
+        took = "took" if self.is_finished else "have so far taken"
+        virtual = " of virtual time" if self.is_simulated else ""
+        together = f"The {self.sites} sites {took} {format_duration(self.time_s)}{virtual}"
+        alone = self._alone
+        gain = alone.gain(self.time_s)
+        if alone.is_known:
+            alone_text = f"the fastest alone would take {self._time_alone()}"
+            return f"{together}, and {alone_text}: together they are {gain}."
+        if alone.pays(self.time_s) is not None:
+            together += f", and are {gain} compared with one alone"
+        return f"{together}. The time of one alone is {self._time_alone()}{self._why_unknown()}."
+
+    @property
+    def _alone(self) -> TimeAlone:
+        least_s = self.alone_least_s or self.alone_s
+        return TimeAlone(least_s, self.alone_most_s or self.alone_s, self.alone_unknown)
+
+    def _gain(self) -> str:
+        alone = self._alone
+        pays = alone.pays(self.time_s)
+        if pays is None:
+            return f"unknown{self._why_unknown()}"
+        text = f"{alone.gain(self.time_s)}, so the sites {'pay' if pays else 'do not pay'}"
+        if pays and self.total_s is not None:
+            text += f"; by the whole time, {alone.gain(self.total_s)}"
+        return text if alone.is_known else f"{text}; not exact{self._why_unknown()}"
+
+    def _why_unknown(self) -> str:
+        return f", as {self.alone_unknown}" if self.alone_unknown else ""
+
+    def _without_cost(self) -> str:
+        return "none of those measured stands out" if self.alone_unknown else "none stands out"
 
     def _work_line(self) -> str:
         amount = f"{self.trained:,} of {self.planned:,} planned {self.unit}"
@@ -89,11 +128,13 @@ class Verdict(BaseModel):
         return line
 
     def _time_alone(self) -> str:
-        least_s = self.alone_least_s or self.alone_s
-        most_s = self.alone_most_s or self.alone_s
-        if most_s <= _CLOSE * least_s:
+        alone = self._alone
+        if alone.is_known:
             return f"about {format_duration(self.alone_s)}"
-        return f"between {format_duration(least_s)} and {format_duration(most_s)}"
+        if self.alone_unknown:
+            return "not measured"
+        # A verdict of 0.10.0 has only its range.
+        return f"between {format_duration(alone.least_s)} and {format_duration(alone.most_s)}"
 
     def _caveat_line(self) -> str:
         if self.alone_share < 1:
@@ -120,6 +161,12 @@ def lines_in(summary: Mapping[str, Any]) -> list[str]:
     return Verdict.model_validate(stored).lines() if stored else []
 
 
+def answer_in(summary: Mapping[str, Any]) -> str | None:
+    """Return the `Verdict.answer` in a summary, if it has one."""
+    stored = summary.get("verdict")
+    return Verdict.model_validate(stored).answer() if stored else None
+
+
 def verdict_of(run: RunCosts) -> Verdict | None:
     """Return the verdict on a run; None if no site has trained."""
     span = run.span
@@ -140,6 +187,7 @@ def verdict_of(run: RunCosts) -> Verdict | None:
         alone_s=alone.estimate_s,
         alone_least_s=alone.least_s,
         alone_most_s=alone.most_s,
+        alone_unknown=None if alone.is_known else alone.why_unknown,
         total_s=run.bill.total.time_s if run.bill else None,
         total_machine_hours=run.bill.total.machine_s / 3600 if run.bill else None,
         alone_share=1 / work.surplus,

@@ -648,7 +648,7 @@ class TransferState(Message):
 class Figures(Message):
     """A worker's statistics, which its reports carry and the status shows."""
 
-    loss: float | None = None  # mean training loss of the newest round; None where not finite
+    loss: float | None = None  # mean training loss of the newest steps; None where not finite
     utilization: Annotated[float, Field(ge=0, le=1)] = 0.0
     blocked_s: Seconds = 0.0
     bytes_sent: Counter = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from gossamer.measure.costs import Bill
+from gossamer.measure.costs import Bill, RunCosts
 from gossamer.measure.verdict import Verdict, verdict_of
 from gossamer.membership.checkpoint_plan import newest_kept
 from gossamer.membership.eviction import cut_from, link_advice
@@ -31,6 +31,7 @@ from gossamer.membership.state_machine import Membership
 from gossamer.printing import with_machine
 
 SHOWN_AFTER_S = 3.0  # while processes start one after the other, notes change by themselves
+LONG_WORK_S = 120.0  # then even work that nobody waits for explains a silent console
 
 
 class Notes:
@@ -73,13 +74,8 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
             f"{who} {verb} overdue, and still waited for: {membership.overdue[overdue[0]]}; "
             f"kill a process that hangs, and start it again"
         )
-    busy = [
-        f"{s.label(plan)} is {s.busy.described()}"
-        for s in records
-        if s.busy is not None and s.busy_told
-    ]
-    if busy:
-        return "; ".join(busy[:8]) + ": the other workers wait when they need a busy one"
+    if note := _busy_note(membership):
+        return note
     if membership.is_stopping:
         why = "restarts with new settings" if restarts else "is stopping"
         if membership.generation < last_generation(membership.rollbacks):
@@ -111,6 +107,23 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
         return f"{_names(queue, plan)} {verb} for a syncer that is away; start it again"
     most = plan.founding.joiners_per_donor
     return f"{_names(queue, plan)} {verb} for a donor (at most {most} joiners each)"
+
+
+def _busy_note(membership: Membership) -> str:
+    """Return the work between steps for which a worker waits, or that has lasted long."""
+    workers = [record for record in membership.seats if record.role == "worker" and record.alive]
+    is_awaited = membership.is_stopping or any(
+        record.busy is None and (record.waiting_for_peer or record.phase in ("waiting", "joining"))
+        for record in workers
+    )
+    busy = [
+        f"{record.label(membership.plan)} is {record.busy.described()}"
+        for record in membership.seats
+        if record.busy is not None and record.busy_told
+        if is_awaited or record.last_report_s - record.busy_since_s >= LONG_WORK_S
+    ]
+    note = "; ".join(busy[:8])
+    return f"{note}: other workers wait" if note and is_awaited else note
 
 
 def _is_too_late_to_join(membership: Membership) -> bool:
@@ -282,13 +295,18 @@ def status_of(
     )
 
 
-def verdict_on(membership: Membership, bill: Bill | None = None) -> Verdict | None:
-    """Return the verdict on a run so far, with its launcher's bill if it has one."""
+def costs_so_far(membership: Membership) -> RunCosts | None:
+    """Return a run's costs; None if no worker has reported any."""
     machines = {record.worker: record.machine for record in membership.seats}
-    costs = membership.accounts.costs(
+    return membership.accounts.costs(
         lambda worker: with_machine(f"worker {worker}", machines.get(worker)),
         is_finished=membership.phase == "ended",
     )
+
+
+def verdict_on(membership: Membership, bill: Bill | None = None) -> Verdict | None:
+    """Return the verdict on a run so far, with its launcher's bill if it has one."""
+    costs = costs_so_far(membership)
     return None if costs is None else verdict_of(costs._replace(bill=bill))
 
 

@@ -30,8 +30,8 @@ class FewerSites(NamedTuple):
 
     Args:
         factors, times_s: the factor on their epochs, and their time, for one machine's loss.
-        outcome: "sooner" if both ends of that time are below those of all sites; "unclear" if the
-            two ranges only overlap, or if all sites have none.
+        outcome: "sooner" if both ends of that time are below those of all sites; "unclear" if its
+            middle is within or below their range, or if all sites have none.
     """
 
     sites: tuple[str, ...]
@@ -89,7 +89,7 @@ def fewer_sites(whole: Subset, subsets: Sequence[Subset], kind: Kind | None) -> 
     times = replace(whole.run, kind=kind).equal_loss_times_s
     if times is None:
         is_sooner = best.times_s.high < whole.run.time_s
-    elif times.high < best.times_s.low:
+    elif times.high < best.times_s.middle:
         return None
     else:
         is_sooner = best.times_s.low < times.low and best.times_s.high < times.high

@@ -44,6 +44,7 @@ from gossamer.program.state.parameters import plain_parts, unwrapped
 from gossamer.runtime.data_balance import DatasetSize
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
+from gossamer.training.step_watcher import WholeStep
 from gossamer.training.trial_export import SAVING_ERRORS
 from gossamer.utils.checkpoint_folders import written_atomically
 from gossamer.utils.run_files import TEMPLATE
@@ -220,6 +221,9 @@ class UserJob:
         # Without a token budget, `num_samples` may count anything.
         examples = self.engine.steps_here * workload.step_examples
         return tally.model_copy(update={"examples": examples, "examples_s": tally.stepping_s})
+
+    def whole_step(self, engine: EngineProxy) -> WholeStep:
+        return self.program.whole_step()
 
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Save the trained model in the worker's folder `root`, with its tensors by name."""

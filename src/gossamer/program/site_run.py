@@ -27,6 +27,7 @@ from gossamer.cluster.coordinator.run_settings import with_syncers_of
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.program_hooks import ProgramHooks
+from gossamer.cluster.process.step_timer import StepTimer, TimedTraining
 from gossamer.cluster.process.trainer import BusyKind
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.errors import ConfigError, Interrupted
@@ -49,7 +50,7 @@ from gossamer.program.final_watch import FinalWatch
 from gossamer.program.given import GivenProgram
 from gossamer.program.held_out import HeldOutCopy
 from gossamer.program.job import UserJob, saving_warning, write_template
-from gossamer.program.loop import LoopDriver
+from gossamer.program.loop import LoopDriver, next_epoch
 from gossamer.program.loop_exit import (
     is_clean_exit,
     is_left_by_break,
@@ -82,6 +83,7 @@ from gossamer.program.state.zero_engines import (
 )
 from gossamer.program.watchdog.watchdog import NetworkThread, RankWatchdog
 from gossamer.program.worker_thread import WorkerThread
+from gossamer.runtime.memory import free_bytes
 from gossamer.training.norm_statistics import STALE, gathers_statistics
 from gossamer.training.step_plan import StepPlan
 from gossamer.utils.forks import forget_loop, note_loop
@@ -163,6 +165,7 @@ class SiteRun(Run):
     best_metric: tuple[str, int] | None = None  # see `ProgramHooks`
     _phase = _Phase.NEW
     _last_loss: Tensor | float | Closure | None = None
+    _is_between_epochs = False  # the last step has ended an epoch of the prepared loader
     _has_asked_to_end = False
     _has_completed_round = False
     _has_broken_off = False
@@ -180,6 +183,7 @@ class SiteRun(Run):
         self.network = WorkerThread(options.events.notices)
         self.held_out_copy = HeldOutCopy(site, self.network)
         self._made_engine: UserEngine | None = None  # from the start on
+        self._step_timer = StepTimer()  # rank 0 replaces it at the start
         self._after_leaving = contextlib.ExitStack()
         # The thread that called `start`, or last called `step`; None if `with` started the run.
         self._started_in: threading.Thread | None = None
@@ -317,6 +321,7 @@ class SiteRun(Run):
             self.sites.note_shards()
             if self.site.is_leader:
                 self._remark_on_program()
+                self._step_timer = StepTimer(self._timed_training())
                 self._start_worker()
             if not self.engine.wait():
                 self._raise_failure()
@@ -336,6 +341,22 @@ class SiteRun(Run):
         result = self.network.start(take_part, device, has_own_data=self.sites.has_own_data)
         self._watchdog.result = result
         result.add_done_callback(self._on_result)
+
+    def _timed_training(self) -> TimedTraining:
+        device = self.engine.replica.model_device or torch.device("cpu")
+        division = self.sites.division
+        loader = self.inputs.loader
+        return TimedTraining(
+            model=self.engine.values.runnable,
+            device=device,
+            divisor=float(division.divisor),
+            micro_batch=division.micro_batch.site,
+            whole_micro_batch=division.micro_batch.program,
+            num_steps=self.num_steps,
+            free_bytes=lambda: free_bytes(device)[device.type],
+            loading_s=lambda: 0.0 if loader is None else loader.loading_s,
+            announced=partial(self.announced, kind="overhead"),
+        )
 
     def _remark_on_program(self) -> None:
         """Tell the user what is worth knowing about the model and the schedule; on rank 0."""
@@ -558,6 +579,8 @@ class SiteRun(Run):
         )
         num_samples = 1 if counts_steps else _known_samples(self.sites.method, num_samples)
         engine = self.engine
+        self._step_timer.end_step()
+        epoch = None if self.inputs.loader is None else next_epoch(self)
         if self._started_in is not None:
             self._started_in = threading.current_thread()
         if self._phase is _Phase.INSIDE:
@@ -582,8 +605,11 @@ class SiteRun(Run):
                 continues = engine.step(loss, num_samples)
         self.is_at_boundary = engine.rounds_completed != rounds_before
         if continues:
+            self._is_between_epochs = epoch is not None and next_epoch(self) != epoch
+            self._step_timer.begin_step()
             self._follow_step()
             return True
+        self._step_timer.close()
         self._raise_failure()
         had_ended = self._loops.has_reported_end or self._phase is _Phase.LEFT
         if self.options.evaluate is not None and not had_ended:
@@ -730,6 +756,8 @@ class SiteRun(Run):
             raise ConfigError("run.busy is for work between steps, inside `with gm.join(...)`")
         if self._process is None:
             return contextlib.nullcontext()
+        if kind == "own work" and self._is_between_epochs:
+            kind = "epoch work"
         return self._process.progress.busy(reason[:256], at_most_s, kind)
 
     @contextlib.contextmanager
@@ -819,6 +847,7 @@ class SiteRun(Run):
             error: the exception of the user's program, which is reported to the other workers.
         """
         self._watchdog.is_leaving = True
+        self._step_timer.close()
         is_interrupt = isinstance(error or sys.exception(), KeyboardInterrupt)
         is_aborted = is_interrupt and not self.engine.outcome
         forget_loop(self)
@@ -906,6 +935,7 @@ class SiteRun(Run):
             batch_growth=float(self.engine.setup.plan.batch_growth),
             batch_divisor=float(self.engine.setup.plan.batch_divisor),
             can_divide_batch=self.sites.division.would_gain_by_keep,
+            whole_step=lambda: self._step_timer.result,
             used_rates=lambda: self.given.program.rates.used,
             on_step_offset=self._set_step_offset,
             read_bounds=proxy.read_bounds,

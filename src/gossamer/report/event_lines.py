@@ -46,6 +46,8 @@ def job_line(
             return f"{name(worker)} has started again"
         case "lost", {"cause": cause} if cause in (*IN_ORDER, "reopening"):
             return None
+        case "busy", _:
+            return None  # a "waiting" event follows if it holds anybody up
         case ("restored", _) | ("retired", {"is_drained": True}):
             return None  # steps of a move, which the launcher explains
     return event_line(kind, fields, name=name)

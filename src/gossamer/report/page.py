@@ -35,6 +35,7 @@ from gossamer.report.records import (
     differing_settings,
     pairs_by_run,
     table_rows,
+    verdict_answer,
     verdict_lines,
     whole_runs,
 )
@@ -221,6 +222,7 @@ class Page:
             troubles=[self._named(h) + line for h in self.histories for line in h.troubles()],
             states={r.label: r.state for r in self.records if r.state != "finished"},
             progress=self.progress,
+            answer=verdict_answer(self.records),
             verdict=verdict_lines(self.records),
             histories=self.histories,
         )

@@ -115,12 +115,14 @@ def _matrix(
         mark = "*" if frozenset((source, destination)) in relayed else ""
         return mark + ("-" if rate is None else format_megabits(rate))
 
-    short = [name.removeprefix("worker ").replace("syncer ", "s") for name in names]
+    short = [name.removeprefix("worker ") for name in names]
     rows = [[source, *(cell(source, destination) for destination in names)] for source in names]
     cells = [text for row in rows for text in row[1:]]
     legend = ["* relayed"] * bool(relayed)
     legend += ["- no payload measured"] * any(text.endswith("-") for text in cells)
     remarks = ["; ".join(legend)] if legend else []
+    if any(name.startswith("syncer") for name in names):
+        remarks.append("A syncer is the process that merges the workers' updates.")
     return RateTable("Mbit/s achieved, from row to column", ["", *short], rows, remarks, 1)
 
 

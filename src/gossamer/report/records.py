@@ -16,7 +16,7 @@ import numpy as np
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import ConfigError
 from gossamer.events import INCIDENTS
-from gossamer.measure.verdict import lines_in
+from gossamer.measure.verdict import answer_in, lines_in
 from gossamer.recipe.loading import flat
 from gossamer.report.comparison import Comparison, is_comparison, with_targets
 from gossamer.report.event_lines import IN_ORDER
@@ -361,17 +361,26 @@ def table_rows(records: Sequence[Record]) -> list[dict[str, Any]]:
     )
 
 
-def verdict_lines(records: Sequence[Record]) -> list[str]:
-    """Return the verdict of the one run that a report is about; a comparison has only its table.
-
-    Runs of one worker beside it are its baselines.
-    """
+def _subject_of(records: Sequence[Record]) -> Record | None:
+    """Return the one run that a report is about; runs of one worker beside it are its baselines."""
     runs = [record for record in records if record.row["workers"] > 1] or records
-    if len(runs) != 1:
+    return runs[0] if len(runs) == 1 else None
+
+
+def verdict_answer(records: Sequence[Record]) -> str:
+    """Return the sentence with which a report on one run begins; empty if it has none."""
+    run = _subject_of(records)
+    return printable((run and answer_in(run.row)) or "")
+
+
+def verdict_lines(records: Sequence[Record]) -> list[str]:
+    """Return the verdict of the one run that a report is about; a comparison has only its table."""
+    run = _subject_of(records)
+    if run is None:
         return []
-    lines = [printable(line) for line in lines_in(runs[0].row)]
+    lines = [printable(line) for line in lines_in(run.row)]
     if lines and len(records) > 1:
-        lines[0] = f"{runs[0].label} {lines[0]}"
+        lines[0] = f"{run.label} {lines[0]}"
     return lines
 
 

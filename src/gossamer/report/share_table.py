@@ -1,4 +1,4 @@
-"""The table of each site's share of samples, weight, epochs and held-out results."""
+"""The table of each site's share of samples, influence, epochs and held-out results."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from gossamer.utils.shell import printable
 
 Fields = Mapping[str, Any]
 
-_ESTIMATED = "Weights are estimated from the method's rule, speeds and batches."
+_STATED = "Influence is how much a site's data counts in the model, as train.data_weights sets it."
+_ESTIMATED = (
+    "Influence is how much a site's data counts in the model, estimated from the method's rule, "
+    "speeds and batches."
+)
 
 
 def share_table(shares: Sequence[Fields], held_out: Fields | None) -> RateTable | None:
@@ -28,8 +32,14 @@ def share_table(shares: Sequence[Fields], held_out: Fields | None) -> RateTable 
         row += [_cell(share["weight"], ".1%"), _cell(share["epochs"], ",.2f")]
         row += [_figure(own, "loss"), *(_figure(own["metrics"], name) for name in names)]
         rows.append(row)
-    headings = ["worker", "samples", "weight", "epochs", "held-out loss", *map(printable, names)]
-    remarks = [] if any(share["is_stated"] for share in shares) else [_ESTIMATED]
+    headings = ["worker", "samples", "influence", "own epochs", "held-out loss"]
+    headings += map(printable, names)
+    remarks = [_STATED if any(share["is_stated"] for share in shares) else _ESTIMATED]
+    if epochs := sum(share["epochs"] or 0 for share in shares):
+        remarks.append(
+            f"Own epochs are a site's samples divided by the size of its dataset. If the sites "
+            f"divide one dataset, the run has their sum, {epochs:,.2f}."
+        )
     return RateTable("the sites' data", headings, rows, remarks, 1)
 
 

@@ -826,6 +826,7 @@ class WorkerContext(Outlet, Mail):
         if self._guard is not None:
             self._guard.note_losses(total, num_steps)
         self._loss_sum += total
+        self.progress.recent_loss.add(total, num_steps)
 
     def _count_steps(self, report: TrainReport) -> None:
         if self._guard is not None:

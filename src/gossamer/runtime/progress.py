@@ -16,6 +16,7 @@ from typing import Any, Literal, TypeVar
 from gossamer.comm.tags import Tag
 from gossamer.comm.transfers import WEIGHTS_WAIT_S, Transfers
 from gossamer.measure.pauses import LoopPauses
+from gossamer.measure.recent_loss import RecentLoss
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.membership.goodput import DISCARDED
 from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums, TransferState, UpdateNorms
@@ -135,6 +136,7 @@ class Progress(Activity):
         self.sums = RoundSums(rounds=0)
         self.aside_s = 0.0  # of the training time, in which a user's loop took no steps
         self.pauses = LoopPauses()  # in the rest of that time
+        self.recent_loss = RecentLoss()
         self.first_weights_s = 0.0  # see `Tally`
         self._aside_before_s = 0.0  # at the last boundary
         self.arithmetic_s = 0.0  # on the wall clock, so with the waits for a core
@@ -194,6 +196,10 @@ class Progress(Activity):
 
     def own_work_s(self) -> float:
         """Return the time of a user's program beside its steps, as for evaluation."""
+        return 0.0
+
+    def epoch_work_s(self) -> float:
+        """Return the part of `own_work_s` between two epochs."""
         return 0.0
 
     def discarded_s(self) -> float:

@@ -51,6 +51,7 @@ def tally_of(
         discarded_s=progress.discarded_s(),
         own_work_s=progress.own_work_s(),
         pauses_s=progress.pauses.total_s(),
+        epoch_work_s=progress.epoch_work_s() + progress.pauses.first_s(),
         bytes_sent=bytes_sent,
         transfer_s=transfer_s,
         weights_wait_s=progress.weights_wait_s(),

@@ -39,13 +39,19 @@ def _with_parts(batch: Any, parts: Mapping[Any, Any]) -> Any:
     return dataclasses.replace(batch, **parts)
 
 
-def each_tensor(batch: Any) -> Iterator[Tensor]:
-    """Yield all tensors of a batch."""
-    if isinstance(batch, Tensor):
+def each_leaf(batch: Any) -> Iterator[Any]:
+    """Yield all that a batch holds, other than containers."""
+    parts = None if isinstance(batch, Tensor) else _parts_of(batch)
+    if parts is None:
         yield batch
     else:
-        for part in (_parts_of(batch) or {}).values():
-            yield from each_tensor(part)
+        for part in parts.values():
+            yield from each_leaf(part)
+
+
+def each_tensor(batch: Any) -> Iterator[Tensor]:
+    """Yield all tensors of a batch."""
+    return (leaf for leaf in each_leaf(batch) if isinstance(leaf, Tensor))
 
 
 def moved(batch: Any, device: torch.device) -> Any:
@@ -81,7 +87,7 @@ def cut(batch: Any, count: int) -> list[tuple[Any, float]]:
     (size,) = lengths
     bounds = [size * index // count for index in range(count + 1)]
     return [
-        (_mapped(batch, _slicing(start, stop)), (stop - start) / size)
+        (mapped(batch, _slicing(start, stop)), (stop - start) / size)
         for start, stop in itertools.pairwise(bounds)
     ]
 
@@ -104,7 +110,7 @@ def part_of(batch: Any, index: int, count: int) -> Any:
     if count == 1:
         return batch
     size = _slice_length(batch, count, 'train.global_batch = "keep"')
-    return _mapped(batch, _slicing(index * size, (index + 1) * size))
+    return mapped(batch, _slicing(index * size, (index + 1) * size))
 
 
 def shrunk(batch: Any, present: int, slices: int) -> Any:
@@ -115,7 +121,7 @@ def shrunk(batch: Any, present: int, slices: int) -> Any:
     if present == slices:
         return batch
     size = _slice_length(batch, slices, "train.batch_sizes or faults.chaos.slices")
-    return _mapped(batch, _slicing(0, size * present))
+    return mapped(batch, _slicing(0, size * present))
 
 
 def _slice_length(batch: Any, slices: int, setting: str) -> int:
@@ -139,10 +145,11 @@ def _slicing(start: int, stop: int) -> Callable[[Tensor], Tensor]:
     return lambda tensor: tensor[start:stop] if tensor.ndim else tensor
 
 
-def _mapped(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
+def mapped(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
+    """Return a batch with each of its tensors changed."""
     if isinstance(batch, Tensor):
         return change(batch)
     parts = _parts_of(batch)
     if parts is None:
         return batch
-    return _with_parts(batch, {key: _mapped(part, change) for key, part in parts.items()})
+    return _with_parts(batch, {key: mapped(part, change) for key, part in parts.items()})

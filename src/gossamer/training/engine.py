@@ -52,6 +52,7 @@ from gossamer.training.settings import Training
 from gossamer.training.shared_module import SharedModuleCheck, check_viewable
 from gossamer.training.step_factor import Scaling, ScalingRule
 from gossamer.training.step_plan import StepPlan
+from gossamer.training.step_watcher import StepWatcher
 from gossamer.training.task import (
     Batch,
     Counts,
@@ -166,6 +167,7 @@ class Engine:
             self.total_steps = training.steps_for_tokens(self.units_per_batch)
         self.plan = StepPlan.of_recipe(training, self.total_steps)
         self._batch_divisor = training.batch_divisor
+        self.step_timer = StepWatcher()  # a real run's worker replaces it
         self._optimizer_settings = {"momentum": training.momentum}
         if training.optimizer != "sgd":
             self._optimizer_settings = {"eps": training.epsilon}
@@ -307,11 +309,14 @@ class Engine:
         self.model.train()
         with self.generators.preserved(), self._deferred_checks():
             for _ in range(num_steps):
+                self.step_timer.begin_step()
                 batch = self._load(replica)
                 loss = self._forward_backward(replica, batch, self._gradient.zero_())
                 replica.note_loss(loss)
                 total += loss
-                self._step(replica, divided, loss)
+                with self.step_timer.optimizing():
+                    self._step(replica, divided, loss)
+                self.step_timer.end_step()
                 if on_step is not None:
                     on_step()
         if divided is not None:

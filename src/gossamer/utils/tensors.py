@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 import torch
@@ -59,3 +59,14 @@ def norm_of(values: Tensor) -> Tensor:
 def raw_bytes(payload: Tensor) -> Tensor:
     """Return the payload's memory as flat uint8, without a copy where it is contiguous."""
     return payload.detach().contiguous().reshape(-1).view(torch.uint8)
+
+
+def changed_arguments(
+    operation: Any, positional: Sequence[Any], named: Mapping[str, Any]
+) -> list[Any]:
+    """Return the arguments that an operation of PyTorch's dispatcher changes in place."""
+    declared = operation._schema.arguments
+    given = {argument.name: value for argument, value in zip(declared, positional, strict=False)}
+    given |= named
+    aliased = [argument for argument in declared if argument.alias_info is not None]
+    return [given.get(argument.name) for argument in aliased if argument.alias_info.is_write]

@@ -12,7 +12,9 @@ import torch
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.coordinator import epoch_forecast
+from gossamer.cluster.coordinator import epoch_forecast, time_forecast
+from gossamer.cluster.coordinator.time_forecast import Outlook
+from gossamer.measure.alone import TimeAlone
 from gossamer.measure.costs import Tally, Workload
 from gossamer.measure.epoch_factor import Fit
 from gossamer.membership.protocol import Effort
@@ -34,30 +36,31 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def report(
     steps: int = 60,
     method: gm.Method = RUNNING,
-    steps_s: tuple[float, ...] = (1, 1, 1, 1),
+    alone_s: float = 1200,
     **changes: Any,
 ) -> None:
-    """Of four sites with 300 steps of these times, which merge a fifth every 12 steps."""
+    """Of four sites with 300 steps of a second, which merge a fifth every 12 steps."""
     work = {"planned": 9600, "step_examples": 8, "batch_divisor": 4, "shared_steps": 300}
     merges = {"merges": 10, "merged_rounds": 1, "sized_merges": 10, "shortfall_sum": 50}
     forecast = epoch_forecast.EpochForecast()
     for worker in [*range(4)] * 2:
-        time_s = steps * steps_s[worker]
+        time_s = steps
         effort = Effort(
             process="a", time_s=time_s, useful_s=time_s, settled_s=0, rounds=0, round_s=0,
             tally=Tally(examples=8 * steps, examples_s=time_s, **merges),
             workload=Workload(unit="examples", **work | changes),
         )  # fmt: skip
         forecast.note(worker, effort)
-        forecast.tell(method, range(4))
+        forecast.tell(method, range(4), Outlook(300, 240, TimeAlone(alone_s, alone_s)))
 
 
 def test_both_kinds_are_told_once_with_their_times(told: list[str]) -> None:
-    report()
+    report(epochs=2)
     (line,) = told
-    assert "up to 20.0 min" in line
-    assert "fine-tuning 1.20 to 1.88 times as many (7.0 to 10.4 min)" in line
-    assert "from scratch 1.60 to 2.50 times as many (9.0 to 13.5 min)" in line
+    assert "1.20 to 1.88 times its epochs if you fine-tune, and 1.60 to 2.50 times" in line
+    assert "the program's epochs (2) are those for one machine" in line
+    assert "raise them to 2.4 to 3.8 (7.0 to 10.4 min, which still pays)" in line
+    assert "from scratch to 3.2 to 5 (9.0 to 13.5 min, which still pays)" in line
 
 
 def test_early_steps_own_data_and_other_methods_get_no_forecast(told: list[str]) -> None:
@@ -71,15 +74,14 @@ def test_a_larger_batch_widens_the_range_until_it_is_unknown(told: list[str]) ->
     report(batch_divisor=3)
     report(batch_divisor=1)
     wider, unknown = told
-    assert "fine-tuning 1.20 to 2.50" in wider
+    assert "1.20 to 2.50 times its steps" in wider
     assert "unknown, as the sites together have 4 times the program's batch" in unknown
 
 
-def test_unequal_sites_are_compared_with_the_fastest_one(told: list[str]) -> None:
-    """It trains 16 of the 9,600 examples in a second. All train 32, as the equal sites do."""
-    report(steps_s=(2, 0.5, 2, 1))
+def test_further_epochs_may_take_the_gain(told: list[str]) -> None:
+    report(alone_s=510)
     (line,) = told
-    assert "up to 10.0 min" in line and "(7.0 to 10.4 min)" in line
+    assert "10.4 min, which may not pay)" in line and "13.5 min, which does not pay)" in line
 
 
 @pytest.mark.extended
@@ -87,6 +89,8 @@ def test_a_run_of_programs_tells_it_while_they_train(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_told = threading.Event()
+    monkeypatch.setattr(time_forecast, "_PACE_S", 0.0)
+    monkeypatch.setattr(time_forecast, "_PACE_LEAST_S", 0.0)
     monkeypatch.setattr(epoch_forecast, "notify", lambda *_, **__: is_told.set())
 
     def loop(worker: int) -> None:

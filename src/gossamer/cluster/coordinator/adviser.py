@@ -8,6 +8,8 @@ from gossamer.cluster.coordinator.epoch_forecast import EpochForecast
 from gossamer.cluster.coordinator.history import Row
 from gossamer.cluster.coordinator.learning_rates import RateComparison
 from gossamer.cluster.coordinator.same_batches import SameBatches
+from gossamer.cluster.coordinator.time_forecast import TimeForecast
+from gossamer.measure.costs import RunCosts
 from gossamer.measure.site_shares import SiteWork
 from gossamer.membership.protocol import Agreement, EarlyLosses, ModelSize, Report, RoundSums, View
 from gossamer.membership.records import MemberRecord, workers_of
@@ -61,7 +63,8 @@ class Adviser:
         self._balance = BalanceWatch(method, num_workers)
         self._is_traffic_due = getattr(method, "merge_every", None) == "auto"
         self._first_reports: dict[tuple[int, int], Report] = {}
-        self._forecast = EpochForecast()
+        self._times = TimeForecast()
+        self._epochs = EpochForecast()
         self._same_batches = SameBatches()
         self._learning_rates = RateComparison()
         self._sums: dict[int, RoundSums] = {}
@@ -77,7 +80,7 @@ class Adviser:
     def note(self, report: Report, generation: int = 0) -> None:
         """Keep the measurements of a report, and compare its learning rates."""
         self._sums[report.worker] = report.sums
-        self._forecast.note(report.worker, report.effort)
+        self._epochs.note(report.worker, report.effort)
         if self._watch is not None:
             self._watch.arithmetic[report.worker] = report.arithmetic
         self._size = report.size or self._size
@@ -118,11 +121,15 @@ class Adviser:
         )
         notify("expected_traffic", line, severity="info")
 
-    def tell_epochs(self, records: Sequence[MemberRecord]) -> None:
-        """Say what one machine's loss will take, when that is measured; see `EpochForecast`."""
+    def forecast(self, records: Sequence[MemberRecord], costs: RunCosts | None) -> None:
+        """Say whether the run pays, and what one machine's loss takes, when that is measured."""
+        if costs is None:
+            return
+        running = _running(records)
+        self._times.look(costs, len(running))
         method = self._present_method()
-        if method is not None:
-            self._forecast.tell(method, _running(records))
+        if method is not None and self._times.outlook is not None:
+            self._epochs.tell(method, running, self._times.outlook)
 
     def compare(self, early: EarlyLosses) -> None:
         """Warn if a worker's first losses are those of another."""

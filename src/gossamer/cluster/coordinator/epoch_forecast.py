@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import fmean
 
+from gossamer.cluster.coordinator.time_forecast import Outlook
+from gossamer.measure.alone import TimeAlone
 from gossamer.measure.costs import Tally, Workload
 from gossamer.measure.epoch_factor import FIT, KINDS, MergePattern, why_unknown
 from gossamer.membership.protocol import Effort
 from gossamer.merging.sizes import fitting_size
 from gossamer.methods.base import Method
 from gossamer.notices import notify
-from gossamer.utils.ranges import Range, format_durations, format_factors
-from gossamer.utils.units import format_duration
+from gossamer.utils.ranges import Range, format_durations, format_factors, format_span
 
 _STEPS_LEAST = 50  # of each site; the first ones are slow, and their merges measure the links
 _RUN_STEPS_LEAST = 75  # a shorter run is all but over by then
@@ -30,7 +31,7 @@ class EpochForecast:
         """Keep a worker's newest figures."""
         self._efforts[worker] = effort
 
-    def tell(self, method: Method, running: Sequence[int]) -> None:
+    def tell(self, method: Method, running: Sequence[int], outlook: Outlook) -> None:
         """Give the forecast if it is due; `method` has the run's rounds."""
         if len(running) <= self._told_sites or not method.merges_often(len(running)):
             return
@@ -43,7 +44,8 @@ class EpochForecast:
                 return
             tallies.append(effort.tally)
         self._told_sites = len(running)
-        notify("expected_epochs", _forecast(work, tallies, method.inner_steps), severity="info")
+        text = _forecast(work, tallies, method.inner_steps, outlook)
+        notify("expected_epochs", text, severity="info")
 
 
 def _is_measured(tally: Tally, work: Workload) -> bool:
@@ -61,7 +63,7 @@ def _measured_pattern(tallies: Sequence[Tally], steps: float, inner_steps: int) 
     return MergePattern(sites=len(tallies), steps=steps, interval=interval, size=size)
 
 
-def _forecast(work: Workload, tallies: Sequence[Tally], inner_steps: int) -> str:
+def _forecast(work: Workload, tallies: Sequence[Tally], inner_steps: int, outlook: Outlook) -> str:
     pattern = _measured_pattern(tallies, work.shared_steps, inner_steps)
     batch_growth = pattern.sites / work.batch_divisor
     reason = why_unknown(pattern)
@@ -69,20 +71,34 @@ def _forecast(work: Workload, tallies: Sequence[Tally], inner_steps: int) -> str
         reason = f"the sites together have {batch_growth:.2g} times the program's batch"
     if reason:
         return f"one machine's loss may take more epochs; how many is unknown, as {reason}"
-    speeds = [tally.speed for tally in tallies]
-    training_s = work.planned / sum(speeds)
-    last_merge_s = pattern.interval / pattern.size * training_s / pattern.steps
     # At worst a larger batch gains nothing, and the run has to make up for its fewer steps.
     step_ratio = max(1.0, batch_growth / work.surplus)
-    parts = []
-    for kind in KINDS:
-        low, high = FIT.factors(pattern, kind)
-        factors = Range(low, step_ratio * high)
-        times = factors.times(training_s).plus(last_merge_s)
-        parts.append(f"{kind} {format_factors(factors)} times as many ({format_durations(times)})")
-    alone_s = work.planned / work.surplus / max(speeds)
+    ranges = (FIT.factors(pattern, kind) for kind in KINDS)
+    tuning, scratch = (Range(low, step_ratio * high) for low, high in ranges)
+    last_merge_s = pattern.interval / pattern.size * outlook.total_s / pattern.steps
+    unit = "epochs" if work.epochs else "steps"
+    count = work.epochs or work.shared_steps
+
+    def raised(factors: Range) -> str:
+        times = factors.times(outlook.total_s).plus(last_merge_s)
+        counts = format_span(*map(_format_count, factors.times(count)))
+        return f"{counts} ({format_durations(times)}{_comparison(times, outlook.alone)})"
+
     return (
-        f"one machine would take up to {format_duration(alone_s)} for this program's steps. Its "
-        f"loss probably takes these sites more epochs: {', '.join(parts)}. The run adds none: "
-        f"raise them yourself, unless you already have"
+        f"forecast: to reach one machine's loss, these sites probably need "
+        f"{format_factors(tuning)} times its {unit} if you fine-tune, and "
+        f"{format_factors(scratch)} times from scratch. The run adds none. If the program's "
+        f"{unit} ({_format_count(count)}) are those for one machine, raise them to "
+        f"{raised(tuning)}, or from scratch to {raised(scratch)}"
     )
+
+
+def _format_count(count: float) -> str:
+    return f"{count:,.0f}" if count >= 10 else f"{count:.2g}"
+
+
+def _comparison(times: Range, alone: TimeAlone) -> str:
+    """Return a clause that says whether the sites pay if they take these times."""
+    if alone.pays(times.high):
+        return ", which still pays"
+    return ", which does not pay" if alone.pays(times.low) is False else ", which may not pay"

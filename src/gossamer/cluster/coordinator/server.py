@@ -149,7 +149,7 @@ from gossamer.membership.rollback import decide, end_wait
 from gossamer.membership.spec import RESTARTING, EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.troubles import TroubleWatch
-from gossamer.membership.views import Notes, note_of, status_of, view_of
+from gossamer.membership.views import Notes, costs_so_far, note_of, status_of, view_of
 from gossamer.methods.auto_outer import outer_note
 from gossamer.migrations.programs import release_in_store, store_marks
 from gossamer.migrations.releases import NEWEST, Release
@@ -617,7 +617,7 @@ class Coordinator:
             self.notices.flush_if_due()
             self._adviser.look(self.membership.seats)
             if not self.data_weights:  # no one machine could train on the sites' own data
-                self._adviser.tell_epochs(self.membership.seats)
+                self._adviser.forecast(self.membership.seats, costs_so_far(self.membership))
             self._troubles.look(self.membership, self._note_with_expiry(), self._clock.now())
             if note := self._notes.due(self._note, self._clock.now()):
                 self._emit("waiting", {"message": note})

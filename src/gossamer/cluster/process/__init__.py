@@ -17,6 +17,7 @@ updates). A *program* is a user's own training loop under `gossamer.join`, as op
 - `stranding`, `last_round`: a run's end without a coordinator, and the resume after it.
 - `continuing`: the settings that have changed since a checkpoint.
 - `trainer`: training in a thread, outside the event loop.
+- `step_timer`, `batch_trial`: the time of a step with the program's whole batch, for the verdict.
 - `rate_log`: the bandwidth measured from peers, for reports and events.
 - `wait_log`: log lines about long waits for peers.
 

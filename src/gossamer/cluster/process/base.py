@@ -35,7 +35,7 @@ from gossamer.cluster.outcome import (
 )
 from gossamer.cluster.process.continuing import method_in, task_in, with_defaults_of
 from gossamer.cluster.process.folder import ProcessFolder
-from gossamer.cluster.process.locality import is_unlimited, link_share
+from gossamer.cluster.process.locality import is_unlimited, link_share, neighbours_of
 from gossamer.cluster.process.logged import LoggedValues
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
@@ -130,6 +130,7 @@ class Process(Participant):
     progress: ProcessProgress
     _transport: GrpcTransport
     _rates: RateLog  # the bandwidth measured by `_transport`
+    _neighbours: frozenset[int] = frozenset()  # peers that have shared this process's machine
     _start_digest = ""  # checksum of a recipe's initial model, as this process has built it
 
     def __init__(self, job: Work, link: ProcessLink, events: Events) -> None:
@@ -439,10 +440,17 @@ class Process(Participant):
             progress,
             self.job.method.inner_steps,
             alive_s=effort.time_s,
-            bytes_sent=progress.ledger.total(),
+            bytes_sent=self._bytes_over_links(),
             transfer_s=self._rates.busiest_s(),
         )
         return effort.model_copy(update={"tally": tally})
+
+    def _bytes_over_links(self) -> int:
+        """Return the bytes sent, without those that have stayed on one of several machines."""
+        if self._view is not None and not self._link.is_played:
+            self._neighbours = self._neighbours.union(neighbours_of(self._view, self.peer_id))
+        ledger = self.progress.ledger
+        return ledger.total() - sum(ledger.total(receiver=peer) for peer in self._neighbours)
 
     async def _report_finished(self, failure: str) -> None:
         """Tell the coordinator that this process has finished, waiting a while if it is restarting.

@@ -188,7 +188,9 @@ class Ending:
         """Wait for the Trainer's end, and share the model that it offers, if any."""
         member = self.member
         assert self.program.await_conclusion is not None
-        with member.progress.busy("the Trainer's last evaluation and save", EVALUATION_S):
+        with member.progress.busy(
+            "the Trainer's last evaluation and save", EVALUATION_S, "epoch work"
+        ):
             score = await asyncio.to_thread(self.program.await_conclusion, summary)
             member.progress.count()
         if score is not None:

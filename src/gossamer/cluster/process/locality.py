@@ -14,13 +14,19 @@ from gossamer.membership.protocol import View
 _COPIES = Weights.kind, RestoredWeights.kind, LoggedUpdates.kind
 
 
+def neighbours_of(view: View, peer_id: int) -> tuple[int, ...]:
+    """Return the peers on a process's machine; none unless the run has other machines."""
+    local = view.on_machine_of(peer_id)
+    has_other_machines = any(peer.network and peer.worker not in local for peer in view.peers)
+    return local if has_other_machines else ()
+
+
 def is_unlimited(view: View, sender: int, message: Outgoing, *, is_played: bool) -> bool:
     """Return whether a message passes neither its sender's limit nor its receiver's."""
     local = view.on_machine_of(sender)
     if message.dst not in local:
         return False
-    has_other_machines = any(peer.network and peer.worker not in local for peer in view.peers)
-    if has_other_machines and not is_played:
+    if neighbours_of(view, sender) and not is_played:
         return True
     return message.tag.kind in _COPIES and message.dst in view.running_syncers()
 

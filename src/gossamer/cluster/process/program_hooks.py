@@ -14,6 +14,7 @@ from gossamer.cluster.process.position import Position
 from gossamer.comm.held_zeros import Masks
 from gossamer.membership.protocol import UsedRate
 from gossamer.notices import Channel
+from gossamer.training.step_watcher import WholeStep
 
 
 class ProgramHooks(NamedTuple):
@@ -30,6 +31,7 @@ class ProgramHooks(NamedTuple):
     batch_growth: float = 1.0  # see `StepPlan`
     batch_divisor: float = 1.0  # likewise
     can_divide_batch: bool = False  # see `Workload`
+    whole_step: Callable[[], WholeStep] = WholeStep
     used_rates: Callable[[], tuple[UsedRate, ...]] = tuple
     on_step_offset: Callable[[int], None] = lambda _: None
     read_bounds: Callable[[], tuple[list[str], Masks | None]] = lambda: ([], {})

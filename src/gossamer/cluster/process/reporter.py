@@ -13,6 +13,7 @@ from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.shutdown import Shutdown
 from gossamer.cluster.progress_lines import ProgressPoint
 from gossamer.cluster.storage.journal import Journal
+from gossamer.measure.costs import Workload
 from gossamer.membership.protocol import (
     PEERS_SHOWN,
     Busy,
@@ -74,11 +75,11 @@ class Reporter:
             unreached=member.transport.unreached,
             saves_at_signal=self.shutdown.saves_and_ends or saves_if_signalled,
             ends_at_signal=self.shutdown.saves_and_ends,
-            loss=progress.loss,
+            loss=progress.recent_loss.mean(),
             step=0 if progress.starting else member.replica().steps_completed,
             steps_here=self._steps_here(),
             effective_inner_steps=progress.mean_of(EFFECTIVE_STEPS),
-            share_done=self._share_done(),
+            share_done=self._shown_share(),
             ages=progress.ages(),
             transfer=progress.transfer(),
             checkpoint_every=self.checkpointer.every,
@@ -108,8 +109,8 @@ class Reporter:
             rounds_completed=progress.rounds_completed,
             num_rounds=member.last_round,
             step=member.replica().steps_completed,
-            share=1.0 if has_ended else self._share_done(),
-            loss=progress.loss,
+            share=1.0 if has_ended else self._shown_share(),
+            loss=progress.recent_loss.mean(),
             goodput=member.goodput(),
             held_out=self._held_out,
             held_out_round=self._held_out_round,
@@ -122,13 +123,12 @@ class Reporter:
         member = self.member()
         job = member.job
         replica = member.replica()
-        workload = job.workload(
-            member.engine(), replica, self._share_of_plan(), self._step_offset or 0
-        )
-        workload = workload.with_setup(setup_of(job.method, model_size(replica.layout)))
+        workload = self._workload().with_setup(setup_of(job.method, model_size(replica.layout)))
+        whole = job.whole_step(member.engine())
+        timed = {"timed_step_s": whole.site_s, "timed_alone_s": whole.alone_s}
         update = {
-            "tally": job.with_examples(effort.tally, workload),
-            "workload": workload,
+            "tally": job.with_examples(effort.tally, workload).model_copy(update=timed),
+            "workload": workload.model_copy(update={"why_untimed": whole.why_unknown}),
             "first_step": self._first_step or 0,
             "step": replica.steps_completed,
         }
@@ -145,6 +145,17 @@ class Reporter:
         """Return the steps that this process has done itself, if its engine counts them."""
         engine = self.member().engine()
         return engine.steps_here if isinstance(engine, StatefulEngine) else None
+
+    def _workload(self) -> Workload:
+        member = self.member()
+        offset = self._step_offset or 0
+        return member.job.workload(member.engine(), member.replica(), self._share_of_plan(), offset)
+
+    def _shown_share(self) -> float:
+        """Return the completed fraction of the run; a program's last round may be a short one."""
+        member = self.member()
+        ends_early = member.last_round < member.job.training.rounds
+        return self._share_done() if ends_early else self._workload().share_done
 
     def _share_done(self) -> float:
         """Return the completed fraction of the run: of its token budget, or else of its rounds."""

@@ -29,6 +29,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from gossamer.cluster.job import GradientEngine, PartsEngine, Queued, StepEngine, TurnTaker
+from gossamer.cluster.process.step_timer import recipe_step_timer
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
 from gossamer.events import ProcessTotals
@@ -45,7 +46,7 @@ from gossamer.utils.host_memory import return_unused_memory
 from gossamer.utils.streams import used_here
 
 R = TypeVar("R")
-BusyKind = Literal["own work", "step", "overhead"]
+BusyKind = Literal["own work", "epoch work", "step", "overhead"]
 
 NAP_S = 0.25  # a paced step notices a stop request within this time
 MOMENT_S = 0.25  # own work that ends sooner is not reported
@@ -99,6 +100,7 @@ class ProcessProgress(Progress):
     _aside_since_s: float | None = None  # when the user's non-training work within it began
     _own_work_s: float = 0.0  # of the program's own work that has ended
     _own_work_since_s: float | None = None
+    _epoch_work_s: float = 0.0
     _numbers: Iterator[int] = field(default_factory=itertools.count)  # ids for `Busy`
     busy_works: dict[Busy, float] = field(default_factory=dict)  # under way, with time limits
     _workings: list[_Working] = field(default_factory=list)  # the oldest first
@@ -124,12 +126,13 @@ class ProcessProgress(Progress):
     def busy(self, reason: str, at_most_s: float, kind: BusyKind = "own work") -> Iterator[None]:
         """Mark a block as slow work, for which peers wait up to `at_most_s` instead of timing out.
 
-        It is the program's own work between steps, such as evaluation, or a long step, or overhead
-        that the program alone would not have.
+        It is the program's own work between two steps or two epochs, such as evaluation, or a long
+        step, or overhead that the program alone would not have.
         """
         work = Busy(number=next(self._numbers), reason=reason, at_most_s=at_most_s)
         began_s = time.monotonic()
-        is_own_work = self.began_s is not None and not self.busy_works and kind == "own work"
+        is_of_program = kind in ("own work", "epoch work")
+        is_own_work = self.began_s is not None and not self.busy_works and is_of_program
         counts_as_training = self.trainings > 0 and not self.busy_works and kind != "step"
         self.busy_works[work] = began_s + at_most_s
         if is_own_work:
@@ -143,6 +146,8 @@ class ProcessProgress(Progress):
             if is_own_work:
                 self._own_work_since_s = None
                 self._own_work_s += time.monotonic() - began_s
+            if is_own_work and kind == "epoch work":
+                self._epoch_work_s += time.monotonic() - began_s
             if counts_as_training:
                 self._aside_since_s = None
                 self.aside_s += time.monotonic() - began_s
@@ -150,6 +155,9 @@ class ProcessProgress(Progress):
     def own_work_s(self) -> float:
         since_s = self._own_work_since_s
         return self._own_work_s + (0.0 if since_s is None else time.monotonic() - since_s)
+
+    def epoch_work_s(self) -> float:
+        return self._epoch_work_s
 
     def overhead_s(self) -> float:
         return round(self.taken_from_loop_s, 6)
@@ -334,6 +342,10 @@ class ThreadTrainer:
         self._lacks_parameters = False  # at this boundary; see `refresh_rest`
         if self._parts is not None:
             self._parts.begin_method()
+        if isinstance(engine, Engine) and not step_time_s:
+            engine.step_timer.close()
+            announced = partial(progress.busy, kind="overhead")
+            engine.step_timer = recipe_step_timer(engine, replica.worker, announced)
 
     @property
     def has_costly_copies(self) -> bool:

@@ -64,6 +64,7 @@ def program_workload(
         surplus=max(1.0, program.batch_growth) if counts_steps else 1.0,
         can_divide=program.can_divide_batch,
         batch_divisor=batch_divisor,
+        epochs=steps / data.batching.epoch_steps if data.is_by_epochs else 0,
         shared_steps=0 if program.has_own_data else data.steps or 0,
     )
 

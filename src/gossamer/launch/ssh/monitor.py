@@ -9,13 +9,13 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.ssh import console, results, tunnels
+from gossamer.launch.ssh import results, tunnels
+from gossamer.launch.ssh.console import Console
 from gossamer.launch.ssh.host import processes
 from gossamer.launch.ssh.host.processes import ENDED, FAILED, State
 from gossamer.launch.ssh.host_watch import Change, HostWatch
 from gossamer.launch.ssh.login import REFUSED_RETRY_S, LoginPacer, LoginRefused
 from gossamer.launch.ssh.node import Node
-from gossamer.launch.tracebacks import TracebackFilter
 from gossamer.notices import notify
 
 POLL_S = 0.25
@@ -39,9 +39,7 @@ class Monitor:
         self._first = nodes[0]
         self._sites = nodes[1:]
         self.states: dict[Node, State] = dict.fromkeys(nodes, "running")
-        self._errors = {node: f"{node.label}: has failed" for node in nodes}  # or its last line
-        shown: set[str] = set()
-        self._filters = {node: TracebackFilter(shown) for node in nodes}
+        self._console = Console(nodes)
         self._pacers = {node.host: LoginPacer(node.host) for node in nodes}
         if not self._first.is_connected:
             self.states[self._first] = "unreachable"
@@ -92,6 +90,7 @@ class Monitor:
         if self._host_watch:
             self._host_watch.start(self.states)
         self._supervise()
+        self._console.close()
         signal.signal(signal.SIGINT, handler)
 
     @property
@@ -104,9 +103,13 @@ class Monitor:
         """Raise the error of the first of these nodes that has failed, if any."""
         for node in nodes:
             if self.states[node] == "refused":
-                raise ConfigError(self._errors[node])
+                raise ConfigError(self._error_of(node))
             if self.states[node] == "failed":
-                raise RunFailed(self._errors[node])
+                raise RunFailed(self._error_of(node))
+
+    def _error_of(self, node: Node) -> str:
+        last_line = self._console.last_lines.get(node, "has failed")
+        return f"{node.label}: {last_line.removeprefix('error: ')}"
 
     def _interrupt(self, *_: object) -> None:
         if self._is_interrupted:
@@ -137,6 +140,7 @@ class Monitor:
     def _supervise(self) -> None:
         while not self._is_done:
             time.sleep(POLL_S)
+            self._console.show_due()
             states = dict(self.states)
             self._change = self._pending_change()
             if self._change:
@@ -182,7 +186,7 @@ class Monitor:
             goes_on_without = states[self._first] == "finished" or phase in ("running", "ended")
             if goes_on_without:
                 self._reported.add(site)
-                notify("host_failed", self._errors[site])
+                notify("host_failed", self._error_of(site))
             if phase == "gathering":
                 return True
         return False
@@ -253,7 +257,7 @@ class Monitor:
             if self._troubles.pop(node.host, None):
                 notify("host_back", f"{node.host}: connected again", severity="info")
         state = node.state()
-        self._show_output(node)
+        self._show_output(node, state)
         if node is self._first and state == "failed" and results.has_finished([node]):
             return "finished"
         is_stranded = state == "failed" and results.ending_of(node) == "stranded"
@@ -274,12 +278,14 @@ class Monitor:
         is_over = self._is_interrupted or self._is_ending() or self._is_done
         return not is_over and self._pending_change() is None
 
-    def _show_output(self, node: Node) -> None:
+    def _show_output(self, node: Node, state: State) -> None:
+        is_new = node.offset is not None
         lines, node.offset = node.call(processes.read_log, node.offset)
-        for line in lines:
-            for shown in self._filters[node].lines_for(line):
-                self._errors[node] = f"{node.label}: {shown.removeprefix('error: ')}"
-                console.show(node, shown)
+        if not is_new:
+            self._console.show_earlier(node, lines, has_failed=state in FAILED)
+            return
+        well = (site for site in self._sites if self.states[site] in ("running", "finished"))
+        self._console.show(node, lines, leads=node in (self._first, next(well, node)))
 
 
 def _warn_unreachable(error: RunFailed) -> None:

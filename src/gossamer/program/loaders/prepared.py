@@ -8,6 +8,7 @@ match them with the calls of `run.step`. This module has their base class.
 from __future__ import annotations
 
 import itertools
+import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -86,6 +87,7 @@ class PreparedLoader(DataLoader[Any], ABC):
     Attributes:
         accumulate, optimizer_steps: the batches, and the optimizer's steps, for each `run.step`.
         has_ended: the latest iteration has reached the end of its epoch.
+        loading_s: the time for which the loop has waited for batches.
         has_told_length: the program has called `len` on this loader.
         shown_length: a temporary override of `len`, which is otherwise the site's share.
         cursor: tracks the position in data that only this site reads; None if any site can train
@@ -102,6 +104,7 @@ class PreparedLoader(DataLoader[Any], ABC):
     examples_per_place = 1
     parts_per_place = 1
     has_ended = False
+    loading_s = 0.0
     counts_batches = False
     has_told_length = False
     shown_length: int | None = None
@@ -348,9 +351,12 @@ class PreparedLoader(DataLoader[Any], ABC):
         return self._count(self._queue, step)
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
+        asked_s = time.perf_counter()
         for batch in self._iterate():
+            self.loading_s += time.perf_counter() - asked_s
             self._run.on_draw(False)
             yield self._user.placed(batch)
+            asked_s = time.perf_counter()
         self._run.on_draw(True)
 
     def _iterate(self) -> Iterator[Any]:

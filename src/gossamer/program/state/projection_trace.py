@@ -27,6 +27,7 @@ from torch.utils.weak import TensorWeakRef
 
 from gossamer.program.state.model_passes import ModelPasses
 from gossamer.program.state.parameters import sampled
+from gossamer.utils.tensors import changed_arguments
 
 _OPERATIONS_MAX = 20_000  # beyond these, the loop is evaluating or training another model
 _NUMBER_BYTES = 8  # a tensor of this size is held like a Python number
@@ -418,11 +419,7 @@ def _mutated(function: Any, positional: Any, named: Mapping[str, Any]) -> list[A
     """Return the arguments that an operation changes in place."""
     if function._schema.name == _WAIT:
         return list(positional)
-    declared = function._schema.arguments
-    given = {argument.name: value for argument, value in zip(declared, positional, strict=False)}
-    given |= named
-    aliased = [argument for argument in declared if argument.alias_info is not None]
-    return [given.get(argument.name) for argument in aliased if argument.alias_info.is_write]
+    return changed_arguments(function, positional, named)
 
 
 def _are_equal(one: Tensor, other: Tensor) -> bool:

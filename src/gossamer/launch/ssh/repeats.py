@@ -1,0 +1,142 @@
+"""Chooses the lines that a console shows of hosts that all run the same program.
+
+The coordinator's lines are shown at once, and so are those of one site, the *lead*. A line of any
+other site waits a moment, and is then left out if another site prints lines of its *form*, which is
+its text without the numbers. A text that several nodes print is shown once. Errors are always
+shown, and a warning is left out only for an equal one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, deque
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from typing import Generic, NamedTuple, TypeVar
+
+N = TypeVar("N", bound=Hashable)
+
+WAIT_S = 5.0  # for the lead's like line
+FORM_KEPT_S = 300.0  # for so long a site's line stands for the like lines of the others
+_TEXTS_KEPT = 20_000
+
+_ERROR = re.compile(r"(?i:\berror:|\bfatal\b|\bcritical\b)|\w(Error|Exception)\b|\bERROR\b")
+_WARNING = re.compile(r"warning\b|\bWARN\b", re.IGNORECASE)
+_TIME = re.compile(r"(\d{4}-\d\d-\d\d[ T])?\d\d:\d\d:\d\d([.,]\d+)?")
+_SYNCER = re.compile(r"^syncer \d+ \| ")
+_FOLDER = re.compile(r"(?<!\S)/\S*/(?=[^\s/]+\.py:\d)")  # of a source file
+_BAR = re.compile(r"(\b\d{1,3}%\|[^|]*\| *\S+|\b\d+it) \[[^\]]*\]")  # of tqdm
+_NUMBER = re.compile(r"-?\b\d+(,\d{3})*(\.\d*)?(e[-+]?\d+)?")
+
+
+def is_problem(line: str) -> bool:
+    """Return whether a line looks like an error or a warning; a program gives no other sign."""
+    return bool(_ERROR.search(line) or _WARNING.search(line))
+
+
+def _text_of(line: str) -> str:
+    """Return a line without what differs between hosts that say the same."""
+    text = _BAR.sub("", line).strip() or line
+    for varying in (_SYNCER, _TIME, _FOLDER):
+        text = varying.sub("", text)
+    return " ".join(text.split())
+
+
+def _form_of(line: str) -> str:
+    return _NUMBER.sub("0", _BAR.sub("a bar", _text_of(line))).strip()
+
+
+class _Waiting(NamedTuple, Generic[N]):
+    node: N
+    line: str
+    is_repeat: bool
+    since_s: float
+
+
+@dataclass
+class _Counts(Generic[N]):
+    """How often a text was shown, and how often each node has printed it."""
+
+    shown: int = 0
+    printed: Counter[N] = field(default_factory=Counter)
+
+
+class RepeatFilter(Generic[N]):
+    """Takes the nodes' lines, and returns those to show, each with its node. It has no clock.
+
+    Attributes:
+        num_hidden: the lines that it has left out.
+    """
+
+    def __init__(self) -> None:
+        self.num_hidden = 0
+        self._texts: dict[str, _Counts[N]] = {}
+        self._forms: dict[str, tuple[N, float]] = {}  # who has last shown one, and when
+        self._waiting: deque[_Waiting[N]] = deque()
+
+    def add(self, node: N, line: str, now_s: float, *, leads: bool) -> list[tuple[N, str]]:
+        """Take a line; `leads` is True for the coordinator and for the lead."""
+        if _ERROR.search(line):
+            return self.add_error(node, [line], now_s)
+        printed = self._counts_of(line).printed
+        printed[node] = 1 if _BAR.search(line) else printed[node] + 1  # a bar is drawn again
+        if leads:
+            self._keep_form(node, line, now_s)
+            return self._unless_shown(node, line)
+        self._waiting.append(_Waiting(node, line, self._has_form(node, line, now_s), now_s))
+        return []
+
+    def add_error(self, node: N, lines: list[str], now_s: float) -> list[tuple[N, str]]:
+        """Take the lines of an error, which follow those that the node has waiting."""
+        before = [waiting for waiting in self._waiting if waiting.node == node]
+        self._waiting = deque(waiting for waiting in self._waiting if waiting.node != node)
+        shown = [pair for waiting in before for pair in self._decide(waiting, now_s)]
+        return shown + [(node, line) for line in lines]
+
+    def due(self, now_s: float, wait_s: float = WAIT_S) -> list[tuple[N, str]]:
+        """Decide on the lines that have waited for `wait_s`."""
+        shown = []
+        while self._waiting and now_s - self._waiting[0].since_s >= wait_s:
+            shown += self._decide(self._waiting.popleft(), now_s)
+        return shown
+
+    def _decide(self, waiting: _Waiting[N], now_s: float) -> list[tuple[N, str]]:
+        node, line, is_repeat, _ = waiting
+        if (is_repeat or self._has_form(node, line, now_s)) and not _WARNING.search(line):
+            self.num_hidden += 1
+            return []
+        shown = self._unless_shown(node, line)
+        if shown:
+            self._keep_form(node, line, now_s)
+        return shown
+
+    def _unless_shown(self, node: N, line: str) -> list[tuple[N, str]]:
+        counts = self._counts_of(line)
+        if counts.shown and counts.shown >= counts.printed[node]:
+            self.num_hidden += 1
+            return []
+        counts.shown += 1
+        return [(node, line)]
+
+    def _counts_of(self, line: str) -> _Counts[N]:
+        text = _text_of(line)
+        counts = self._texts.pop(text, None) or _Counts()
+        self._texts[text] = counts
+        _drop_oldest(self._texts)
+        return counts
+
+    def _has_form(self, node: N, line: str, now_s: float) -> bool:
+        """Return whether another node has lately shown a line of this one's form."""
+        owner, at_s = self._forms.get(_form_of(line), (node, now_s))
+        return owner != node and now_s - at_s < FORM_KEPT_S
+
+    def _keep_form(self, node: N, line: str, now_s: float) -> None:
+        form = _form_of(line)
+        self._forms.pop(form, None)
+        self._forms[form] = node, now_s
+        _drop_oldest(self._forms)
+
+
+def _drop_oldest(kept: dict[str, _Counts[N]] | dict[str, tuple[N, float]]) -> None:
+    if len(kept) > _TEXTS_KEPT:
+        del kept[next(iter(kept))]

@@ -1,0 +1,60 @@
+"""A run's forecast of its end and of one machine's, against the sums of their steps."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossamer.cluster.coordinator.time_forecast import TimeForecast
+from gossamer.measure.costs import RunCosts, SiteCosts, Tally, Workload
+from harnesses.notices import Notices
+
+STEPS, SITES, START_S = 1200, 3, 60
+
+
+def costs(steps: int, whole_s: float | None, waited_s: float = 0) -> RunCosts:
+    """Return the costs after a slow start and some steps of a second, on a third of the batch."""
+    tally = Tally(examples=steps, examples_s=steps, stepping_s=steps, alive_s=steps + waited_s)
+    if whole_s is not None:
+        tally += Tally(timed_step_s=1, timed_alone_s=whole_s / SITES)
+    work = Workload(
+        unit="batches", planned=SITES * STEPS, share_done=steps / STEPS, is_shared=True,
+        batch_divisor=SITES, why_untimed="it is compiled" if whole_s is None else "",
+    )  # fmt: skip
+    sites = [SiteCosts("a site", steps + waited_s, steps, 0, tally)] * SITES
+    return RunCosts(work, sites, [], START_S + steps + waited_s, None, is_finished=False)
+
+
+def follow(whole_s: float | None) -> None:
+    forecast = TimeForecast()
+    for steps in range(1, 100):
+        forecast.look(costs(steps, whole_s), SITES)
+
+
+def test_both_ends_are_told_once_and_early(notices: Notices) -> None:
+    follow(whole_s=2.1)
+    assert notices.codes == ["expected_time"]
+    assert notices.texts("expected_time") == [
+        "forecast: at this pace the run ends in about 19.6 min, after 21.0 min in all. The fastest "
+        "site alone would take about 42.0 min. The 3 sites pay: they are 2.0 times as fast"
+    ]
+
+
+def test_a_run_that_will_not_pay_is_warned_with_the_cause(caplog: pytest.LogCaptureFixture) -> None:
+    follow(whole_s=1.0)
+    (record,) = caplog.records
+    assert record.levelname == "WARNING" and "The 3 sites will not pay" in record.message
+    assert "does not shrink with its batch" in record.message
+
+
+def test_without_a_measurement_it_says_why(notices: Notices) -> None:
+    follow(whole_s=None)
+    (text,) = notices.texts("expected_time")
+    assert text.endswith("alone is not measured, as it is compiled")
+
+
+def test_it_is_told_again_if_later_waits_take_the_gain(notices: Notices) -> None:
+    forecast = TimeForecast()
+    for steps in range(1, 400):
+        forecast.look(costs(steps, whole_s=2.0, waited_s=steps // 50 * 150), SITES)
+    first, second = notices.texts("expected_time")
+    assert "sites pay" in first and "will not pay" in second
