@@ -31,6 +31,7 @@ class Job:
         steps: the steps of all sites together.
         optimizer_s: the part of `step_s` that a step takes whatever its batch: clipping and AdamW.
         lora: the rank of the adapters; None: all weights are trained.
+        disk: the rate of each site's disk; None: the simulator's default.
     """
 
     sites: int
@@ -41,6 +42,7 @@ class Job:
     step_s: float = 4.0
     optimizer_s: float = 0.1
     lora: int | None = None
+    disk: str | None = None
 
     def tensor_shapes(self) -> list[tuple[int, int]]:
         """Return the shapes of the trained matrices."""
@@ -73,7 +75,11 @@ class Job:
     def timing(self, speeds: tuple[float, ...] | None = None) -> gm.Timing:
         """Return the timing with which a model of any size merges as this job's model does."""
         return gm.Timing(
-            step_time=self.step_s, parameters=self.parameters, speeds=speeds, ranks=self.ranks
+            step_time=self.step_s,
+            parameters=self.parameters,
+            speeds=speeds,
+            ranks=self.ranks,
+            disk_rate=self.disk,
         )
 
 

@@ -1,6 +1,6 @@
 """The cost of restarts on slow links, for four simulated sites with 8B parameters.
 
-    python benchmarks/same_model/restarts.py events [--only SIGTERM EMA] [--steps 600]
+    python benchmarks/same_model/restarts.py events [--only SIGTERM] [--steps 600] [--disk 1GB/s]
     python benchmarks/same_model/restarts.py hourly --hours 10 [--links F] [--bound]
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/restarts.py loss
 
@@ -9,9 +9,8 @@ simulated recipe does not, so that time is added in a second figure. `loss` trai
 
 The rows of `events` run the protocols' own code, but those marked * have a calculated part:
 
-- A stop (`stops.py`) keeps a site away for its checkpoint's bytes, written and read at 1 GB/s. With
-  too short a grace period, SIGTERM costs what a restart does.
-- A stated rate is the link's own, and spares transfers within a machine, as `is_unlimited` does.
+- A stop (`stops.py`) has all the time that it needs to save. With too short a grace period, SIGTERM
+  costs what a restart does.
 - The arithmetic of the best model and the EMA is measured here, and scaled (`start_and_end.py`).
 
 A simulated hour takes about two CPU minutes. `--bound` saves the undisturbed run: it compares with
@@ -23,9 +22,9 @@ from __future__ import annotations
 import argparse
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 import torch
 from jobs import JOBS, Job
@@ -40,9 +39,8 @@ import gossamer as gm
 from gossamer.comm.transfers import WEIGHTS_BYTES
 from gossamer.membership.settings import FoundingSettings
 from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.mixing.costs import DISK_BYTE_S
+from gossamer.sim.disk_clock import CHECKPOINT_BYTES, LOG_BYTES, MODEL_BYTES, READ_BYTES
 from gossamer.sim.faults.settings import CoordinatorRestart, CrashAt, Outage
-from gossamer.sim.run_state import SimulationSettings
 from gossamer.sim.simulate import simulate
 
 AWAY_S = 30
@@ -50,7 +48,7 @@ STEPS = 600
 HOUR_S = 3600
 DEADLINE_S = 120.0  # of real runs
 MOVE_AFTER_S = 2 * DEADLINE_S
-CHECKPOINT_BYTES = 16  # for each parameter: the weights, the global weights and AdamW's moments
+DISK = "250MB/s"
 
 
 class Shapes:
@@ -73,23 +71,30 @@ class Shapes:
 
 
 class Timed(NamedTuple):
-    """A run's seconds, those with its lost steps trained again, its catching up and its merges."""
+    """A run's seconds, those with its lost steps trained again, its catching up and its merges.
+
+    Args:
+        disk_s: the time of a mean site's disk, by the names of `gossamer.sim.disk_clock`.
+    """
 
     time_s: float
     redone_s: float
     fetched_bytes: float
     merges: int
+    disk_s: dict[str, float]
+
+    @property
+    def log_share(self) -> float:
+        """The share of the disk's time for writing the update log; workers keep none if calm."""
+        return self.disk_s[LOG_BYTES] / self.time_s
 
 
 def timed(method: gm.Method, sites: int, steps: int, **more: Any) -> Timed:
-    """Simulate `steps` steps of each site, with no checkpoint after the start."""
+    """Simulate `steps` steps of each site, as the programs of a real run."""
     rounds = math.ceil(steps / method.inner_steps)
     training = gm.Training(workers=sites, rounds=rounds, tokens=steps * sites, device="cpu")
-    # A simulated syncer would otherwise return with its last merge, for free.
-    with patch.object(SimulationSettings, "own_checkpoint_every", 10 * rounds):
-        summary = simulate(
-            method=method, training=training, numerics="none", measure=gm.Measure(every=0), **more
-        ).summary
+    given = {"numerics": "none", "measure": gm.Measure(every=0), "as_programs": True}
+    summary = simulate(method=method, training=training, **given | more).summary
     if summary["samples"] < 0.999 * steps * sites:
         print(f"the next row is void: {summary['samples']} of {steps * sites} steps were trained")
 
@@ -99,7 +104,11 @@ def timed(method: gm.Method, sites: int, steps: int, **more: Any) -> Timed:
 
     time_s = summary["time_s"]
     merges = summary["records"][EFFECTIVE_STEPS]["count"]
-    return Timed(time_s, time_s + total("discarded_s") / sites, total(WEIGHTS_BYTES), merges)
+    redone_s = time_s + total("discarded_s") / sites
+    names = CHECKPOINT_BYTES, LOG_BYTES, MODEL_BYTES, READ_BYTES
+    rate = more["timing"].disk_bytes_per_s
+    disk_s = {name: total(name) / sites / rate for name in names}
+    return Timed(time_s, redone_s, total(WEIGHTS_BYTES), merges, disk_s)
 
 
 def _step_s(job: Job) -> float:
@@ -110,7 +119,7 @@ def _timed_job(
     job: Job, steps: int, faults: gm.Faults, method: gm.Method | None = None, **more: Any
 ) -> Timed:
     method = (method or job.method()).with_batch_divisor(job.sites)
-    timing = gm.Timing(step_time=_step_s(job), parameters=job.parameters, ranks=job.ranks)
+    timing = replace(job, step_s=_step_s(job)).timing()
     given = {"task": Shapes(), "network": job.network(), "timing": timing, "faults": faults}
     return timed(method, job.sites, steps, **given | more)
 
@@ -134,9 +143,9 @@ class Events:
         self._run = partial(_timed_job, job, steps)
         self._halfway_s = steps * _step_s(job) / 2
         self._early_s = self._halfway_s / 3  # leaves time for a long absence
-        self._stopped_s = AWAY_S + 2 * CHECKPOINT_BYTES * job.parameters * DISK_BYTE_S
         self._last = job.sites - 1
         self.calm = self._run(gm.Faults())
+        self.writing_s = self.calm.disk_s[MODEL_BYTES]
 
     def rows(self) -> dict[str, Callable[[], list[str]]]:
         job = self._job
@@ -151,7 +160,6 @@ class Events:
             "Ctrl-C and --resume *": partial(self._stop, list(range(job.sites))),
             "a site is lost for good": self._loss,
             "the first host is lost for good, and the run moves *": self._move,
-            "each site states its rate *": self._stated_rate,
             "a lone syncer starts on its own machine": self._remote_syncer,
             "a new head of 77 classes, without a seed": lambda: _cells(new_head(job, 77)),
             "a new head for the vocabulary": lambda: _cells(new_head(job, job.shape.vocab_size)),
@@ -174,7 +182,7 @@ class Events:
 
     def _stop(self, sites: list[int]) -> list[str]:
         def run(exit_s: float) -> Timed:
-            crashes = _crashes(_processes_at(self._job, *sites), exit_s, self._stopped_s)
+            crashes = _crashes(_processes_at(self._job, *sites), exit_s, AWAY_S)
             return self._run(gm.Faults(crashes=crashes))
 
         return _compared(with_signal(run, sites, self._early_s), self.calm)
@@ -193,60 +201,61 @@ class Events:
         founding = FoundingSettings(retire_after=1.0)  # the launcher drains the lost site
 
         def run(exit_s: float) -> Timed:
-            away_s = exit_s + self._stopped_s - self._early_s
+            away_s = exit_s + AWAY_S - self._early_s
             coordinator = CoordinatorRestart(start=self._early_s, duration=away_s, loses_store=True)
             crashes = self._lost_site()
             stopped = _processes_at(job, *others)
             if job.method().num_syncers == 1:
                 stopped = others
                 crashes += _crashes([job.sites], self._early_s, away_s, loses_disk=True)
-            crashes += _crashes(stopped, exit_s, self._stopped_s)
+            crashes += _crashes(stopped, exit_s, AWAY_S)
             faults = gm.Faults(crashes=crashes, coordinator_restarts=[coordinator])
             return self._run(faults, network=network, founding=founding)
 
         return _compared(with_signal(run, others, self._early_s + MOVE_AFTER_S), self.calm)
 
-    def _stated_rate(self) -> list[str]:
-        return _compared(self._run(gm.Faults(), as_programs=True), self.calm)
-
     def _remote_syncer(self) -> list[str]:
         """Compare with a syncer there that has its first weights already."""
         method = gm.build_method("recommended", {"syncers": 1, "syncers_at": "coordinator"})
         run = partial(self._run, gm.Faults(), method)
-        return _compared(run(as_programs=True), run())
+        started, prepared = run(), run(as_programs=False)
+        return _compared(started, prepared._replace(time_s=prepared.time_s + self.writing_s))
 
 
 def _compared(run: Timed, calm: Timed) -> list[str]:
     added = [f"{seconds - calm.time_s:.0f} s" for seconds in (run.time_s, run.redone_s)]
-    return [*added, f"{run.fetched_bytes / 1e9:.1f} GB", f"{run.merges / calm.merges:.0%}"]
+    shares = [f"{share:.1%}" for share in (run.merges / calm.merges, run.log_share)]
+    return [*added, f"{run.fetched_bytes / 1e9:.1f} GB", *shares]
 
 
 def _cells(cost: Cost) -> list[str]:
-    return [f"{cost.time_s:.0f} s", "", f"{cost.num_bytes / 1e9:.1f} GB", ""]
+    return [f"{cost.time_s:.0f} s", "", f"{cost.num_bytes / 1e9:.1f} GB", "", ""]
 
 
-def print_events(links: dict[str, str], steps: int, words: list[str]) -> None:
-    print_head("link", "event", "adds", "with lost steps", "fetched", "merges")
-    for link, label in links.items():
-        events = Events(JOBS[link], steps)
-        print_row(label, f"none: the run takes {events.calm.time_s:.0f} s", "", "", "", "")
+def print_events(jobs: dict[str, Job], steps: int, words: list[str]) -> None:
+    print_head("link", "event", "adds", "with lost steps", "fetched", "merges", "log's disk time")
+    for label, job in jobs.items():
+        events = Events(job, steps)
+        times = f"{events.calm.time_s:.0f} s, of which {events.writing_s:.0f} s to write the model"
+        print_row(label, f"none: the run takes {times}", *[""] * 5)
         for name, cells in events.rows().items():
             if any(word in name for word in words):
                 print_row(label, name, *cells())
 
 
-def print_hourly(links: dict[str, str], hours: int, *, is_bound: bool) -> None:
+def print_hourly(jobs: dict[str, Job], hours: int, *, is_bound: bool) -> None:
     reference = "the steps' own speed" if is_bound else "the undisturbed speed"
-    print_head("link", f"share of {reference}", "with lost steps")
-    for link, label in links.items():
-        job = JOBS[link]
+    print_head("link", f"share of {reference}", "with lost steps", "log's disk time")
+    for label, job in jobs.items():
         steps = round(hours * HOUR_S / _step_s(job))
         crashes = []
         for n in range(hours * job.sites):
             crashes += _crashes(_processes_at(job, n % job.sites), (n + 0.5) * HOUR_S / job.sites)
         calm_s = steps * _step_s(job) if is_bound else _timed_job(job, steps, gm.Faults()).time_s
         run = _timed_job(job, steps, gm.Faults(crashes=crashes))
-        print_row(label, *(f"{calm_s / seconds:.1%}" for seconds in run[:2]))
+        print_row(
+            label, *(f"{calm_s / seconds:.1%}" for seconds in run[:2]), f"{run.log_share:.1%}"
+        )
 
 
 def print_losses(links: dict[str, str]) -> None:
@@ -269,12 +278,14 @@ def main() -> None:
     parser.add_argument("--bound", action="store_true")
     parser.add_argument("--steps", type=int, default=STEPS)
     parser.add_argument("--only", nargs="+", default=[""], help="words in the events' names")
+    parser.add_argument("--disk", default=DISK)
     given = parser.parse_args()
     links = {link: LINKS[link] for link in given.links}
+    jobs = {label: replace(JOBS[link], disk=given.disk) for link, label in links.items()}
     if given.table == "events":
-        print_events(links, given.steps, given.only)
+        print_events(jobs, given.steps, given.only)
     elif given.table == "hourly":
-        print_hourly(links, given.hours, is_bound=given.bound)
+        print_hourly(jobs, given.hours, is_bound=given.bound)
     else:
         print_losses(links)
 

@@ -23,7 +23,6 @@ from gossamer.comm.context import Round
 from gossamer.comm.final_ema import average_ema
 from gossamer.comm.final_group import FinalGroup
 from gossamer.comm.final_tensors import FinalTensor
-from gossamer.mixing.costs import DISK_BYTE_S
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.shared_start import share_start
 from gossamer.testing import run_workers
@@ -101,7 +100,8 @@ class _Charges:
     def cost(self, work: Callable[..., Awaitable[None]], *, is_base_on_disk: bool) -> Cost:
         """Return the cost of `work` at all sites."""
         ranks_byte_s = RANKS_BYTE_S * (1 - 1 / self._job.ranks)
-        base_byte_s = DISK_BYTE_S if is_base_on_disk else ranks_byte_s
+        disk_byte_s = 1 / self._job.timing().disk_bytes_per_s
+        base_byte_s = disk_byte_s if is_base_on_disk else ranks_byte_s
 
         async def charged_work(ctx: WorkerContext, round_: Round) -> None:
             ctx.end_method()

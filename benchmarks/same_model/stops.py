@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from gossamer.comm.context import MethodState
 from gossamer.errors import Interrupted
-from gossamer.sim.disks import Disk
+from gossamer.sim.disks import Disk, MemoryCheckpoint, state_bytes
 from gossamer.sim.update_store import SimUpdateStore
 from gossamer.sim.worker import SimWorker
 
@@ -52,17 +52,31 @@ def _signalled(
 
         async def _end_in_order(self, state: MethodState) -> Interrupted:
             await super()._end_in_order(state)
-            with patch.object(self._disk, "_every", 1):
-                generation = self.known_view().entry(self.peer_id).generation
-                self._disk.save(self._replica, state, generation, [])
+            await self._disk.clock.finish()
+            generation = self.known_view().entry(self.peer_id).generation
+            self._disk.save(self._replica, state, generation, [])
+            await self._disk.clock.finish()
+            await self._save_syncers(state.rounds_completed)
             saved_s[self.peer_id] = self._run.loop.time()
             if aborts and len(saved_s) == len(sites):
                 raise _AllSaved
             return await asyncio.get_running_loop().create_future()
 
+        async def _save_syncers(self, completed: int) -> None:
+            """Charge the checkpoint of the site's syncer, which returns with its last merge."""
+            run = self._run
+            for syncer, site in run.syncer_sites.items():
+                if site != self.peer_id or syncer in run.syncer_absences:
+                    continue
+                state = run.syncer_states[syncer]
+                checkpoint = MemoryCheckpoint.of(run.replicas[syncer], state, 0)
+                num_bytes = state_bytes(state) / len(run.syncers)
+                run.disks[syncer].write(completed, checkpoint, num_bytes)
+                await run.disks[syncer].clock.finish()
+
     with (
         patch("gossamer.sim.world.SimWorker", Signalled),
-        patch.object(Disk, "load_merge", lambda disk, replica, last: last),  # syncers save too
-        patch.object(SimUpdateStore, "end_process", lambda store: None),  # and logs are flushed
+        patch.object(Disk, "load_merge", lambda disk, replica, last: last),
+        patch.object(SimUpdateStore, "end_process", lambda store: None),  # logs are flushed
     ):
         yield saved_s

@@ -13,7 +13,8 @@ from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, Method, build_method
 from gossamer.sim import run_state
-from gossamer.sim.disks import Disk
+from gossamer.sim.disk_clock import DiskClock
+from gossamer.sim.disks import Disk, SaveRounds
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
@@ -52,8 +53,17 @@ def run_on(
     disks: list[Disk], method: Method, workers: int, rounds: int, patch: pytest.MonkeyPatch
 ) -> SimulationResult:
     """Simulate a run whose workers all restart at once, and find these disks."""
-    left = iter(disks)
-    patch.setattr(run_state, "Disk", lambda every: next(left))
+    earlier = iter(disks.copy())
+
+    def found(rounds: SaveRounds, clock: DiskClock) -> Disk:
+        disk = Disk(SaveRounds(every=1, first=1), clock)
+        if before := next(earlier, None):
+            disk._saved = before._saved
+        disks.append(disk)
+        return disk
+
+    disks.clear()
+    patch.setattr(run_state, "Disk", found)
     restarts = [CrashAt(worker=w, start=0.001, return_after=1.0) for w in range(workers)]
     warnings = Warnings()
     result = simulate(
@@ -76,7 +86,7 @@ def run_on(
 def test_a_run_goes_on_with_another_number_of_workers(
     method: Method, before: int, after: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    disks = [Disk(every=1) for _ in range(max(before, after))]
+    disks: list[Disk] = []
     run_on(disks, method, before, SAVED, monkeypatch)
     result = run_on(disks, method, after, ROUNDS, monkeypatch)
     resumed = {e["worker"]: e["round"] for e in result.history if e["kind"] == "resumed"}

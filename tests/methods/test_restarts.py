@@ -141,8 +141,8 @@ def test_no_step_is_too_old_after_a_move_off_the_lost_syncers_host() -> None:
 
 def test_a_site_without_a_log_starts_from_its_checkpoint(monkeypatch) -> None:
     monkeypatch.setattr(SimUpdateStore, "entries", lambda store: [])
-    late = CrashAt(worker=1, start=125, return_after=5)
-    assert_cheap(run(late, checkpoint_every=2), 15)
+    late = CrashAt(worker=1, start=140, return_after=5)  # the checkpoint takes 16 s from 120 s on
+    assert_cheap(run(late, checkpoint_every=2), 30)
 
 
 def test_the_end_does_not_wait_for_a_site_that_fetches_a_snapshot(monkeypatch) -> None:

@@ -72,6 +72,7 @@ class Tuning:
     bounds_pulls_by_bytes: bool = True  # else by their values
     models_merge_time: bool = True  # in simulations, and by the codec's kernels
     pulls_buffers: bool = True  # large ones; else learners send them unasked
+    models_disk_time: bool = True  # in simulations, of checkpoints and the final model
     moves_fragments: bool = True  # among syncers at the sites
     logs_updates: bool = True  # in simulations; a joiner then gets no large EMA
     paces_log: bool = True  # in simulations: the log gets a share of the disk's time
@@ -80,7 +81,13 @@ class Tuning:
 
 # Each record is the next release's, with the values that this one had.
 _0_11_0 = Tuning()
-_0_10_0 = replace(_0_11_0, pulls_buffers=False, paces_log=False, asks_neighbour_first=False)
+_0_10_0 = replace(
+    _0_11_0,
+    models_disk_time=False,
+    pulls_buffers=False,
+    paces_log=False,
+    asks_neighbour_first=False,
+)
 _0_9_0 = replace(
     _0_10_0,
     interval_max=math.inf,

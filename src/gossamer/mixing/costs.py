@@ -70,9 +70,6 @@ UNCOMPRESSED = MergeCosts(encode_s=1.5e-9, decode_s=8.5e-9, step_s=7e-9, apply_s
 """Without a codec."""
 
 
-DISK_BYTE_S = 1e-9
-"""The time to read or write a byte of an update log, with its CRC: that of a local SSD."""
-
 PRODUCT_S = 0.035e-9
 """One core's time for a matrix product with a thin factor, for each value and rank."""
 

@@ -1,6 +1,7 @@
 """Simulated disks, on which the checkpoints of workers and syncers survive a crash.
 
-Where all workers are lost, the run continues from them, as in the cluster runtime.
+Where all workers are lost, the run continues from them, as in the cluster runtime. A checkpoint is
+written in the background, and counts once the disk's clock has passed its end.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -24,16 +25,60 @@ from gossamer.comm.state import (
     with_tensors,
 )
 from gossamer.comm.syncers.storage.update_log import LogMemory
+from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES, rounds_between
 from gossamer.membership.lineage import series_of
 from gossamer.membership.protocol import Saving, Series
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import CHECKPOINTS_KEPT
+from gossamer.sim.disk_clock import CHECKPOINT_BYTES, READ_BYTES, DiskClock
 from gossamer.sim.update_store import SimUpdateStore
 from gossamer.training.devices import host_copy
 from gossamer.training.replica import Replica
 
 _LOG = "updates"
 _UNWRITTEN = "unwritten"
+_WRITING = "writing"
+_NUM_MOMENTS = 2  # AdamW's, for a run without numerics
+_USUAL_COPIES = 4  # of the weights in a checkpoint: two of them, and the moments
+
+
+class SaveRounds(NamedTuple):
+    """The rounds after which processes save: `first`, and from there on each `every`; 0: none."""
+
+    every: int
+    first: int
+
+    @classmethod
+    def by_cost(cls, model_bytes: float, *, rate: float, round_s: float) -> SaveRounds:
+        """Return the rounds that a real run chooses for a large model; none for a small one."""
+        if model_bytes < SMALL_MODEL_BYTES:
+            return cls(0, 0)
+        save_s = _USUAL_COPIES * model_bytes / rate
+        every = rounds_between(None, save_s=save_s, round_s=round_s, is_large=True)
+        return cls(max(2, every), first=1)  # with 1, a syncer would save each merge
+
+    def newest(self, completed: int) -> int:
+        """Return the newest of these rounds up to `completed`; 0 if there is none."""
+        if not self.every or completed < self.first:
+            return 0
+        return completed - (completed - self.first) % self.every
+
+
+def moments_bytes(replica: Replica) -> int:
+    """Return the size of a worker's optimizer state."""
+    if replica.optimizer is None:
+        return _NUM_MOMENTS * replica.parameters.nbytes
+    return sum(tensor.nbytes for tensor in moments_of(replica).values())
+
+
+def state_bytes(state: MethodState) -> int:
+    """Return the size of a method's state, which is all of a syncer's checkpoint."""
+    return sum(tensor.nbytes for tensor in state_tensors(state).values())
+
+
+def checkpoint_bytes(replica: Replica, state: MethodState) -> int:
+    """Return the size of a worker's checkpoint."""
+    return replica.parameters.nbytes + state_bytes(state) + moments_bytes(replica)
 
 
 @dataclass(frozen=True)
@@ -45,6 +90,7 @@ class MemoryCheckpoint:
     progress: dict[str, Any]
     scalars: dict[str, Any]
     left_out: Sequence[int] = ()  # see `Offer`
+    num_bytes: float = 0.0  # that a real process would write
 
     @classmethod
     def of(cls, replica: Replica, state: MethodState, generation: int) -> MemoryCheckpoint:
@@ -67,44 +113,93 @@ class MemoryCheckpoint:
 class Disk:
     """The newest checkpoints of one worker or syncer, by completed rounds.
 
-    Args:
-        every: rounds between them; 0: none.
+    Its methods begin their reads on the `clock`, for which the caller then waits.
 
     Attributes:
         updates: the files of its update log.
     """
 
-    def __init__(self, every: int) -> None:
-        self.updates = SimUpdateStore()
-        self._every = every
-        self.saving = Saving(every=every)
+    def __init__(self, rounds: SaveRounds, clock: DiskClock) -> None:
+        self.clock = clock
+        self.updates = SimUpdateStore(clock)
+        self.saving = Saving(every=rounds.every)
+        self._rounds = rounds
         self._saved: dict[int, MemoryCheckpoint] = {}
+        self._writing: int | None = None  # the round of one of these that may be unfinished
+
+    def _complete(self) -> dict[int, MemoryCheckpoint]:
+        """Return the finished checkpoints, after removing those that newer ones have replaced."""
+        if not self.clock.is_busy:
+            self._writing = None
+        finished = sorted(number for number in self._saved if number != self._writing)
+        for old in finished[:-CHECKPOINTS_KEPT]:
+            del self._saved[old]
+        return {number: self._saved[number] for number in finished[-CHECKPOINTS_KEPT:]}
+
+    def _newest(self) -> MemoryCheckpoint | None:
+        complete = self._complete()
+        return complete[max(complete)] if complete else None
+
+    def write(self, number: int, checkpoint: MemoryCheckpoint, num_bytes: float) -> None:
+        """Begin to write a round's checkpoint in the background."""
+        self._complete()
+        self._saved[number] = replace(checkpoint, num_bytes=num_bytes)
+        self._writing = number
+        self.clock.start(CHECKPOINT_BYTES, num_bytes)
+
+    def is_due(self, completed: int) -> bool:
+        """Return whether a worker saves after so many rounds."""
+        return 0 < completed == self._rounds.newest(completed)
 
     def save(
         self, replica: Replica, state: MethodState, generation: int, left_out: list[int]
     ) -> None:
-        """Save the boundary before round `state.rounds_completed`, where a checkpoint is due."""
-        completed = state.rounds_completed
-        if not self._every or not completed or completed % self._every:
+        """Begin to save the boundary before round `state.rounds_completed`; see `clock.finish`."""
+        checkpoint = replace(MemoryCheckpoint.of(replica, state, generation), left_out=left_out)
+        self.write(state.rounds_completed, checkpoint, checkpoint_bytes(replica, state))
+
+    def saves_each_merge(self, state: MethodState) -> bool:
+        """Return whether a syncer does; that takes no time here."""
+        return self._rounds.every <= 1 or not state.recovers_merges
+
+    def save_merge(
+        self, replica: Replica, state: MethodState, completed: int, share: float
+    ) -> None:
+        """Begin to save a syncer's state, if that is due and its last checkpoint is written.
+
+        Args:
+            completed: the rounds of its first learner.
+            share: the part of the model that it owns, and so writes.
+        """
+        due = self._rounds.newest(completed)
+        if self.saves_each_merge(state) or due in self._saved or self.clock.is_busy:
             return
-        self._saved[completed] = replace(
-            MemoryCheckpoint.of(replica, state, generation), left_out=left_out
-        )
-        for old in sorted(self._saved)[:-CHECKPOINTS_KEPT]:
-            del self._saved[old]
+        newest = max(self._saved, default=None)
+        self._saved = {number: own for number, own in self._saved.items() if number == newest}
+        self.write(due, MemoryCheckpoint.of(replica, state, 0), share * state_bytes(state))
 
-    def save_merge(self, replica: Replica, state: MethodState, completed: int) -> None:
-        """Save a syncer's state if one is due, as its first learner has completed these rounds."""
-        if self._every > 1 and state.recovers_merges:
-            due = completed - completed % self._every
-            if due not in self._saved:
-                self._saved = {due: MemoryCheckpoint.of(replica, state, 0)}
-
-    def load_merge(self, replica: Replica, last: MethodState) -> MethodState:
-        """Return a syncer's state after a crash; `last`, of its last merge, if it saves each."""
-        if not self._saved:
+    def load_merge(self, replica: Replica, last: MethodState) -> MethodState | None:
+        """Return a syncer's state after a crash, given its `last` merge's; None if it has none."""
+        if self.saves_each_merge(last):
             return last
-        return copy.deepcopy(self._saved[max(self._saved)]).restore(replica, type(last))
+        newest = self._newest()
+        return None if newest is None else copy.deepcopy(newest).restore(replica, type(last))
+
+    def read_merge(self) -> int:
+        """Begin to read the checkpoint of `load_merge`, and return when that is done."""
+        newest = self._newest()
+        return 0 if newest is None else self.clock.request(READ_BYTES, newest.num_bytes)
+
+    def abandon_checkpoint(self) -> None:
+        """Give up the checkpoint that is being written, if any."""
+        self._saved = self._complete()
+        self._writing = None
+        self.clock.abandon()
+
+    def end_process(self) -> None:
+        """Lose what a crash leaves unwritten."""
+        self.abandon_checkpoint()
+        self.updates.end_process()
 
     def content(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
         """Return the checkpoints as JSON by round, and their tensors by round and name."""
@@ -117,6 +212,9 @@ class Disk:
             for completed, own in self._saved.items()
             for name, tensor in own.tensors.items()
         }
+        if self._writing is not None:
+            times = {"began_ns": self.clock.began_ns, "until_ns": self.clock.until_ns}
+            plain[_WRITING] = {"round": self._writing, **times}
         if self.updates.contents or self.updates.memory != LogMemory():
             memory, unwritten = self.updates.memory.saved()
             plain[_LOG] = {"busy_until_s": self.updates.busy_until_s, "memory": memory}
@@ -129,8 +227,12 @@ class Disk:
         self._saved = {
             int(completed): MemoryCheckpoint(tensors=below(f"{completed}.", tensors), **own)
             for completed, own in plain.items()
-            if completed != _LOG
+            if completed not in (_LOG, _WRITING)
         }
+        if writing := plain.get(_WRITING):
+            self._writing = writing["round"]
+            self.clock.began_ns = writing["began_ns"]
+            self.clock.until_ns = writing["until_ns"]
         if _LOG in plain:
             self.updates.busy_until_s = plain[_LOG]["busy_until_s"]
             self.updates.contents = below(f"{_LOG}.", tensors)
@@ -144,31 +246,47 @@ class Disk:
 
     def load_anchor(self, replica: Replica) -> Tensor | None:
         """See `SyncerLink.load_anchor`."""
-        if not self._saved:
+        newest = self._newest()
+        if newest is None:
             return None
-        tensors = self._saved[max(self._saved)].tensors
-        replica.parameters.copy_(tensors["state.anchor"])
-        return tensors["state.versions"].clone()
+        self.clock.request(READ_BYTES, replica.parameters.nbytes)
+        replica.parameters.copy_(newest.tensors["state.anchor"])
+        return newest.tensors["state.versions"].clone()
 
     def offer(self, run_id: str) -> Offer:
         """Return the checkpoints that the worker can resume from."""
-        return Offer.of({r: {"run_id": run_id, **vars(own)} for r, own in self._saved.items()})
+        return Offer.of({r: {"run_id": run_id, **vars(own)} for r, own in self._complete().items()})
 
     def kept(self) -> tuple[Series, ...]:
         """Return the checkpoints of all generations."""
-        return series_of({completed: vars(own) for completed, own in self._saved.items()})
+        return series_of({completed: vars(own) for completed, own in self._complete().items()})
 
     def load(self, round_index: int, replica: Replica, kind: type[MethodState]) -> MethodState:
         """Restore the replica, drop later checkpoints, and return the method's state."""
         self.drop_after(round_index)
+        self.clock.request(READ_BYTES, self._saved[round_index].num_bytes)
         return self._saved[round_index].restore(replica, kind)
 
     def drop_after(self, round_index: int) -> None:
         """Drop the checkpoints of later rounds: the run continues from this one."""
         self._saved = {r: s for r, s in self._saved.items() if r <= round_index}
 
+    def read_moments(self, replica: Replica) -> None:
+        """Begin to read the newest checkpoint's optimizer state in the background, if any."""
+        newest = self._newest()
+        if newest is not None:
+            saved = sum(tensor.nbytes for tensor in below("moments.", newest.tensors).values())
+            self.clock.start(READ_BYTES, saved or moments_bytes(replica))
+
+    async def moments_read(self) -> None:
+        """Wait until `read_moments` is done; a checkpoint that is being written may go on."""
+        if self._writing is None:
+            await self.clock.finish()
+
     def load_moments(self, replica: Replica) -> None:
         """Load only the optimizer state of the newest checkpoint; zero where there is none yet."""
-        if self._every and replica.optimizer is not None:
-            newest = self._saved[max(self._saved)].tensors if self._saved else {}
-            replica.optimizer.load_state_tensors(below("moments.", newest))
+        if self._rounds.every and replica.optimizer is not None:
+            newest = self._newest()
+            replica.optimizer.load_state_tensors(
+                below("moments.", newest.tensors if newest else {})
+            )

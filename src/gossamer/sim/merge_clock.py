@@ -7,6 +7,7 @@ from functools import partial
 from gossamer.comm.syncers.codec_costs import costs_with
 from gossamer.mixing.costs import PRODUCT_S, MergeWork, merge_cost_s, syncer_threads
 from gossamer.sim.clock import sleep_until_ns, to_ns
+from gossamer.sim.disk_clock import READ_BYTES
 from gossamer.sim.run_state import RunState
 from gossamer.utils.cores import THREADS_MAX
 
@@ -45,6 +46,8 @@ class MergeClock:
         """Wait for the time of this work on `num_values` of the trained model."""
         run = self._run
         timed_values = num_values * run.size_scale
+        if work is MergeWork.DISK:
+            run.disks[self._peer_id].clock.interpose(READ_BYTES, num_values)
         if work in self._value_s:
             seconds = timed_values * self._value_s[work]
             run.stats[self._peer_id].arithmetic_s += seconds

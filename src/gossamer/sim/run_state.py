@@ -29,6 +29,7 @@ from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
+from gossamer.migrations.tuning import tuning_of
 from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.advice import MethodAdvice
@@ -39,7 +40,8 @@ from gossamer.runtime.guard.alarms import GUARD_EVENTS
 from gossamer.runtime.progress import Progress
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
-from gossamer.sim.disks import Disk
+from gossamer.sim.disk_clock import DiskClock
+from gossamer.sim.disks import Disk, SaveRounds
 from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener
@@ -49,6 +51,7 @@ from gossamer.sim.network.messages import SimMessages
 from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.trace import Trace
 from gossamer.training.engine import Engine
+from gossamer.training.layout import ParameterLayout
 from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import WORKERS_MAX, check_limit
 from gossamer.utils.seeding import derive_seed
@@ -112,7 +115,7 @@ class SimulationSettings:
     Args:
         cuts_averages: see `gossamer.comm.context.Context`.
         as_programs: start and end as programs with `gossamer.join` do: syncers fetch their first
-            weights, and under every method the workers agree on one model.
+            weights, and under every method the workers agree on one model, and write it.
     """
 
     method: Method
@@ -135,6 +138,24 @@ class SimulationSettings:
         if not self.faults.has_crashes:
             return 0
         return self.checkpoint_every or 0
+
+    @property
+    def charges_disks(self) -> bool:
+        """Whether checkpoints take time; a stored simulation keeps its clock."""
+        return tuning_of(self.method.release).models_disk_time
+
+    def save_rounds(self, layout: ParameterLayout) -> SaveRounds:
+        """Return the rounds that each worker saves in case it crashes."""
+        every = self.own_checkpoint_every
+        is_chosen = self.faults.has_crashes and self.checkpoint_every is None
+        if every or not (is_chosen and self.charges_disks):
+            return SaveRounds(every, first=every)
+        timing = self.timing
+        return SaveRounds.by_cost(
+            (timing.parameters or layout.numel) * layout.dtype.itemsize,
+            rate=timing.disk_bytes_per_s,
+            round_s=self.method.inner_steps * timing.step_time,
+        )
 
 
 class RunState:
@@ -211,9 +232,7 @@ class RunState:
         dtype = settings.timing.payload_dtype
         self._bytes_per_value = None if dtype is None else BYTES_PER_VALUE[dtype]
         self.size_scale = (settings.timing.parameters or engine.layout.numel) / engine.layout.numel
-        self.disks = [Disk(settings.own_checkpoint_every) for _ in range(num_peers)]
-        for disk in self.disks:
-            disk.updates.size_scale = self.size_scale
+        self.disks = self._new_disks(num_peers)
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
@@ -225,6 +244,7 @@ class RunState:
         self.in_method: set[int] = set()  # workers that take part
         self.waiting: dict[int, MethodState] = {}  # of workers that wait for the final model
         self.agreed_ns: dict[int, int] = {}  # when each worker had it
+        self.written_ns = 0  # when the last of a program's workers had written it
         self.own_parameters: dict[int, Tensor] = {}  # of a recipe's workers, from before that
         self.finished: set[int] = set()  # workers that have done the last round
         self.finishing: set[int] = set()  # those of them whose result has no verdict yet
@@ -251,6 +271,24 @@ class RunState:
         syncers = range(self.num_workers, self.num_workers + self.method.num_syncers)
         workers = (peer_id for peer_id in range(num_peers) if peer_id not in syncers)
         return dict(zip(syncers, workers, strict=False))
+
+    def _new_disks(self, num_peers: int) -> list[Disk]:
+        """Return each peer's disk; a syncer at a site shares the worker's time."""
+        clocks = [
+            DiskClock(
+                self.loop,
+                self.timing.disk_bytes_per_s,
+                self.size_scale,
+                partial(self.stats.__getitem__, peer_id),  # a resume replaces them
+                self.settings.charges_disks,
+            )
+            for peer_id in range(num_peers)
+        ]
+        for syncer, worker in self.syncer_sites.items():
+            clocks[syncer].beside.append(clocks[worker])
+            clocks[worker].beside.append(clocks[syncer])
+        rounds = self.settings.save_rounds(self.engine.layout)
+        return [Disk(rounds, clock) for clock in clocks]
 
     def _new_network(self, num_peers: int) -> SimNetwork:
         colocated = self.method.places_beside(self.num_workers)

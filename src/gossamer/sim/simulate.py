@@ -316,7 +316,7 @@ def _check_memory(
         num_replicas=_num_peers(settings),
         num_syncers=settings.method.num_syncers,
         is_batched=isinstance(engine, BatchedEngine),
-        num_checkpoints=CHECKPOINTS_KEPT if settings.own_checkpoint_every else 0,
+        num_checkpoints=CHECKPOINTS_KEPT if settings.save_rounds(engine.layout).every else 0,
         free=free,
         activations=lambda: activation_bytes(engine.task, engine.training),
     ).check()
@@ -452,7 +452,8 @@ def _result(run: RunState) -> SimulationResult:
 
 
 def _ended_s(run: RunState) -> float:
-    return max([*run.agreed_ns.values(), *(s.finished_ns or 0 for s in run.stats)]) / 1e9
+    finished_ns = [stats.finished_ns or 0 for stats in run.stats]
+    return max([run.written_ns, *run.agreed_ns.values(), *finished_ns]) / 1e9
 
 
 def _summary(run: RunState) -> dict[str, Any]:

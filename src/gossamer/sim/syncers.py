@@ -1,8 +1,8 @@
 """The processes of simulated syncers, which merge what workers send and train nothing.
 
 They are members of no round and pass no boundary. One that crashes returns with an empty mailbox
-and, unless it loses its disk, its newest checkpoint: of its last merge, or with `checkpoint_every`
-above 1 of such a round. They end when the workers have ended.
+and, unless it loses its disk, its newest checkpoint: of its last merge, or of the last round that
+the workers have saved (`gossamer.sim.disks`). They end when the workers have ended.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from gossamer.sim.owners import SimOwners
 from gossamer.sim.run_state import Absence, RunState
 
 T = TypeVar("T")
+_CRASHED = "crashed"
 
 
 class Syncers:
@@ -70,6 +71,8 @@ class Syncers:
                 if absence.return_ns is None:
                     return
                 await sleep_until_ns(absence.return_ns)
+                if absence.reason == _CRASHED:
+                    await self._read_checkpoint(peer_id)
                 self._boundaries.abandon_checkpoints()
                 del run.syncer_absences[peer_id]
                 run.messages.revive(peer_id)
@@ -78,14 +81,19 @@ class Syncers:
                     box.notify()
                 self._owners.revise()
             crash = await self._run_process(peer_id, is_new=is_new)
-            is_new = crash.loses_disk
-            disk.updates.end_process()
+            disk.end_process()
             self._boundaries.abandon_checkpoints()
-            run.syncer_absences[peer_id] = Absence(crash.return_ns, "crashed")
+            run.syncer_absences[peer_id] = Absence(crash.return_ns, _CRASHED)
+            saved = None
             if crash.loses_disk:
+                disk.erase()
+            else:
+                saved = disk.load_merge(replica, run.syncer_states[peer_id])
+            is_new = saved is None
+            if saved is None:
                 self._start_anew(peer_id, is_lost=True)
             else:
-                run.syncer_states[peer_id] = disk.load_merge(replica, run.syncer_states[peer_id])
+                run.syncer_states[peer_id] = saved
             run.messages.kill(peer_id)
             run.letters.gone(peer_id)
             self._owners.revise()
@@ -97,13 +105,30 @@ class Syncers:
         state = run.syncer_states[peer_id] = run.method.init_syncer(replica, run.num_workers)
         if is_lost:
             state.note_lost()
-        run.disks[peer_id].erase()
-        run.disks[peer_id].save_merge(replica, state, 0)
+        # A real syncer needs no file for this state.
+        run.disks[peer_id].save_merge(replica, state, 0, share=0.0)
+
+    def _share(self, peer_id: int) -> float:
+        """Return the part of the model that a syncer holds; a simulated one's state has it all."""
+        run = self._run
+        if run.owners:
+            return run.owners.count(peer_id) / len(run.owners)
+        return 1.0 if run.spec.beside else 1 / len(run.syncers)
+
+    async def _read_checkpoint(self, peer_id: int) -> None:
+        """Keep a syncer that returns away until it has read its checkpoint."""
+        run = self._run
+        read_ns = run.disks[peer_id].read_merge()
+        if read_ns > run.loop.time_ns():
+            run.syncer_absences[peer_id] = Absence(read_ns, "reads its checkpoint")
+            await sleep_until_ns(read_ns)
 
     async def _after_merge(self, ctx: WorkerContext, state: MethodState) -> None:
         completed = max(self._run.stats[worker].rounds_completed for worker in self._run.workers)
         if not ctx.pending_weights:
-            self._run.disks[ctx.worker].save_merge(ctx.replica, state, completed)
+            self._run.disks[ctx.worker].save_merge(
+                ctx.replica, state, completed, self._share(ctx.worker)
+            )
         await self._boundaries.keep(ctx, state)
 
     async def _run_process(self, peer_id: int, *, is_new: bool) -> Crash:

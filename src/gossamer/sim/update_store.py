@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from dataclasses import dataclass, field
 
@@ -10,11 +9,7 @@ from torch import Tensor
 
 from gossamer.comm.syncers.storage.log_index import LogEntry
 from gossamer.comm.syncers.storage.update_log import LogMemory
-from gossamer.mixing.costs import DISK_BYTE_S
-
-
-def _now_s() -> float:
-    return asyncio.get_running_loop().time()
+from gossamer.sim.disk_clock import LOG_BYTES, DiskClock
 
 
 @dataclass
@@ -22,21 +17,20 @@ class SimUpdateStore:
     """A `LogStore` in memory, whose writes keep the disk busy; a busy one takes no snapshot.
 
     Args:
-        size_scale: the size of the model that the run is timed as, over the trained one's.
         memory: that of the log of the disk's present process.
     """
 
-    size_scale: float = 1.0
+    clock: DiskClock
     busy_until_s: float = 0.0
     contents: dict[str, Tensor] = field(default_factory=dict)  # by the entries' names
     limit_bytes: float = math.inf
     memory: LogMemory = field(default_factory=LogMemory)
 
     def now_s(self) -> float:
-        return _now_s()
+        return self.clock.loop.time()
 
     def byte_s(self) -> float:
-        return self.size_scale * DISK_BYTE_S
+        return self.clock.byte_s
 
     def end_process(self) -> None:
         """Lose what the log has only in memory."""
@@ -46,14 +40,15 @@ class SimUpdateStore:
         return list(map(LogEntry.named, self.contents))
 
     def accepts(self, entry: LogEntry) -> bool:
-        backlog_s = self.busy_until_s - _now_s()
+        backlog_s = self.busy_until_s - self.now_s()
         return bool(entry.num_updates) or backlog_s < self._write_s(entry) / 2
 
     def _write_s(self, entry: LogEntry) -> float:
         return entry.num_bytes * self.byte_s()
 
     def write(self, entry: LogEntry, content: Tensor) -> None:
-        self.busy_until_s = max(self.busy_until_s, _now_s()) + self._write_s(entry)
+        self.busy_until_s = max(self.busy_until_s, self.now_s()) + self._write_s(entry)
+        self.clock.interpose(LOG_BYTES, entry.num_bytes)
         self.contents[entry.name] = content
 
     def read(self, entry: LogEntry) -> Tensor | None:

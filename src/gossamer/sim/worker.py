@@ -41,17 +41,14 @@ from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.context import new_context, patience_of
 from gossamer.sim.coordinator import SimCoordinator
+from gossamer.sim.disk_clock import CHECKPOINT_BYTES, MODEL_BYTES
+from gossamer.sim.disks import checkpoint_bytes
 from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.norm_board import SimNormBoard
 from gossamer.sim.run_state import RunState
 from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import Replica
 from gossamer.utils.seeding import derive_seed
-
-
-async def _at_once(what: str, work: Callable[..., Any], *args: Any) -> Any:
-    """Do work for which a real process uses a thread."""
-    return work(*args)
 
 
 class SimWorker(Worker):
@@ -87,8 +84,13 @@ class SimWorker(Worker):
         self._donor = Donor(peer_id, self._pack, self._reassign)
         self._disk = run.disks[peer_id]
         self._syncers = SyncerLink(
-            run.method, self._transport, self._newest_view, _at_once, load_anchor=self._load_anchor
+            run.method,
+            self._transport,
+            self._newest_view,
+            self._in_thread,
+            load_anchor=self._load_anchor,
         )
+        self._has_moments = state is not None  # in memory, or being read
         self._uses_syncers_weights = run.method.starts_from_syncers(run.num_workers)
         self._saving = self._disk.saving.model_copy(update={"borrows": self._uses_syncers_weights})
         self._state = state
@@ -267,7 +269,25 @@ class SimWorker(Worker):
             self._ctx.continues = True
             return state
         self._boundaries.before_write(self.peer_id)
-        return await super()._enter()
+        state = await super()._enter()
+        self._has_moments = True
+        return state
+
+    async def _take_donation(self, entry: Entry) -> MethodState | None:
+        borrows = entry.donor in self._run.syncers
+        if self._keeps_moments(borrows=borrows) and not self._has_moments:
+            self._has_moments = True
+            self._disk.read_moments(self._replica)  # while the weights travel
+        return await super()._take_donation(entry)
+
+    def _keeps_moments(self, *, borrows: bool) -> bool:
+        return self._moments == "keep" or (borrows and self._moments != "reset")
+
+    async def _in_thread(self, what: str, work: Callable[..., Any], *args: Any) -> Any:
+        """Do work for which a real process uses a thread; only its reading takes time."""
+        result = work(*args)
+        await self._disk.clock.wait()
+        return result
 
     async def _run_method(self, state: MethodState) -> None:
         run, ctx, stats = self._run, self._ctx, self._run.stats[self.peer_id]
@@ -287,6 +307,17 @@ class SimWorker(Worker):
             # In a checkpoint of an earlier release, learners have finished one by one.
             if agrees and all(peer.phase != "finished" for peer in self._newest_view().peers):
                 await self._run_as_member(self._agree_on_model(ctx, state))
+        if as_program:
+            await self._write_results(state)
+
+    async def _write_results(self, state: MethodState) -> None:
+        """Write the model, which a program waits for, and then the last checkpoint."""
+        self._disk.abandon_checkpoint()
+        clock = self._disk.clock
+        clock.request(MODEL_BYTES, self._replica.parameters.nbytes)
+        await clock.wait()
+        self._run.written_ns = self._run.loop.time_ns()
+        clock.start(CHECKPOINT_BYTES, checkpoint_bytes(self._replica, state))
 
     def _catch_up(self, state: MethodState) -> None:
         """Give a learner the merges that came while it waited for a run that is now extended."""
@@ -353,10 +384,13 @@ class SimWorker(Worker):
     async def _resume(self, round_index: int) -> MethodState:
         self._run.go_back(round_index)
         blank = self._method.init(self._replica)
-        return self._disk.load(round_index, self._replica, type(blank))
+        state = self._disk.load(round_index, self._replica, type(blank))
+        await self._disk.clock.wait()
+        return state
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
-        if self._moments == "keep" or (self._loan and self._moments != "reset"):
+        if self._keeps_moments(borrows=self._loan is not None):
+            await self._disk.moments_read()
             self._disk.load_moments(self._replica)
         self._disk.drop_after(state.rounds_completed)
         if self._loan:
@@ -394,7 +428,8 @@ class SimWorker(Worker):
         entry = self._newest_view().entry(self.peer_id)
         if entry is not None and self._uses_syncers_weights:
             await self._syncers.send_remainder(ctx, state, entry, is_saved=False)
-        self._disk.save(
-            self._replica, state, 0 if entry is None else entry.generation, ctx.left_out
-        )
+        if self._disk.is_due(state.rounds_completed):
+            await self._disk.clock.finish()
+            generation = 0 if entry is None else entry.generation
+            self._disk.save(self._replica, state, generation, ctx.left_out)
         self._boundaries.pass_boundary(ctx, state)

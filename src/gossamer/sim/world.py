@@ -214,7 +214,7 @@ class Simulation:
                 run.stats[worker].drained_ns = run.loop.time_ns()
             return self._ends(process, Absence(None, str(error)))
         if isinstance(state, Crash):
-            run.disks[worker].updates.end_process()
+            run.disks[worker].end_process()
             if state.loses_disk:
                 run.disks[worker].erase()
             return self._ends(process, Absence(state.return_ns, "crashed"))
