@@ -217,7 +217,8 @@ def test_a_short_run_needs_disk_for_its_first_and_last_round_and_pays_for_one_li
     found = estimate(question(**job, fee=0.05), "recommended")
     assert found.checkpoints and found.syncer
     assert found.checkpoints.disk == pytest.approx(2 * 16 * 8e9, rel=1e-3)
-    assert found.syncer.disk == pytest.approx(2 * (4 + 4 + 2) * 8e9, rel=1e-3)
+    assert found.syncer.disk == pytest.approx((2 * (4 + 4 + 2) + 4) * 8e9, rel=1e-3)  # and its log
+    assert found.site_disk.disk == pytest.approx((2 * 4 + 2 * 16 + 8 + 24) * 8e9, rel=1e-3)
     gigabytes = 2 * 1000 / found.effective_steps * 8 * 1.65 / 8  # without the last merge
     assert found.traffic_cost == pytest.approx(0.05 * gigabytes, rel=0.2)
 

@@ -334,7 +334,8 @@ def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
         *_transfer_lines(question, shown),
         *_traffic_lines(question, shown),
         _listed("Host memory, beyond your program's own", memory),
-        *_checkpoint_lines(question, shown),
+        _disk_line(shown),
+        _checkpoint_line(shown),
     ]
     if shown.syncer is not None:
         lines += _syncer_lines(question, shown, shown.syncer)
@@ -402,19 +403,31 @@ def _traffic_lines(question: Question, shown: RunEstimate) -> list[str]:
     return lines
 
 
-def _checkpoint_lines(question: Question, shown: RunEstimate) -> list[str]:
+def _disk_line(shown: RunEstimate) -> str:
+    needs = shown.site_disk
+    where = "at a site with its syncer" if needs.syncer_checkpoint else "at each site"
+    parts = {
+        "the final model and your own copy of it": needs.result + needs.final_save,
+        f"{needs.checkpoints} checkpoints": needs.checkpoints_disk,
+        "the update log": needs.log,
+    }
+    listed = ", ".join(f"{format_bytes(size)} for {name}" for name, size in parts.items() if size)
+    return (
+        f"Disk: {format_bytes(needs.disk)} {where} ({listed}). With less it keeps less, down to "
+        f"{format_bytes(needs.least_disk)}. A Trainer's own checkpoints come on top."
+    )
+
+
+def _checkpoint_line(shown: RunEstimate) -> str:
     saving = shown.checkpoints
     if saving is None or not saving.every:
-        return ["Checkpoints: none, so an outage of all sites loses the run."]
+        return "Checkpoints: none, so an outage of all sites loses the run."
     rounds = "round" if saving.every == 1 else f"{saving.every:,} rounds"
     at_risk_s = min(shown.time_s, saving.every * shown.round_s)
-    return [
-        f"Disk: {format_bytes(saving.disk)} at each site, for checkpoints of "
-        f"{format_bytes(saving.size)} at the interval below, and "
-        f"{format_bytes(4 * question.num_trained)} for the final model.",
+    return (
         f"Checkpoints: every {rounds}, so an outage of all sites loses up to "
-        f"{format_duration(at_risk_s)} of training.",
-    ]
+        f"{format_duration(at_risk_s)} of training."
+    )
 
 
 def _syncer_lines(question: Question, shown: RunEstimate, syncer: SyncerNeeds) -> list[str]:

@@ -113,6 +113,7 @@ def _lines(question: Question, plan: ShortPlan) -> list[str]:
         f"One machine takes {format_duration(plan.alone_s)}. {question.num_sites} hosts with "
         f"{each} each take {format_duration(run.time_s)}, usually to a higher loss.",
         _needs_line(question, plan),
+        _disk_line(plan),
         "To reach one machine's loss:",
     ]
     for same in plan.same_loss:
@@ -137,6 +138,14 @@ def _needs_line(question: Question, plan: ShortPlan) -> str:
         f"For {format_count(question.num_trained)} trained parameters a host sends about "
         f"{format_bytes(run.num_bytes)} in these steps, and needs up to "
         f"{format_bytes(memory)} more RAM."
+    )
+
+
+def _disk_line(plan: ShortPlan) -> str:
+    needs = plan.run.site_disk
+    return (
+        f"Beside your Trainer's checkpoints it uses up to {format_bytes(needs.disk)} of disk, and "
+        f"needs at least {format_bytes(needs.least_disk)}."
     )
 
 
@@ -206,6 +215,8 @@ def _as_json(plan: ShortPlan) -> dict[str, Any]:
         "alone_s": plan.alone_s,
         "ddp_s": plan.ddp_s,
         "time_s": plan.run.time_s,
+        "disk_bytes": plan.run.site_disk.disk,
+        "least_disk_bytes": plan.run.site_disk.least_disk,
         "merge_pattern": pattern and asdict(pattern),
         "same_loss": [
             {

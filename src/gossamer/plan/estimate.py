@@ -38,6 +38,7 @@ from gossamer.plan.needs import (
     checkpoints,
     gpu_bytes,
     replica_bytes,
+    site_needs,
     site_state,
     syncer_needs,
     with_slices,
@@ -47,6 +48,7 @@ from gossamer.plan.rank_costs import METHOD_PAUSE_FACTORS, StateBytes, exchange_
 from gossamer.plan.syncer import merge_cycle, num_fragments, resolved, wanted_interval
 from gossamer.plan.transfers import WeightTransfers, weight_transfers
 from gossamer.runtime.bottlenecks import PERIODS
+from gossamer.runtime.host_budget import Needs
 from gossamer.runtime.remedies import EACH_STEP, merges_fragments
 from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype, Timing
 from gossamer.sim.listener import Listener
@@ -151,6 +153,7 @@ class RunEstimate:
         merge_pattern: that of the default's frequent merges; None for any other run.
         kind: the question's.
         averages_slices: an all-reduce of slices replaces the preset's gossip on these links.
+        site_disk: the disk space of the site that needs most, with its syncer.
     """
 
     method: str
@@ -182,6 +185,7 @@ class RunEstimate:
     merge_pattern: MergePattern | None = None
     kind: Kind | None = None
     averages_slices: bool = False
+    site_disk: Needs = field(default_factory=Needs)
 
     @property
     def fitted_pattern(self) -> MergePattern | None:
@@ -384,6 +388,7 @@ def estimate(
     effective_steps = steps * cost.rounds_per_merge
     size = question.model().num_parameters
     num_bytes = num_rounds * cost.num_bytes + cost.end_bytes
+    syncer = syncer_needs(question, with_codecs, cost.time_s * cost.rounds_per_merge, saving)
     return RunEstimate(
         method=method,
         inner_steps=steps,
@@ -399,7 +404,7 @@ def estimate(
         pause_s=pause_s,
         pause_share=simulated * pause_s / round_s,
         rank_host_memory=tuple(state.host_memory(site.num_gpus) for site in question.sites),
-        syncer=syncer_needs(question, with_codecs, cost.time_s * cost.rounds_per_merge, saving),
+        syncer=syncer,
         round_s=round_s / simulated,
         num_rounds=num_rounds * simulated,
         codec=None if built.sends is None else question.payload_dtype,
@@ -407,6 +412,7 @@ def estimate(
         fewest_steps=cost.fewest_steps,
         loss_increase=planned_loss(question, name, effective_steps),
         checkpoints=saving,
+        site_disk=site_needs(question, with_codecs, saving, syncer),
         end_s=cost.end_s,
         round_factor=built.inner_steps // question.inner_steps,
         merge_size=cost.merge_size,

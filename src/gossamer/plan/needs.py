@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import torch
 
 from gossamer.comm.context import MethodState
-from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES, older_kept, rounds_between
-from gossamer.membership.settings import CHECKPOINTS_KEPT
+from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES, rounds_between
 from gossamer.methods.base import Method
 from gossamer.mixing.costs import COMPILED
 from gossamer.plan.question import Question
 from gossamer.plan.rank_costs import NUMBA_BYTES, StateBytes
 from gossamer.plan.syncer import CpuTimes, cpu_times, num_fragments, open_share, syncer_shares
+from gossamer.runtime.host_budget import Needs, checkpoints_wanted, log_bytes, total
 from gossamer.runtime.memory import plan_memory, syncer_peak_bytes, syncer_state_bytes
 from gossamer.runtime.remedies import merges_fragments
 from gossamer.training.settings import Training
@@ -51,6 +51,7 @@ class SyncerNeeds:
         rate: bytes per second from other sites, and as many back.
         is_spread: each site has one.
         lacking_cores: whose arithmetic sets the pace of the merges, if anyone's does.
+        disk_needs: the parts of `disk`.
     """
 
     cores: int
@@ -59,6 +60,7 @@ class SyncerNeeds:
     rate: float
     is_spread: bool = False
     lacking_cores: Literal["syncer", "site"] | None = None
+    disk_needs: Needs = field(default_factory=Needs)
 
 
 def replica_bytes(question: Question, method: Method) -> dict[str, float]:
@@ -108,20 +110,32 @@ def checkpoints(
         round_s=round_s,
         is_large=4 * question.num_trained >= SMALL_MODEL_BYTES,
     )
-    count = _checkpoints_on_disk(every, round_s, num_rounds)
+    count = checkpoints_wanted(num_rounds, every, round_s)
     return Checkpoints(every, state.saved, count * state.saved, count)
 
 
-def _checkpoints_on_disk(every: int, round_s: float, num_rounds: float) -> int:
-    """Return the most checkpoints that a site holds at once, with the one that it writes."""
-    if not every:
-        return 0
-    most = CHECKPOINTS_KEPT + older_kept(every * round_s)
-    if every < CHECKPOINTS_KEPT:  # a run with frequent checkpoints keeps one more recent one
-        most += 1
-    # A run saves its first round, those that fall due, and its last.
-    num_saved = 1 + math.ceil((num_rounds - 1) / every)
-    return min(most, num_saved)
+def site_needs(
+    question: Question, method: Method, saving: Checkpoints, syncer: SyncerNeeds | None
+) -> Needs:
+    """Return the disk space of a site, and of its syncer if one site or each has that.
+
+    A Trainer's own checkpoints come on top.
+    """
+    weights = 4 * question.num_trained
+    model = round(weights if question.lora else weights + question.frozen_bytes)
+    has_syncer = syncer is not None and _is_at_a_site(question, method)
+    worker = Needs(
+        result=model,
+        final_save=model,
+        worker_checkpoint=round(saving.size),
+        checkpoints=saving.count,
+        worker_log=log_bytes(weights) if method.logs_updates(question.num_sites) else 0,
+    )
+    return total([worker, syncer.disk_needs]) if syncer and has_syncer else worker
+
+
+def _is_at_a_site(question: Question, method: Method) -> bool:
+    return method.spreads_syncers or question.syncer_site() is not None
 
 
 def syncer_needs(
@@ -151,14 +165,21 @@ def syncer_needs(
     )
     if question.merge_costs() is COMPILED:  # a syncer checks its memory after it has loaded Numba
         memory += NUMBA_BYTES
-    is_at_a_site = method.spreads_syncers or question.syncer_site() is not None
+    is_at_a_site = _is_at_a_site(question, method)
+    log = log_bytes(4 * values, has_snapshots=not is_at_a_site)
+    disk_needs = Needs(
+        syncer_checkpoint=round(held),
+        checkpoints=max(2, saving.count),  # it always saves at its start and its end
+        syncer_log=log if method.logs_updates(sites) else 0,
+    )
     remote_sites = sites - 1 if is_at_a_site else sites
     cpu_s = question.merge_costs().syncer_s(values, sites)
     return SyncerNeeds(
         cores=max(1, math.ceil(round(cpu_s / cycle_s, 3))),
         memory=memory,
-        disk=max(2, saving.count) * held,  # it always saves at its start and its end
+        disk=disk_needs.disk,
         rate=remote_sites * share * question.payload_bytes / cycle_s,
+        disk_needs=disk_needs,
         is_spread=method.spreads_syncers,
         lacking_cores=_lacking_cores(cpu_times(question, method), cycle_s),
     )

@@ -1,0 +1,128 @@
+"""Processes keep within their host's budget, on a disk of a given size."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from gossamer.cluster.process.disk_keeper import DiskKeeper
+from gossamer.cluster.storage.checkpoint import Snapshot, SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.storage.disk_room import DiskRoom, bytes_in
+from gossamer.cluster.storage.syncer_rounds import SyncerRounds
+from gossamer.errors import ConfigError, DiskFull
+from gossamer.membership.lineage import Retention
+from gossamer.runtime.host_budget import Needs
+from gossamer.utils.run_files import RESERVED
+
+UNIT = 100_000  # bytes; the small files of a test take a fraction of one
+RUN = "1" * 32
+
+
+class Disk:
+    """A folder that reports what is free of `units`, and of half a unit for small files."""
+
+    def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.root = root
+        self.units = 0
+        monkeypatch.setattr(shutil, "disk_usage", self._usage)
+
+    def _usage(self, _: Path) -> SimpleNamespace:
+        total = round((self.units + 0.5) * UNIT)
+        return SimpleNamespace(total=total, free=max(0, total - bytes_in([self.root])))
+
+    def fill(self) -> Path:
+        filler = self.root / "filler"
+        filler.write_bytes(bytes(self._usage(self.root).free))
+        return filler
+
+    def worker(self, index: int = 0, *, program: int = 0) -> tuple[WorkerCheckpoints, DiskKeeper]:
+        """Start a worker with a result of one unit, and checkpoints of four."""
+        checkpoints = WorkerCheckpoints(self.root / f"worker-{index:03d}", RUN)
+        checkpoints.numbers()
+        room = DiskRoom(checkpoints.root, RUN)
+        needs = Needs(
+            result=UNIT, program=program * UNIT, worker_checkpoint=4 * UNIT, checkpoints=6
+        )
+        room.expect(needs, self.root / "out" if program else None)
+        keeper = DiskKeeper(room, checkpoints)
+        checkpoints.admit = keeper.admit
+        keeper.begin(may_refuse=True)
+        return checkpoints, keeper
+
+
+@pytest.fixture
+def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
+    return Disk(tmp_path, monkeypatch)
+
+
+def snapshot(number: int, units: int = 4) -> Snapshot:
+    return Snapshot(number, {"x": torch.zeros(units * UNIT, dtype=torch.uint8)}, {})
+
+
+def test_two_sites_and_a_syncer_divide_one_disk(disk: Disk) -> None:
+    disk.units = 2 * 1 + 2 * (4 + 4 + 2)
+    workers = [disk.worker(index)[0] for index in range(2)]
+    merges = SyncerCheckpoints(disk.root / "syncer-000", RUN)
+    rounds = SyncerRounds(merges)
+    merges.admit = DiskKeeper(DiskRoom(merges.root, RUN), rounds).admit
+    for number in range(1, 7):
+        merges.write(snapshot(number, 2))
+        rounds.keep({number: [0, 1]})
+        for checkpoints in workers:
+            checkpoints.write(snapshot(number))
+        assert bytes_in([disk.root]) < (disk.units + 0.5) * UNIT
+    assert [kept.numbers() for kept in (*workers, merges, rounds)] == [(5, 6)] * 4
+
+
+def test_a_disk_that_something_else_fills_costs_only_obsolete_checkpoints(disk: Disk) -> None:
+    disk.units = 100
+    checkpoints, keeper = disk.worker()
+    checkpoints.retention = Retention(3, milestone_every=2, best=(3,))
+    for number in range(1, 6):
+        checkpoints.write(snapshot(number))
+    disk.fill()
+    with pytest.raises(OSError, match="the disk is full"):
+        checkpoints.write(snapshot(7))
+    assert checkpoints.numbers() == (2, 3, 4, 5)  # milestones, the best and the newest
+    checkpoints.retention = Retention(3)
+    checkpoints.write(snapshot(7))
+    assert checkpoints.numbers() == (2, 4, 5, 7)
+    if (checkpoints.root / RESERVED).exists():  # not all file systems can reserve
+        with keeper.writing_result():
+            assert keeper.room.free_bytes() >= UNIT and len(checkpoints.numbers()) == 4
+
+
+def test_a_resume_counts_what_the_run_and_its_trainer_hold(disk: Disk) -> None:
+    disk.units = 1 + 3 + 2 * 4
+    checkpoints, keeper = disk.worker(program=3)
+    (disk.root / "out/checkpoint-10").mkdir(parents=True)
+    (disk.root / "out/checkpoint-10/weights").write_bytes(bytes(3 * UNIT))
+    for number in (1, 2, 3):
+        checkpoints.write(snapshot(number))
+    keeper.room.close()
+    checkpoints, keeper = disk.worker(program=3)
+    assert (keeper.allowed, checkpoints.numbers()) == (2, (2, 3))
+
+
+def test_a_stop_may_exceed_the_budget_until_the_trainer_needs_the_room(disk: Disk) -> None:
+    disk.units = 1 + 3 + 2
+    checkpoints, keeper = disk.worker(program=3)
+    assert not keeper.has_place()
+    checkpoints.write(snapshot(1))
+    assert checkpoints.numbers() == (1,)
+    with keeper.writing_for_trainer(3 * UNIT):
+        assert checkpoints.numbers() == ()
+    disk.fill()
+    with pytest.raises(DiskFull, match="Make room"), keeper.writing_for_trainer(3 * UNIT):
+        raise RuntimeError("as `torch.save` says it")
+
+
+def test_the_site_that_finds_no_room_for_its_result_is_refused(disk: Disk) -> None:
+    disk.units = 1
+    disk.worker(0)
+    with pytest.raises(ConfigError, match=r"needs at least 200 kB .* make room"):
+        disk.worker(1)
