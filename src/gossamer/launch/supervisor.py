@@ -218,9 +218,9 @@ class Supervisor:
                 if not record.is_released:
                     raise ConfigError(f"{self._name(worker)}: {message}")
                 record.state = "given up"
-            case Outcome("full", message):
+            case Outcome("full"):
                 record.state = "given up"
-                died = Died(exit=describe_exit(code), last_words=message)
+                died = Died(exit=describe_exit(code), last_words="its disk is full")
                 self._emit(worker, "given_up", dict(died))
             case None if code != 0 and not record.is_released:
                 return False

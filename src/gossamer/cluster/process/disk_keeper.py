@@ -11,6 +11,7 @@ import shutil
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -92,7 +93,7 @@ class DiskKeeper:
             newest=max(view.keep_checkpoints, CHECKPOINTS_KEPT),
             milestone_every=view.milestone_every,
         )
-        self.room.revise(checkpoints=wanted)
+        self.room.revise(replace(self.room.needs, checkpoints=wanted))
         if self._is_syncer and self.room.has_worker:  # which speaks for the host
             return
         line = self.room.line()
@@ -117,7 +118,10 @@ class DiskKeeper:
         Without a place in the budget only a stop is saved, which may take any free room.
         """
         size = snapshot.num_bytes
-        self.room.revise(**{"syncer_checkpoint" if self._is_syncer else "worker_checkpoint": size})
+        if self._is_syncer:
+            self.room.revise(replace(self.room.needs, syncer_checkpoint=size))
+        else:
+            self.room.revise(replace(self.room.needs, worker_checkpoint=size))
         self.refit()
         needed = size + (self.room.owed_bytes() if self.allowed else 0)
         places = max(1, self.allowed)
@@ -161,10 +165,10 @@ class DiskKeeper:
     @contextmanager
     def writing_result(self) -> Iterator[None]:
         """Give a block the result's room. Raises `DiskFull` if it fails for the disk."""
-        self.room.release()
-        self._make_room(self.room.needs.result)
         try:
-            yield
+            with self.room.released():
+                self._make_room(self.room.needs.result)
+                yield
         except OSError as error:
             raise DiskFull(
                 f"the trained model is not saved: {error}. Make room for "

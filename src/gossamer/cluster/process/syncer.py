@@ -68,7 +68,7 @@ from gossamer.membership.shares import repeated
 from gossamer.methods.base import state_of
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.host_budget import log_bytes
+from gossamer.runtime.host_budget import Needs, log_bytes
 from gossamer.runtime.identity.description import (
     check_model,
     describe_layout,
@@ -678,13 +678,16 @@ class SyncerProcess(Process):
         weights = values * self._replica.layout.dtype.itemsize
         workers = self._folders_beside(self._rounds.root.parent)
         log = log_bytes(weights, has_snapshots=not any(map(Path.is_dir, workers)))
-        assert self._folder.disk is not None
-        self._folder.disk.room.revise(
+        disk = self._folder.disk
+        assert disk is not None
+        needs = Needs(
+            checkpoints=disk.room.needs.checkpoints,
             syncer_checkpoint=size,
             syncer_log=log if method.logs_updates(self.job.training.workers) else 0,
             memory_copy=size if self._is_large else 0,
         )
-        self._folder.disk.refit()
+        disk.room.revise(needs)
+        disk.refit()
 
     def totals(self) -> ProcessTotals:
         """Return the cumulative figures for the summary; times are 0: a syncer does not train."""

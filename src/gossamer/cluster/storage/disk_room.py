@@ -12,8 +12,8 @@ import os
 import shutil
 import socket
 import threading
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -33,11 +33,13 @@ class RoomClaim(BaseModel, frozen=True):
 
     Args:
         program_folder: has a Trainer's own checkpoints, if these are on the same disk.
+        awaits_result: it is a worker that has yet to write its result.
     """
 
     run_id: str
     needs: Needs = Needs()
     program_folder: Path | None = None
+    awaits_result: bool = False
     machine: str = socket.gethostname()
 
 
@@ -57,7 +59,9 @@ class DiskRoom:
         self._memory = free_host_bytes()
         self._lock = threading.RLock()
         self._is_published = False
-        self._awaits_result = False
+        self._has_files = False
+        self._is_closed = False
+        self._holds_reserve = False
 
     @property
     def needs(self) -> Needs:
@@ -78,12 +82,15 @@ class DiskRoom:
             update={"needs": needs, "program_folder": program_folder}
         )
 
-    def revise(self, **fields: int) -> None:
-        """Change some of this process's `Needs`, and tell the others."""
+    def revise(self, needs: Needs) -> None:
+        """Take these needs as this process's own, and tell the others."""
+        self._publish({"needs": needs})
+
+    def _publish(self, changes: dict[str, object]) -> None:
         with self._lock:
-            needs = replace(self.needs, **fields)
-            if needs != self.needs:
-                self._claim = self._claim.model_copy(update={"needs": needs})
+            claim = self._claim.model_copy(update=changes)
+            if claim != self._claim:
+                self._claim = claim
                 self._is_published = False
                 self.refit()
 
@@ -97,7 +104,8 @@ class DiskRoom:
     def refit(self) -> Budget:
         """Return the budget for the processes' present needs, after telling them its own."""
         with self._lock:
-            if not self._is_published:
+            if not (self._is_published or self._is_closed):
+                self._has_files = True
                 with suppress(OSError):  # on a full disk; it is tried again
                     self.root.mkdir(parents=True, exist_ok=True)
                     _overwrite(self.root / NEEDS, self._claim.model_dump_json())
@@ -116,29 +124,27 @@ class DiskRoom:
         return self._host.disk
 
     def _add_up(self) -> None:
-        claims = {**self._neighbours(), self.root: self._claim}
+        claims = self._claims()
+        trainers = _trainers(claims)
         needs = []
-        program_folders = {}
         for claim in claims.values():
             part = claim.needs
             if claim is not self._claim:  # whose state is allocated, or about to be
                 part = replace(part, memory=0)
             if claim.machine != self._claim.machine:
                 part = replace(part, memory_copy=0)
-            if claim.program_folder in program_folders:  # sites take turns in one folder
+            if claim.program_folder and not any(claim is counted for counted in trainers):
                 part = replace(part, program=0, final_save=0)
-            elif claim.program_folder is not None:
-                program_folders[claim.program_folder] = claim
             needs.append(part)
         self._host = total(needs)
         free = self.free_bytes()
         self._disk = max(self._disk, free)
         if self._disk < self._host.disk:  # else there is no need to walk through the folders
-            held = bytes_in(claims) + sum(map(_held_by_program, program_folders.values()))
+            held = bytes_in(claims) + sum(map(_held_by_program, trainers))
             free = min(free, self.free_bytes())  # files may have come or gone meanwhile
             self._disk = max(self._disk, free + held)
 
-    def _neighbours(self) -> dict[Path, RoomClaim]:
+    def _claims(self) -> dict[Path, RoomClaim]:
         """Return the claims of the run's processes on this disk, by their folders."""
         paths = list(self.root.parent.glob(f"*/{NEEDS}"))
         if host_run := os.environ.get(HOST_RUN_VARIABLE):
@@ -151,7 +157,7 @@ class DiskRoom:
                 is_own = path.parent.resolve() == self.root.resolve()
                 if claim.run_id == self._claim.run_id and _device(path) == device and not is_own:
                     found[path.parent.resolve()] = claim
-        return found
+        return found | {self.root: self._claim}
 
     # ----------------------------------------------------------------------------------- free space
 
@@ -164,40 +170,58 @@ class DiskRoom:
         return 1 << 62
 
     def owed_bytes(self) -> int:
-        """Return the free bytes that the result and the Trainer's checkpoints are yet to take."""
-        owed = self.needs.program - _held_by_program(self._claim)
-        if self._awaits_result:
-            owed += max(0, self.needs.result - bytes_in([self.root / RESERVED]))
+        """Return the free bytes that results and Trainers' checkpoints are yet to take."""
+        claims = self._claims()
+        owed = sum(claim.needs.program - _held_by_program(claim) for claim in _trainers(claims))
+        for root, claim in claims.items():
+            if claim.awaits_result:
+                owed += max(0, claim.needs.result - bytes_in([root / RESERVED]))
         return owed
 
     def reserve(self) -> None:
         """Hold the result's room from now on, as far as the disk and its file system allow."""
         with self._lock:
-            self._awaits_result = True
+            self._publish({"awaits_result": True})
+            self._holds_reserve = True
             self.renew_reserve()
 
     def renew_reserve(self) -> None:
         """Try again to hold the result's room, if the disk was full."""
         with self._lock:
             missing = self.needs.result - bytes_in([self.root / RESERVED])
-            if self._awaits_result and 0 < missing <= self.free_bytes():
+            if self._holds_reserve and 0 < missing <= self.free_bytes():
                 with suppress(OSError):
                     _allocate(self.root / RESERVED, self.needs.result)
 
-    def release(self) -> None:
-        """Free the result's room, as that is about to be written."""
+    @contextmanager
+    def released(self) -> Iterator[None]:
+        """Free the result's room for a block that writes it; the run's other files keep off it."""
+        self._publish({"awaits_result": True})
+        self._remove_reserve()
+        try:
+            yield
+        finally:
+            self._publish({"awaits_result": False})
+
+    def _remove_reserve(self) -> None:
         with self._lock, suppress(OSError):
-            self._awaits_result = False
+            self._holds_reserve = False
             (self.root / RESERVED).unlink()
 
     def close(self) -> None:
         """Give the process's room up, as it ends."""
         with self._lock:
-            if self._is_published or self._awaits_result:  # a refused one leaves the folder alone
-                self.release()
+            if self._has_files:  # a refused one leaves the folder alone
+                self._remove_reserve()
                 with suppress(OSError):
                     (self.root / NEEDS).unlink()
-            self._is_published = True  # a late checkpoint must not write the file again
+            self._is_closed = True
+
+
+def _trainers(claims: dict[Path, RoomClaim]) -> list[RoomClaim]:
+    """Return a claim for each Trainer's folder, in which sites take turns."""
+    by_folder = {claim.program_folder: claim for claim in claims.values()}
+    return [claim for folder, claim in by_folder.items() if folder is not None]
 
 
 def bytes_in(paths: Iterable[Path]) -> int:
