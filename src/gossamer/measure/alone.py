@@ -35,6 +35,8 @@ class TimeAlone(NamedTuple):
 
     def pays(self, time_s: float) -> bool | None:
         """Return whether sites that take this time are sooner; None if that is unknown."""
+        if not self.least_s or not time_s:
+            return None
         if self.is_known:
             return self.estimate_s >= PAYS_FROM * time_s
         if self.least_s >= PAYS_FROM * time_s:

@@ -34,8 +34,8 @@ def test_both_ends_are_told_once_and_early(notices: Notices) -> None:
     follow(whole_s=2.1)
     assert notices.codes == ["expected_time"]
     assert notices.texts("expected_time") == [
-        "forecast: at this pace the run ends in about 19.6 min, after 21.0 min in all. The fastest "
-        "site alone would take about 42.0 min. The 3 sites pay: they are 2.0 times as fast"
+        "forecast: at the pace so far the run ends in about 19.6 min, after 21.0 min in all. The "
+        "fastest site alone would take about 42.0 min. The 3 sites pay: they are 2.0 times as fast"
     ]
 
 
@@ -56,5 +56,6 @@ def test_it_is_told_again_if_later_waits_take_the_gain(notices: Notices) -> None
     forecast = TimeForecast()
     for steps in range(1, 400):
         forecast.look(costs(steps, whole_s=2.0, waited_s=steps // 50 * 150), SITES)
-    first, second = notices.texts("expected_time")
-    assert "sites pay" in first and "will not pay" in second
+    first, *later = notices.texts("expected_time")
+    assert "sites pay" in first and 1 <= len(later) <= 3
+    assert all("will not pay" in text for text in later)

@@ -88,8 +88,8 @@ def _forecast(work: Workload, tallies: Sequence[Tally], inner_steps: int, outloo
         f"forecast: to reach one machine's loss, these sites probably need "
         f"{format_factors(tuning)} times its {unit} if you fine-tune, and "
         f"{format_factors(scratch)} times from scratch. The run adds none. If the program's "
-        f"{unit} ({_format_count(count)}) are those for one machine, raise them to "
-        f"{raised(tuning)}, or from scratch to {raised(scratch)}"
+        f"{unit} ({_format_count(count)}) are those for one machine, set "
+        f"{raised(tuning)}, or from scratch {raised(scratch)}"
     )
 
 

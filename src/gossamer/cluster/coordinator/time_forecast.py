@@ -15,6 +15,7 @@ _STEPS_LEAST = 5
 _PACE_S = 20.0  # for which the pace is measured, or else for this share of a short run:
 _PACE_SHARE = 0.1
 _PACE_LEAST_S = 5.0
+_CHANGE_TOLD = 1.25  # a smaller change of the whole time is left to the progress lines
 _WORTH_STOPPING_S = 300.0  # with less time left, a run that does not pay is no warning
 
 
@@ -39,7 +40,7 @@ class _Sums(NamedTuple):
 
 
 class TimeForecast:
-    """Tells the forecast once the pace is known, and again if the answer or the sites change.
+    """Tells the forecast once the pace is known, and again if it or the sites change.
 
     Attributes:
         outlook: the newest; None until the pace of the present sites is known.
@@ -51,6 +52,7 @@ class TimeForecast:
         self._trained = 0.0  # at the last look
         self._first: _Sums | None = None
         self._told: tuple[int, bool | None] | None = None  # the sites, and whether they pay
+        self._told_total_s = 0.0
         self._told_pace_s = 0.0  # for how long the pace had been measured then
 
     def look(self, run: RunCosts, num_running: int) -> None:
@@ -69,10 +71,14 @@ class TimeForecast:
         self.outlook = _outlook(run, self._first, now, num_running)
         if self.outlook is None or not self.outlook.left_s:
             return
-        news = num_running, self.outlook.alone.pays(self.outlook.total_s)
+        total_s = self.outlook.total_s
+        answer = num_running, self.outlook.alone.pays(total_s)
+        is_close = self._told_total_s / _CHANGE_TOLD < total_s < self._told_total_s * _CHANGE_TOLD
+        is_news = answer != self._told or not is_close
         pace_s = now.time_s - self._first.time_s
-        if news != self._told and pace_s >= 2 * self._told_pace_s:
-            self._told = news
+        if is_news and pace_s >= 2 * self._told_pace_s:
+            self._told = answer
+            self._told_total_s = total_s
             self._told_pace_s = pace_s
             _tell(run, self.outlook, num_running)
 
@@ -106,7 +112,7 @@ def _outlook(run: RunCosts, first: _Sums, now: _Sums, num_sites: int) -> Outlook
 def _tell(run: RunCosts, outlook: Outlook, num_sites: int) -> None:
     total_s, left_s, alone = outlook
     text = (
-        f"forecast: at this pace the run ends in about {format_duration(left_s)}, after "
+        f"forecast: at the pace so far the run ends in about {format_duration(left_s)}, after "
         f"{format_duration(total_s)} in all. "
     )
     if alone.is_known:
