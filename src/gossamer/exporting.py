@@ -65,6 +65,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.norm_statistics import NO_DATA, NUM_BATCHES, STALE
 from gossamer.training.task import Prepares
 from gossamer.utils.checkpoint_folders import complete, newest_whole, written_atomically
+from gossamer.utils.files import link_or_copy
 from gossamer.utils.run_files import (
     BEST,
     BEST_SIMULATED,
@@ -153,12 +154,18 @@ def _refuse_runs_in(folder: Path) -> None:
 # ------------------------------------------------------------------------------ runs of processes
 
 
-def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exported:
-    """Write the average of models in workers' folders; see `export_run`."""
+def export_selected(
+    selection: Selection, out: Path, recipe: Path | None, *, may_link: bool = False
+) -> Exported:
+    """Write the average of models in workers' folders; see `export_run`.
+
+    Args:
+        may_link: `out` is in the run's folder, and may share its files of weights with a worker's.
+    """
     paths = list(selection.paths.values())
     if paths[0].name in (PROGRAM_MODEL, UNREVISED_MODEL):
         _refuse_recipe(recipe)
-        _merge_folders(paths, out)
+        _merge_folders(paths, out, may_link=may_link)
         notes = _revision_note(selection), _statistics_note(out)
         return Exported(selection, "; ".join(filter(None, notes)) or None)
     if about := program_tensors_in(read_label(paths[0].parent)):
@@ -188,6 +195,7 @@ def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exp
     return Exported(selection)
 
 
+_WEIGHT_FILES = (".safetensors", ".bin", ".pt", ".pth")
 _TRAINED_ONLY = (
     "only the program can build this model, so the file has its trained parameters and buffers: "
     "load them with model.load_state_dict(safetensors.torch.load_file(FILE), strict=False)"
@@ -265,23 +273,34 @@ def _write_by_name(selection: Selection, parameters: Shapes, buffers: Shapes, ou
         raise OSError(f"cannot write {out}: {error}") from None
 
 
-def _merge_folders(folders: Sequence[Path], out: Path) -> None:
+def _merge_folders(folders: Sequence[Path], out: Path, *, may_link: bool) -> None:
     """Copy the model that programs have saved. Earlier releases saved each worker's own weights."""
     first = folders[0]
+
+    def copy(source: str, target: str) -> object:
+        is_linked = may_link and source.endswith(_WEIGHT_FILES)
+        return link_or_copy(source, target) if is_linked else shutil.copy2(source, target)
+
     with written_atomically(out) as temporary:
-        shutil.copytree(first, temporary, dirs_exist_ok=True)
+        shutil.copytree(first, temporary, copy_function=copy, dirs_exist_ok=True)
         for file in sorted(path for path in first.rglob("*") if path.is_file()):
             copies = [folder / file.relative_to(first) for folder in folders]
-            if file.suffix not in (".safetensors", ".bin", ".pt", ".pth"):
+            if file.suffix not in _WEIGHT_FILES:
                 continue
-            if all(c.is_file() and filecmp.cmp(file, c, shallow=False) for c in copies[1:]):
+            if all(_are_equal(file, other) for other in copies[1:]):
                 continue
             if file.suffix != ".safetensors":
                 raise ConfigError(
                     f"{file} differs between the workers, and only safetensors are averaged; start "
                     f"the programs again with a new --store, and they end with one average"
                 )
-            save_file(_mean_of_files(copies), temporary / file.relative_to(first), {"format": "pt"})
+            mean = temporary / file.relative_to(first)
+            mean.unlink()  # it may be a link to the first worker's file
+            save_file(_mean_of_files(copies), mean, {"format": "pt"})
+
+
+def _are_equal(file: Path, other: Path) -> bool:
+    return other.is_file() and (file.samefile(other) or filecmp.cmp(file, other, shallow=False))
 
 
 def _mean_of_files(files: Sequence[Path]) -> dict[str, Tensor]:

@@ -26,7 +26,9 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer as gm
-from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
+from gossamer.cluster.storage.checked_tensors import CheckedTensors
+from gossamer.cluster.storage.tensor_file import Checksums, write_tensors, write_with_checksums
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.mixing.fragments import equal_fragments
 from gossamer.notices import Channel
@@ -40,6 +42,7 @@ from gossamer.program.state.models import tensors_to_save
 from gossamer.program.state.optimizer import UserOptimizer, forms_of
 from gossamer.program.state.parameters import UserParameters
 from gossamer.runtime.identity.description import check_model
+from gossamer.utils.checkpoint_folders import read_sealed
 from harnesses.joining import PATIENCE_S
 from harnesses.notices import noticed
 from harnesses.optimizers import Lookahead
@@ -260,6 +263,42 @@ def a_site_that_leaves_while_it_saves_resumes_there(address: str) -> None:
         torch.testing.assert_close(saved, expected, rtol=0, atol=1e-6)
 
 
+def a_last_checkpoint_outlasts_the_loops_of_all_ranks(address: str) -> None:
+    """It has the state from the loop's end, although the ranks have changed theirs since."""
+    folders = [tempfile.mkdtemp() if dist.get_rank() == 0 else ""]
+    dist.broadcast_object_list(folders)
+    root = Path(folders[0], "worker-000")
+    is_changed = threading.Event()
+
+    def late(path: Path, tensors: Mapping[str, torch.Tensor]) -> Checksums:
+        assert not path.parent.name.startswith(".round-000009") or is_changed.wait(PATIENCE_S)
+        return write_with_checksums(path, tensors)
+
+    model = nn.Sequential(nn.Linear(3, 1001), nn.Linear(1001, 1))
+    fully_shard(model, mesh=init_device_mesh("cpu", (2,)))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings(action="ignore"):
+        patch.setattr("gossamer.cluster.process.worker.SMALL_BYTES", 0)
+        patch.setattr("gossamer.cluster.storage.checkpoint.SMALL_BYTES", 0)
+        patch.setattr("gossamer.cluster.storage.checkpoint.write_with_checksums", late)
+        with join(address, model, optimizer=optimizer, folder=folders[0]) as run:
+            while not run.over:
+                step(model, optimizer, seed=run.steps_completed)
+                run.step()
+        moment = optimizer.state[model[0].weight]["exp_avg"]
+        expected = moment.full_tensor()
+        moment.zero_()
+        dist.barrier()
+        is_changed.set()
+        finish_last_checkpoints()
+    if dist.get_rank() == 0:
+        last = root / "round-000009"
+        saved = CheckedTensors(last / "worker.safetensors", read_sealed(last))
+        assert saved["moments.0.weight.exp_avg"].equal(expected)
+        assert (root / "final.safetensors").stat().st_size < 1000
+        shutil.rmtree(folders[0])
+
+
 def a_moving_average_of_a_site_resumes(address: str) -> None:
     """Also a tensor that has changed on the second process alone."""
     folders = [tempfile.mkdtemp() if dist.get_rank() == 0 else ""]
@@ -445,6 +484,7 @@ CHECKS = (
     values_reach_layers_that_are_cut_in_any_direction,
     data_parallel_processes_train_to_the_end,
     a_site_that_leaves_while_it_saves_resumes_there,
+    a_last_checkpoint_outlasts_the_loops_of_all_ranks,
     a_moving_average_of_a_site_resumes,
     an_error_of_one_is_raised_on_all,
     dtensor_buffers_are_saved_and_resume,

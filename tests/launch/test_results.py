@@ -9,8 +9,11 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+import torch
+from safetensors.torch import save_file
 
 from gossamer.errors import RunFailed
+from gossamer.exporting import export_run
 from gossamer.launch.results import Export, export_newest, write_results
 from gossamer.launch.summary import summary_of
 from gossamer.membership.protocol import Status
@@ -72,3 +75,21 @@ def test_delivered_totals_count_only_if_they_cover_the_run(
     summary = summary_of(tmp_path, status)
     assert summary["samples"] == trained
     assert summary["train_time_s"] == (None if has_restarted else 7.0)
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_the_runs_model_shares_its_weights_with_the_workers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_links: bool
+) -> None:
+    """An export is a copy, as the user may write over it."""
+    worker = tmp_path / "worker-000"
+    put(worker, {"summary.json": '{"rounds_completed": 2}', "model/config.json": "{}"})
+    saved = worker / "model/model.safetensors"
+    save_file({"weight": torch.ones(3)}, saved)
+    if not has_links:
+        monkeypatch.setattr("os.link", Mock(side_effect=PermissionError))
+    write_results(tmp_path, {}, partial(export_newest, tmp_path), needs_model=True)
+    export_run(tmp_path, tmp_path / "exported")
+    assert (tmp_path / "model/model.safetensors").read_bytes() == saved.read_bytes()
+    assert saved.stat().st_nlink == 1 + has_links
+    assert (worker / "model/config.json").stat().st_nlink == 1

@@ -76,14 +76,17 @@ def write_results(
 def export_newest(
     source: Path, out: Path, recipe: Path | None = None, *, is_final: bool = True
 ) -> str | None:
-    """Export the newest model in a folder, which with `is_final` must not be a checkpoint."""
+    """Export the newest model in a folder, which with `is_final` must not be a checkpoint.
+
+    A program's files of weights become hard links to the worker's, where the file system has them.
+    """
     selection = select_newest(source)
     if is_final and not selection.is_final:
         raise RunFailed(
             f"the run has finished, but only checkpoints have reached {source}; repeat this when "
             f"all sites answer, or take those: {gossamer_command('export', source)}"
         )
-    return export_selected(selection, out, recipe).note
+    return export_selected(selection, out, recipe, may_link=True).note
 
 
 def _check_replaceable(folder: Path) -> None:

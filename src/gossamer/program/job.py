@@ -29,7 +29,6 @@ from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.workload import program_workload
 from gossamer.cluster.program_model import added_parameters, save_program_model, save_weights
 from gossamer.cluster.storage.loading import OTHER_WEIGHTS
-from gossamer.cluster.storage.results import write_final
 from gossamer.measure.costs import Tally, Workload
 from gossamer.membership.protocol import OwnData, View
 from gossamer.membership.settings import Interval
@@ -227,8 +226,6 @@ class UserJob:
 
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Save the trained model in the worker's folder `root`, with its tensors by name."""
-        if replica.ema_shapes or not self.method.workers_agree:  # no checkpoint has the average
-            write_final(root, replica)
         state = self.engine.state_dict()
         trained = replica.layout.names
         save_user_model(root / self.result, self.engine.model, state, self.tokenizer, trained)

@@ -19,8 +19,8 @@ from torch import Tensor
 from gossamer.cluster.export import by_folder
 from gossamer.cluster.storage.pretrained import saved_tensor
 from gossamer.cluster.storage.remote import Home
-from gossamer.cluster.storage.results import read_summary
-from gossamer.cluster.storage.revised_model import unrevised_in, write_revised
+from gossamer.cluster.storage.results import read_summary, unrevised_in
+from gossamer.cluster.storage.revised_model import write_revised
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import CheckpointError
 from gossamer.notices import notify

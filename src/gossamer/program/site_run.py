@@ -875,6 +875,8 @@ class SiteRun(Run):
         self._watchdog.close()
         if self.inputs.loader is not None:
             self.inputs.loader.close()
+        if self._process is not None and self._process.last_checkpoint is not None:
+            self._process.last_checkpoint.begin()
 
     # --------------------------------------------------------------------------- the network thread
 

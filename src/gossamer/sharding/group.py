@@ -23,7 +23,7 @@ import threading
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
@@ -151,6 +151,8 @@ class ShardGroup:
         self._num_served = 0  # commands, on a rank other than the first
         self._lock = threading.RLock()
         self._closing = threading.Event()
+        self._is_kept_open = False
+        self._is_close_due = False  # `close` was called meanwhile
         self._failure: RunFailed | None = None
         serve = self._serve if self.rank else self._tick
         self._thread = threading.Thread(target=serve, name="gossamer-shards", daemon=True)
@@ -209,7 +211,23 @@ class ShardGroup:
         return values
 
     def close(self) -> None:
-        """Leave the group, and drop all values; later calls raise `RunFailed`."""
+        """Leave the group, and drop all values; later calls raise `RunFailed`.
+
+        After `keep_open` this returns at once, and the group is left later.
+        """
+        with self._lock if self._is_kept_open else nullcontext():
+            self._is_close_due = True
+            is_later = self._is_kept_open
+        if not is_later:
+            self._close()
+        elif self.rank:  # no daemon, so that Python's exit waits for rank 0
+            threading.Thread(target=self._close_after_first, daemon=False).start()
+
+    def _close_after_first(self) -> None:
+        self._thread.join()
+        self._close()
+
+    def _close(self) -> None:
         self._closing.set()
         seen = None
         while self._thread.is_alive() and seen != self._num_served:  # or rank 0 is frozen
@@ -331,6 +349,20 @@ class ShardGroup:
         number = next(self._keys)
         self.post(_begin_job, number, _name_of(function), args)
         return ShardJob(self, number)
+
+    def keep_open(self) -> Callable[[], None]:
+        """Let all ranks go on obeying after `close`, until the returned function is called."""
+
+        def let_close() -> None:
+            with self._lock:
+                self._is_kept_open = False
+                is_due = self._is_close_due
+            if is_due:
+                self._close()
+
+        with suppress(RunFailed):  # the next call says so
+            self.call(_keep_open)
+        return let_close
 
     def release(self, key: int) -> None:
         """Let the ranks drop stored values, before the next command."""
@@ -519,6 +551,11 @@ class ShardJob:
 @on_ranks
 def _nothing(group: ShardGroup) -> None:
     return
+
+
+@on_ranks
+def _keep_open(group: ShardGroup) -> None:
+    group._is_kept_open = True
 
 
 @on_ranks

@@ -7,6 +7,7 @@ import json
 import math
 import os
 import re
+import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -42,6 +43,14 @@ def write_atomically(path: Path, content: bytes | str, *, is_private: bool = Fal
         with suppress(OSError):  # what could not be made, on a read-only disk
             temporary.unlink()
         raise OSError(f"cannot write {path}: {error.strerror or error}") from None
+
+
+def link_or_copy(source: str | Path, target: str | Path) -> None:
+    """Make a hard link to a file, or a copy where the file system allows none. Raises `OSError`."""
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copy(source, target)
 
 
 def to_json(value: Any, *, indent: int | None = None) -> str:

@@ -4,7 +4,8 @@ RUN/summary.json                    the figures of the finished run
 RUN/model/, RUN/report.html         its model and its page; see `gossamer.launch.results`
 RUN/checkpoints/round-NNNNNN/       a checkpoint of a simulated run
 RUN/worker-NNN/round-NNNNNN/        a checkpoint of a worker in a cluster
-RUN/worker-NNN/final.safetensors    the worker's model after the last round
+RUN/worker-NNN/final.safetensors    the worker's model after the last round; that of a large
+                                    program refers to the tensors in model/
 RUN/worker-NNN/model/               a program's model; last_merge/ has that of its loop's end, if
                                     the program has changed its weights afterwards
 RUN/worker-NNN/summary.json         the figures of the finished worker

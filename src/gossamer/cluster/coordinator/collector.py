@@ -367,6 +367,7 @@ class ModelCollector:
         mirror = BestMirror if which == BEST else SiteMirror
         with written_atomically(target) as folder:
             self._fetching = mirror(folder, self._ask, workers)
+            self._fetching.nearby = self._folder.parent
             selection = await self._fetching.fetch(which)
             (folder / DELIVERED_RECIPE).write_text(json.dumps(self._recipe), "utf-8")
         paths = {w: target / path.relative_to(folder) for w, path in selection.paths.items()}

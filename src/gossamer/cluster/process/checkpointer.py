@@ -6,8 +6,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import (
+    AsyncExitStack,
+    asynccontextmanager,
     suppress,
 )
 from dataclasses import dataclass, field
@@ -17,6 +19,7 @@ from pathlib import Path
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import Work
 from gossamer.cluster.process.folder import ProcessFolder
+from gossamer.cluster.process.last_checkpoint import LACKS_LAST, LastCheckpoint
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.cluster.process.saving import Saver
@@ -28,6 +31,7 @@ from gossamer.cluster.storage.checkpoint import (
     ANCHORED,
     SHARED_MODEL,
     Snapshot,
+    WorkerCheckpoints,
 )
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS
 from gossamer.comm.context import MethodState
@@ -37,7 +41,7 @@ from gossamer.membership.protocol import (
     Rollback,
     View,
 )
-from gossamer.notices import notify_once
+from gossamer.notices import notify, notify_once
 from gossamer.runtime.context import WorkerContext
 from gossamer.training.replica import Replica
 
@@ -51,6 +55,7 @@ class Checkpointer:
     Args:
         member: returns the worker's current connections; called only once it has joined.
         may_overlap: the model is large enough to write checkpoints while it trains.
+        defers_last: the checkpoint of the run's end is written after the program's loop.
         state_copies, write_template: of a program.
     """
 
@@ -60,6 +65,7 @@ class Checkpointer:
     may_overlap: bool
     state_copies: StateCopySender | None
     write_template: Callable[[Path], None] | None
+    defers_last: bool = False
     saver: Saver | None = None
     rollbacks: Sequence[Rollback] = ()  # of the run, until the worker's last entry
     _folder: ProcessFolder = field(default_factory=ProcessFolder)
@@ -102,8 +108,9 @@ class Checkpointer:
         index = state.rounds_completed
         is_last = leaves()
         if index and (is_last or self.is_due(ctx, index)):
-            trains_on = not is_last and index < ctx.num_rounds
-            await self.save(ctx, state, overlaps=self.may_overlap and trains_on, is_last=is_last)
+            is_end = index >= ctx.num_rounds
+            overlaps = self.may_overlap and not (is_last or is_end)
+            await self.save(ctx, state, overlaps=overlaps, is_last=is_last, is_end=is_end)
             if not is_last and self.saver is not None and leaves():  # a signal came
                 await self.saver.finish()
                 is_last = self.saver.saved_round == index
@@ -120,15 +127,22 @@ class Checkpointer:
         *,
         overlaps: bool = False,
         is_last: bool = False,
+        is_end: bool = False,
     ) -> None:
-        """Write a checkpoint; in the background if it `overlaps` the training."""
+        """Write a checkpoint; in the background if it `overlaps` the training.
+
+        Args:
+            is_last, is_end: the worker stops after this round; the run ends with it.
+        """
         await self._save_template()
         await ctx.complete_boundary()  # also for a program that ends here without a folder
         if self.saver is None:
             return
         take = partial(self._snapshot, ctx.replica, state, tuple(ctx.left_out))
         has_place = is_last or await self._has_place()
-        if has_place and overlaps and self._may_copy:
+        if has_place and is_end:
+            await self._save_end(self.saver, take, state.rounds_completed)
+        elif has_place and overlaps and self._may_copy:
             await self.saver.save_in_background(take, self._workers_here())
         elif has_place:
             await self.saver.save(take, is_last=is_last)
@@ -163,6 +177,52 @@ class Checkpointer:
         if job.method.starts_from_syncers(job.training.workers):
             borrows = not job.settings.needs_donor
             client.saving = client.saving.model_copy(update={"borrows": borrows})
+
+    async def _save_end(self, saver: Saver, take: Callable[[], Snapshot], index: int) -> None:
+        """Save the run's last round, or only copy it if the program's model goes first."""
+        if self.defers_last and not self._is_needed(saver.writing_round, index):
+            await saver.abandon()
+        if self.defers_last and self._may_copy:
+            await saver.hold_last(take, self._workers_here())
+        else:
+            await saver.save_last(take)
+
+    def _is_needed(self, number: int | None, last: int) -> bool:
+        """Return whether a round's checkpoint has a use beside that of the `last` round."""
+        if number is None or number == last or self._folder.checkpoints is None:
+            return False
+        retention = self._folder.checkpoints.retention
+        return retention.is_milestone(number) or number in retention.best
+
+    def is_behind_loop(self, index: int) -> bool:
+        """Return whether a loop that ends after round `index` would wait for its checkpoint."""
+        return self.defers_last and self.saver is not None and self.saver.writing_round == index
+
+    @asynccontextmanager
+    async def saving_at_failure(self) -> AsyncIterator[None]:
+        """Write the copy of the run's end if the block does not succeed: a resume then needs it."""
+        async with AsyncExitStack() as unless_ended:
+            if self.saver is not None:
+                unless_ended.push_async_callback(self.saver.write_last)
+            yield
+            unless_ended.pop_all()
+
+    async def hand_over_last(self) -> LastCheckpoint | None:
+        """Leave the copy of the run's end, if there is one, and the folder to a thread."""
+        saver = self.saver
+        if saver is None or saver.last is None:
+            return None
+        checkpoints = self._folder.checkpoints
+        assert isinstance(checkpoints, WorkerCheckpoints)
+        try:
+            await asyncio.to_thread(checkpoints.admit, saver.last)
+        except OSError as error:
+            notify("checkpoint_failed", f"{error}; {LACKS_LAST}")
+            saver.last = None
+            return None
+        checkpoints.admit = lambda _: None  # which would keep the program's model in memory
+        self._folder.stays_locked = True
+        return LastCheckpoint(saver.last, checkpoints, self._folder.copies)
 
     async def close(self) -> None:
         """Wait for a checkpoint that is being written, and free the memory of its copy."""

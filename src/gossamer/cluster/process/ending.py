@@ -37,7 +37,14 @@ from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.stranding import unless_stranded
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.journal import Journal
-from gossamer.cluster.storage.results import read_final, read_summary, saved_parameters, write_final
+from gossamer.cluster.storage.results import (
+    has_final,
+    read_final,
+    read_summary,
+    saved_parameters,
+    write_final,
+    write_final_beside_model,
+)
 from gossamer.comm.best_model import Bases
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
@@ -70,6 +77,8 @@ class Ending:
     offers: CheckpointOffers
     journal: Journal | None
     disk: DiskKeeper | None = None
+    defers_checkpoint: bool = False  # the last one follows the model; see `last_checkpoint`
+    _has_changed_model: bool = False  # since the last checkpoint
     _training_failure: str | None = None
     _data_failure: str | None = None
     _projected: Sequence[str] = ()  # the parameters that the program's loop projects
@@ -156,7 +165,8 @@ class Ending:
     async def _check_data(self) -> None:
         """Fail if the model lacks many examples; raise `OutOfSync` if they can be trained yet."""
         if self.order is not None and not self._has_checked_data:
-            reopening = partial(self.offers.reopening, self.member.job)
+            unwritten = None if self.saver is None else self.saver.last
+            reopening = partial(self.offers.reopening, self.member.job, unwritten)
             self._data_failure = await self.order.check_end(reopening)
 
     async def _restore_bounds(self) -> None:
@@ -171,7 +181,7 @@ class Ending:
             project = partial(in_thread, "projecting the final model", self.program.project)
             if await self._exchanges().keep_bounds(projected, project, masks):
                 await self.member.settle()
-                await self._save_changed_model()
+                self._has_changed_model = True
 
         await self._with_all_sites(restore())
 
@@ -211,7 +221,7 @@ class Ending:
         )
         if best is None:
             return
-        await self._save_changed_model()
+        self._has_changed_model = True
         summary.update(await self._write())
         if not averages:
             summary["best"] = best._asdict()
@@ -252,14 +262,6 @@ class Ending:
         async with unless_stranded(self.member, self.saver):
             await self.member.unless_evicted(exchange)
 
-    async def _save_changed_model(self) -> None:
-        """Write the final weights file after the model has changed since the last checkpoint.
-
-        This is needed only without a final average, when that checkpoint would serve as the result.
-        """
-        if self._root is not None and not self._is_averaged:
-            await self._write_result(partial(write_final, self._root, self.ctx.replica))
-
     def _bases(self) -> Bases:
         """Return the final model on disk, without the parameters whose bounds bear no rounding."""
         if self._root is None:
@@ -271,17 +273,25 @@ class Ending:
         return {name: read for name, read in saved.items() if name not in self._projected}
 
     def _write_files(self) -> dict[str, Any]:
-        job = self.member.job
-        replica = self.ctx.replica
         summary = self._summary()
         if self._was_revised():
             summary[REVISED] = True
         elif self._root is not None:
-            remove(self._root / UNREVISED_MODEL)
-            anchored = job.method.anchored(self.state, replica.layout, job.training.workers)
-            job.write_model(self._root, replica, anchored)
+            self._write_model(self._root)
         self.results.write_summary(summary)
         return summary
+
+    def _write_model(self, root: Path) -> None:
+        """Write the model, and for a program what its restart and late sites load it from."""
+        job = self.member.job
+        replica = self.ctx.replica
+        remove(root / UNREVISED_MODEL)
+        anchored = job.method.anchored(self.state, replica.layout, job.training.workers)
+        job.write_model(root, replica, anchored)
+        if self.defers_checkpoint:
+            write_final_beside_model(root, replica)
+        elif self._is_averaged or self._has_changed_model:  # or the last checkpoint has the model
+            write_final(root, replica)
 
     def _summary(self) -> dict[str, Any]:
         member = self.member
@@ -348,7 +358,7 @@ class Ending:
         path = self._root / FINAL
         is_same_run = earlier.get("run_id") == self.member.run_id
         is_same_round = earlier.get("rounds_completed") == rounds
-        return path if is_same_run and is_same_round and path.is_file() else None
+        return path if is_same_run and is_same_round and has_final(self._root) else None
 
     def _earlier_best(self) -> dict[str, Any]:
         """Return the summary's entry for the best model, if an earlier process has chosen it."""

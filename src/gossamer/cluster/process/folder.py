@@ -41,6 +41,7 @@ class ProcessFolder:
     journal: Journal | None = None
     checkpoints: Checkpoints | None = None
     updates: UpdateFiles | None = None
+    stays_locked: bool = False  # after `leave`, for the last checkpoint
     _tape: Tape | None = None
 
     def retain(
@@ -104,5 +105,5 @@ class ProcessFolder:
             await self.copies.settle()
         if self.disk is not None:
             self.disk.room.close()
-        if self.checkpoints is not None:
+        if self.checkpoints is not None and not self.stays_locked:
             writer.submit(self.checkpoints.release)

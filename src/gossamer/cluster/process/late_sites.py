@@ -26,7 +26,7 @@ from gossamer.cluster.process.run_end import finished_workers
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.mirror import BucketMirror
 from gossamer.cluster.storage.remote import Home
-from gossamer.cluster.storage.results import read_final, read_summary
+from gossamer.cluster.storage.results import model_files_of, read_final, read_summary
 from gossamer.cluster.storage.selection import read_label
 from gossamer.comm.context import MethodState
 from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve, serve_global
@@ -289,17 +289,20 @@ def _load_from(
         return False
     last = round_name(summary["rounds_completed"])
     saved = f"{last}/{WorkerCheckpoints.file}"
-    with suppress(CheckpointError):  # with `checkpoint_every = 0` there may be none
+    with suppress(CheckpointError):  # with `checkpoint_every = 0` there may be none, or not yet
         fetch(f"{last}/{STATE}")
-    if label := read_label(folder / last):
+    label = read_label(folder / last)
+    if label:
         fetch(saved)
         stored = StoredTensors(folder / saved)
         check_model(label.get("model") or replica.model, replica.model, str(folder), stored)
         set_progress(replica, label)
         replica.kept = kept_from(stored, replica)
     source = saved
-    if is_averaged or "best" in summary:
+    if is_averaged or "best" in summary or not label:
         fetch(FINAL)
+        for path in model_files_of(folder / FINAL):
+            fetch(path.relative_to(folder).as_posix())
         source = FINAL
     read_final(folder / source, replica)
     return True

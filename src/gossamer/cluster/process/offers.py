@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from gossamer.cluster.job import Work
 from gossamer.cluster.process.folder import ProcessFolder
+from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
 from gossamer.cluster.process.last_round import reopening_offer
 from gossamer.cluster.process.run_end import Results
+from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.membership.protocol import (
     Status,
 )
@@ -29,6 +31,7 @@ class CheckpointOffers:
         checkpoints = self._folder.checkpoints
         if checkpoints is None:
             return Offer()
+        finish_last_checkpoints(checkpoints.root)  # of this program's run before
         checkpoints.sweep()
         if self._folder.copies is not None:
             others_train = self._status.phase == "running"
@@ -37,11 +40,19 @@ class CheckpointOffers:
             )
         return checkpoints.offer()
 
-    def reopening(self, job: Work) -> Offer | None:
-        """Return the checkpoints if they reopen the last round; see `last_round`."""
-        if self._folder.checkpoints is None or self.is_end_settled(job):
+    def reopening(self, job: Work, unwritten: Snapshot | None = None) -> Offer | None:
+        """Return the checkpoints if they reopen the last round; see `last_round`.
+
+        Args:
+            unwritten: a further one, which is written before the worker joins again.
+        """
+        checkpoints = self._folder.checkpoints
+        if checkpoints is None or self.is_end_settled(job):
             return None
-        return reopening_offer(self._folder.checkpoints.labels(), job.method, job.training)
+        labels = checkpoints.labels()
+        if unwritten is not None:
+            labels[unwritten.number] = checkpoints.labelled(unwritten)
+        return reopening_offer(labels, job.method, job.training)
 
     def is_end_settled(self, job: Work) -> bool:
         """Return whether the run had finished before this process came, so its verdict stands."""

@@ -8,6 +8,8 @@ one.
 The copy's memory is reused from one checkpoint to the next, as filling new pages takes longer than
 the copy itself. If a round takes longer than the grace period after SIGTERM, that memory also holds
 the state of a recent round between checkpoints, which is written if SIGTERM comes.
+
+A checkpoint that cannot be written is reported to the user, and raises no error.
 """
 
 from __future__ import annotations
@@ -16,14 +18,17 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from pathlib import Path
+from contextlib import suppress
 from statistics import median_low
 from typing import Any, Protocol, TypeVar
 
+from gossamer.cluster.process.last_checkpoint import LACKS_LAST
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.host_copies import HostCopies
-from gossamer.notices import notify
+from gossamer.comm.tasks import uninterrupted
+from gossamer.errors import GossamerError
+from gossamer.notices import Level, notify
 from gossamer.utils.units import format_bytes
 
 R = TypeVar("R")
@@ -32,6 +37,8 @@ NOTICEABLE_S = 1.0  # shorter waits for the disk, in all, are not worth a warnin
 HOLDING_SHARE = 0.01  # of the time, at most, for copies that only SIGTERM needs
 _COPYING = "copying its state for a checkpoint"
 _SAVING = "saving a checkpoint"
+_TRAINS_ON = "this worker trains on, and tries again at its next checkpoint"
+_POLL_S = 0.1
 
 
 class InThread(Protocol):
@@ -69,12 +76,15 @@ class Saver:
         self._began_s = 0.0  # when saving the latest checkpoint began
         self._held: Snapshot | None = None  # a copy in memory, written only at SIGTERM
         self._next_hold_s = 0.0
+        self._abandoned_round: int | None = None
         self.saved_round = 0
         """The round of the checkpoint that the worker has last written or loaded."""
         self.failure = ""
         """Why the latest checkpoint was not written; empty if it was."""
         self.writing_round: int | None = None
         """The round of the checkpoint that is being written from a copy."""
+        self.last: Snapshot | None = None
+        """The copy that `hold_last` has made, until it is written."""
 
     @property
     def cost_s(self) -> float:
@@ -88,11 +98,45 @@ class Saver:
             take: returns the state, uncopied.
             is_last: the worker then stops, and tells of a `failure` in its own last line.
         """
+        await self._save_directly(take, None if is_last else _TRAINS_ON)
+
+    async def save_last(self, take: Callable[[], Snapshot]) -> None:
+        """Write the checkpoint of the run's end as `save` does."""
+        await self._save_directly(take, LACKS_LAST)
+
+    async def _save_directly(self, take: Callable[[], Snapshot], if_failed: str | None) -> None:
         await self.close()
         self._began_s = time.monotonic()
         snapshot = await self._in_thread(_SAVING, take)
         writing = self._in_thread(_SAVING, self._checkpoints.write, snapshot)
-        await self._written(writing, snapshot.number, is_last=is_last)
+        await self._written(writing, snapshot.number, if_failed)
+
+    async def abandon(self) -> None:
+        """End the background checkpoint write, if any, without waiting for the rest of it."""
+        self._abandoned_round = self.writing_round
+        while self._writing is not None and self.writing_round is not None:
+            await asyncio.to_thread(self._checkpoints.interrupt_write, self.writing_round)
+            await asyncio.wait([self._writing], timeout=_POLL_S)
+        self._abandoned_round = None
+
+    async def hold_last(self, take: Callable[[], Snapshot], workers_here: int) -> None:
+        """Copy the state at the run's end to `last`; without the memory for that, write it now."""
+        await self.finish()
+        self._held = None
+        self.last = await self._in_thread(_COPYING, self._copy, take, workers_here)
+        if self.last is None:
+            await self.save_last(take)
+
+    async def write_last(self) -> None:
+        """Write `last`, if there is one, even if the caller is cancelled."""
+        if self.last is None:
+            return
+        self._began_s = time.monotonic()
+        self.writing_round = self.last.number
+        writing = asyncio.create_task(self._write(self.last, LACKS_LAST), name="saving")
+        self.last = None
+        with suppress(GossamerError):  # a rank has ended, which is why the ending has failed
+            await uninterrupted(writing)
 
     async def save_in_background(self, take: Callable[[], Snapshot], workers_here: int) -> None:
         """Copy the training state to host memory, and write it as a checkpoint in the background.
@@ -130,7 +174,7 @@ class Saver:
 
     def _start_writing(self, copy: Snapshot) -> None:
         self.writing_round = copy.number
-        self._writing = asyncio.create_task(self._write(copy), name="saving")
+        self._writing = asyncio.create_task(self._write(copy, _TRAINS_ON), name="saving")
 
     def _copy(self, take: Callable[[], Snapshot], workers_here: int) -> Snapshot | None:
         snapshot = take()
@@ -165,10 +209,10 @@ class Saver:
                 )
         await self.finish()
 
-    async def _write(self, copy: Snapshot) -> None:
+    async def _write(self, copy: Snapshot, if_failed: str) -> None:
         writing = asyncio.to_thread(self._progress.run, _SAVING, self._checkpoints.write, copy)
         try:
-            await self._written(writing, copy.number)
+            await self._written(writing, copy.number, if_failed)
         finally:
             self.writing_round = None
             calls = self._afterwards
@@ -206,20 +250,22 @@ class Saver:
         self._copies.release()
 
     async def _written(
-        self, writing: Awaitable[Path], number: int, *, is_last: bool = False
+        self, writing: Awaitable[object], number: int, if_failed: str | None
     ) -> None:
-        """Await a checkpoint write, and record its success or handle its failure.
+        """Await a checkpoint write, and record its success or report its failure.
 
-        Training continues after a failure: by the next checkpoint the disk may have room again, or
-        the file server be back.
+        Args:
+            if_failed: the consequence of a failure, for the user; None: the caller tells of it.
         """
         try:
             await writing
         except OSError as error:
+            if number == self._abandoned_round:
+                return
             self.failure = str(error)
-            if not is_last:
-                text = f"{error}; this worker trains on, and tries again at its next checkpoint"
-                notify("checkpoint_failed", text, severity="error")
+            if if_failed is not None:
+                severity: Level = "warning" if if_failed == LACKS_LAST else "error"
+                notify("checkpoint_failed", f"{error}; {if_failed}", severity=severity)
             return
         self.saved_round = number
         self._costs_s.append(time.monotonic() - self._began_s)

@@ -86,7 +86,7 @@ class Shutdown:
     @property
     def is_unsaved(self) -> bool:
         """Return whether exiting now would lose completed rounds that the worker can save."""
-        if self.saver is None:
+        if self.saver is None or self.saver.last is not None:  # that is written on any way out
             return False
         is_new = self.progress.rounds_completed not in (0, self.saver.saved_round)
         return is_new and self.is_training()

@@ -7,6 +7,7 @@ the site has kept itself, such as its optimizer state and its loader's position.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import tempfile
 from collections.abc import Callable, Sequence
@@ -20,7 +21,7 @@ from gossamer.cluster.process.continuing import changes_since
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.process.state_copies import CopyStore
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import SavedMoments, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.cluster.storage.user_state import USER_FILE
@@ -161,11 +162,26 @@ class StateFetcher:
         except PeerLost as error:
             raise member.eviction() or OutOfSync(str(error)) from None
 
-    async def complete_donation(self, replica: Replica, round_index: int) -> None:
+    def read_moments_ahead(self, replica: Replica) -> asyncio.Task[SavedMoments | None] | None:
+        """Start reading the optimizer state that a joiner from the syncers keeps, if it does.
+
+        Its disk then works beside its link, and the fetched weights do not age meanwhile.
+        """
+        if self._saved is None or self._member.job.moments == "reset":
+            return None
+        read = partial(self._member.progress.run, _READING, self._saved.checkpoints.read_moments)
+        return asyncio.create_task(asyncio.to_thread(read, replica), name="moments")
+
+    async def complete_donation(
+        self, replica: Replica, round_index: int, ahead: SavedMoments | None = None
+    ) -> None:
         """After receiving a peer's state, restore the parts that this site has saved itself.
 
         These are the user's `state=` objects, a large EMA and, if the settings say so, the
         optimizer state. Checkpoints later than `round_index` are moved aside.
+
+        Args:
+            ahead: the result of `read_moments_ahead`, if that was called.
         """
         await self._restore_user_state(round_index)
         await self._restore_ema(replica, round_index)
@@ -176,7 +192,7 @@ class StateFetcher:
 
         def take_over() -> Path | None:
             if moments == "keep" or (self.loan and moments != "reset"):
-                self.moments_of = checkpoints.load_moments(replica)
+                self.moments_of = checkpoints.load_moments(replica, ahead)
             return checkpoints.set_aside(after=round_index)
 
         if kept := await self._member.in_thread(_READING, take_over):

@@ -74,6 +74,7 @@ async def _save(saver: Saver | None) -> int:
         return 0
     saver.write_held()
     await saver.finish()
+    await saver.write_last()
     return saver.saved_round
 
 

@@ -38,6 +38,7 @@ from gossamer.cluster.process.ending import Ending, ends_with_average, state_dig
 from gossamer.cluster.process.equal_work import EqualWorkWatch
 from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.idling import warn_of_idling
+from gossamer.cluster.process.last_checkpoint import LastCheckpoint
 from gossamer.cluster.process.measurements import Measurements
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.needs import worker_needs
@@ -63,7 +64,7 @@ from gossamer.cluster.process.state_copies import (
 from gossamer.cluster.process.state_source import SavedStates, StateFetcher, pack_for_joiner
 from gossamer.cluster.process.stranding import unless_stranded
 from gossamer.cluster.progress_lines import ProgressPoint, print_progress
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import SMALL_BYTES, SavedMoments, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.comm.context import MethodState
 from gossamer.comm.syncers.messages import RoundPassed
@@ -115,6 +116,9 @@ class WorkerProcess(Process, Worker):
     """
 
     finished = "did the last round"
+
+    last_checkpoint: LastCheckpoint | None = None  # if it is written after the program's loop
+    _moments_ahead: asyncio.Task[SavedMoments | None] | None = None  # until its method runs
 
     job: WorkerJob
     member: Member  # since its last join
@@ -170,6 +174,7 @@ class WorkerProcess(Process, Worker):
             may_overlap=self._is_large,
             state_copies=StateCopySender(self._engine, self._copy_store) if program else None,
             write_template=self._program.write_template,
+            defers_last=job.shares_final_model and self._model_bytes >= SMALL_BYTES,
         )
         self.measurements = Measurements(member, self._checkpointer, evaluates=evaluates)
         self._reporter = Reporter(
@@ -253,6 +258,7 @@ class WorkerProcess(Process, Worker):
     async def _leave_folder(self) -> None:
         try:
             await self._checkpointer.close()
+            self.last_checkpoint = await self._checkpointer.hand_over_last()
         finally:
             await super()._leave_folder()
             is_drained = self.shutdown.leaving is Leaving.DRAINED
@@ -563,6 +569,7 @@ class WorkerProcess(Process, Worker):
     async def _run_method(self, state: MethodState) -> None:
         """Train to the last round, and end the run."""
         assert self._ctx is not None
+        self._moments_ahead = None
         ending = Ending(
             member=self.member,
             entry=self._entered,
@@ -576,6 +583,7 @@ class WorkerProcess(Process, Worker):
             offers=self._offers,
             journal=self._folder.journal,
             disk=self.disk,
+            defers_checkpoint=self._checkpointer.defers_last,
         )
         with ExitStack() as training:
 
@@ -586,8 +594,9 @@ class WorkerProcess(Process, Worker):
             training.enter_context(serving_syncers(self._ctx, self._method, state))
             await self._follow_data(state, training)
             ending.prepare()
-            await self._train(state)
-            self._result = await ending.run(self.training_failure, commit)
+            async with self._checkpointer.saving_at_failure():
+                await self._train(state)
+                self._result = await ending.run(self.training_failure, commit)
 
     async def _finish(self, state: MethodState) -> dict[str, Any]:
         return self._result
@@ -753,12 +762,19 @@ class WorkerProcess(Process, Worker):
         state.rounds_completed = round_index
         return state
 
+    async def _accept(self, ctx: WorkerContext, entry: Entry) -> MethodState | None:
+        has_room = not self._was_evicted  # or its earlier optimizer state is still in memory
+        if entry.donor in ctx.syncers and has_room and self._moments_ahead is None:
+            self._moments_ahead = self._source.read_moments_ahead(self._replica)
+        return await super()._accept(ctx, entry)
+
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
         # The syncers' state may be of a later round.
         entry = entry.model_copy(update={"round": state.rounds_completed})
         self._entered = entry
         self._source.loan = self._loan
-        await self._source.complete_donation(self._replica, entry.round)
+        moments = None if self._moments_ahead is None else await self._moments_ahead
+        await self._source.complete_donation(self._replica, entry.round, moments)
         about = Joined(donor=entry.donor, round=entry.round, seconds=seconds)
         self._events("joined", {**about, "digest": await self._event_digest(state)})
 
@@ -841,8 +857,9 @@ class WorkerProcess(Process, Worker):
         index = state.rounds_completed
         is_saved = not index or self._checkpointer.is_due(ctx, index)
         ctx.num_rounds = index
-        if not is_saved and self._checkpointer.is_due(ctx, index):
-            await self._checkpointer.save(ctx, state)
+        is_missing = not is_saved or self._checkpointer.is_behind_loop(index)
+        if is_missing and self._checkpointer.is_due(ctx, index):
+            await self._checkpointer.save(ctx, state, is_end=True)
         await self.measurements.pass_boundary(ctx, index)
 
     async def _boundary_fields(self, ctx: WorkerContext, state: MethodState) -> dict[str, Any]:

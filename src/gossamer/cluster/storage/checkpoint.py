@@ -81,6 +81,7 @@ from gossamer.utils.checkpoint_folders import (
     check_versions,
     complete,
     file_checksums,
+    partial_of,
     read_sealed,
     remove,
     seal,
@@ -187,6 +188,13 @@ class Snapshot(NamedTuple):
         version = max(USER_VERSION, self.document.get("schema_version", 0))
         document = self.document | {"schema_version": version}
         return self._replace(document=document, parts={USER_FILE: user_tensors(states)})
+
+
+class SavedMoments(NamedTuple):
+    """The inner optimizer's state in a worker's checkpoint."""
+
+    round: int
+    tensors: dict[str, Tensor]
 
 
 class Remainder(NamedTuple):
@@ -444,7 +452,7 @@ class Checkpoints:
         self.admit(snapshot)
         number = snapshot.number
         folder = self._folder(number)
-        document = self._labelled(snapshot)
+        document = self.labelled(snapshot)
         write = write_with_checksums if is_large else _write_small
         try:
             with written_atomically(folder) as temporary:
@@ -463,7 +471,12 @@ class Checkpoints:
         self._prune()
         return folder
 
-    def _labelled(self, snapshot: Snapshot) -> dict[str, Any]:
+    def interrupt_write(self, number: int) -> None:
+        """Make another thread's `write` fail soon, by removing its incomplete files."""
+        with suppress(OSError):  # it has just completed them
+            remove(partial_of(self._folder(number)))
+
+    def labelled(self, snapshot: Snapshot) -> dict[str, Any]:
         """Return a snapshot's document with the labels and the version of this run."""
         label: dict[str, Any] = {
             "schema_version": SCHEMA_VERSION,
@@ -670,24 +683,34 @@ class WorkerCheckpoints(Checkpoints):
 
         self._read_newest(read, [number for number in self.numbers() if number <= round_index])
 
-    def load_moments(self, replica: Replica) -> int | None:
+    def read_moments(self, replica: Replica) -> SavedMoments | None:
+        """Return the newest whole optimizer state, if any. The replica stays as it is."""
+
+        def read(number: int) -> SavedMoments:
+            saved = self._tensors(number)
+            moments = _read_new(saved, replica, [n for n in saved if n.startswith("moments.")])
+            return SavedMoments(number, below("moments.", moments))
+
+        return self._read_newest(read, self.numbers())
+
+    def load_moments(self, replica: Replica, ahead: SavedMoments | None = None) -> int | None:
         """Load only the optimizer state of the newest checkpoint, for a joiner that keeps its own.
+
+        Args:
+            ahead: a result of `read_moments`, which is then not read again.
 
         Returns the rounds of that checkpoint; None where there is none, and the state is reset.
         """
         optimizer = replica.optimizer
         if optimizer is None:
             return None
-
-        def read(number: int) -> int:
-            saved = self._tensors(number)
-            moments = _read_new(saved, replica, [n for n in saved if n.startswith("moments.")])
-            optimizer.load_state_tensors(below("moments.", moments), copy=False)
-            return number
-
         # Those in memory are on no tape, so that a replay could not have them, and need the room.
         optimizer.load_state_tensors({})
-        return self._read_newest(read, self.numbers())
+        saved = ahead or self.read_moments(replica)
+        if saved is None:
+            return None
+        optimizer.load_state_tensors(saved.tensors, copy=False)
+        return saved.round
 
 
 class SyncerCheckpoints(Checkpoints):

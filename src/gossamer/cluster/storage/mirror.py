@@ -176,6 +176,9 @@ class SiteMirror(Mirror):
     _labels_at_once = 16  # each takes two round trips, which are seconds on a busy link
     _only_evaluated = False  # see `FileRequest`
 
+    nearby: Path | None = None
+    """The run's folder on this machine, where a site may have written the same model already."""
+
     def __init__(self, folder: Path, ask: Ask, workers: Iterable[int]) -> None:
         super().__init__(folder)
         self._ask = ask
@@ -229,6 +232,8 @@ class SiteMirror(Mirror):
         path = self.folder / name
         size, expected = _parsed(self._send("describe", name), tuple[int, str])
         path.unlink(missing_ok=True)
+        if size > BLOCK_BYTES and expected not in self._by_digest:
+            self._note_nearby(name, size)
         with suppress(KeyError, OSError):  # new content, or a disk without links
             path.hardlink_to(self._by_digest[expected])
             return
@@ -251,6 +256,17 @@ class SiteMirror(Mirror):
             raise CheckpointError(f"{name} has arrived with a wrong checksum")
         if path.name != STATE:
             self._by_digest[expected] = path
+
+    def _note_nearby(self, name: str, size: int) -> None:
+        """Note the checksum of a result's file, if a worker's folder on this machine has it."""
+        _, _, inner = name.partition("/")
+        if self.nearby is None or not inner.startswith(f"{PROGRAM_MODEL}/"):
+            return
+        for path in (worker / inner for worker in sorted(self.nearby.glob(WORKER_GLOB))):
+            with suppress(OSError), path.open("rb") as file:
+                if path.stat().st_size == size:
+                    self._by_digest[hashlib.file_digest(file, "sha256").hexdigest()] = path
+                    return
 
     @contextmanager
     def _announced(self, name: str, size: int) -> Iterator[None]:

@@ -37,13 +37,26 @@ def complete_from(template: Path, out: Path, parameters: Iterable[str]) -> None:
 
 def saved_tensor(model: Path, name: str) -> torch.Tensor:
     """Return a program's tensor from the folder of its models. Raises `CheckpointError`."""
-    part, _, inner = name.partition(".")
-    for folder, wanted in ((model / part, inner), (model, name)):  # one of several models, or not
-        files = tensor_files(folder)
-        for path, names in _program_names(folder, files, [wanted]).items():
-            if names:
-                return files[path][next(iter(names))]
-    raise CheckpointError(f"{model} has no tensor {name!r}")
+    places = saved_places(model, [name])
+    if name not in places:
+        raise CheckpointError(f"{model} has no tensor {name!r}")
+    file, stored = places[name]
+    return file[stored]
+
+
+def saved_places(model: Path, names: Collection[str]) -> dict[str, tuple[StoredTensors, str]]:
+    """Return the file and the stored name of each of a program's tensors that its folder has."""
+    places: dict[str, tuple[StoredTensors, str]] = {}
+    parts = sorted({name.partition(".")[0] for name in names})
+    for part in (*parts, ""):  # one of several models, or not
+        prefix = f"{part}." if part else ""
+        wanted = {name.removeprefix(prefix) for name in names if name.startswith(prefix)}
+        found = tensor_files(model / part)
+        files = {path: file for path, file in found.items() if _is_of_model(path)}
+        for path, by_stored in _program_names(model / part, files, wanted).items():
+            for stored, name in by_stored.items():
+                places.setdefault(prefix + name, (files[path], stored))
+    return places
 
 
 def complete_in_place(template: Path, weights: Path, parameters: set[str]) -> bool:

@@ -108,7 +108,7 @@ class UrlCopy:
         self, home: Home, *, stem: str, other_files: bool = True, claim: Claim | None = None
     ) -> None:
         assert home.url is not None
-        self._folder = home.folder
+        self._folder = home.folder.absolute()  # a program may leave its directory after its loop
         self._stem = stem
         self.claim = claim
         self._has_other_files = other_files
@@ -129,7 +129,7 @@ class UrlCopy:
         self._rollbacks: Sequence[Rollback] = ()  # that the next copy applies
         self._may_have_uploads = True  # unfinished ones, of a killed process or a failed copy
         self._thread = ThreadPoolExecutor(1, "gossamer-copies", channel_initializer())
-        self._held = home.folder / ".copying"
+        self._held = self._folder / ".copying"
         self._next: Future[None] | None = None
         self._unusable: set[str] = set()  # damaged checkpoints, which are not offered again
         self._withdrawn: tuple[str, ...] = ()
@@ -208,6 +208,13 @@ class UrlCopy:
             notify(
                 "upload_slow", f"still copying to {self.url}; this process ends when that is done"
             )
+
+    def copy_checkpoints(self) -> None:
+        """Copy a checkpoint that was written after `settle`, and wait for that."""
+        self._has_other_files = False
+        self._thread = ThreadPoolExecutor(1, "gossamer-copies", channel_initializer())
+        self.push()
+        self._finish()
 
     @property
     def is_complete(self) -> bool:

@@ -5,7 +5,6 @@ Such a model is *revised*. The summary says so, and the model from the loop's en
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
@@ -15,17 +14,13 @@ from torch import Tensor
 
 from gossamer.cluster.storage.pretrained import complete_in_place
 from gossamer.cluster.storage.remote import Home
-from gossamer.cluster.storage.results import read_summary, write_summary
+from gossamer.cluster.storage.results import read_summary, unrevised_in, write_summary
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError
 from gossamer.utils.checkpoint_folders import appear, written_atomically
+from gossamer.utils.files import link_or_copy
 from gossamer.utils.run_files import PROGRAM_MODEL, REVISED, SUMMARY, UNREVISED_MODEL
-
-
-def unrevised_in(root: Path) -> Path:
-    """Return the folder with the model from the loop's end, in a worker's folder."""
-    return root / (UNREVISED_MODEL if read_summary(root).get(REVISED) else PROGRAM_MODEL)
 
 
 def write_revised(
@@ -81,7 +76,7 @@ def _link_other_parts(merged: Path, out: Path, parts: Collection[str]) -> None:
         name = path.relative_to(merged)
         if "/".join(name.parent.parts) not in parts and not (out / name).exists():
             (out / name).parent.mkdir(parents=True, exist_ok=True)
-            _link(path, out / name)
+            link_or_copy(path, out / name)
 
 
 def adopt_revised(root: Path, revised: Path) -> None:
@@ -92,7 +87,9 @@ def adopt_revised(root: Path, revised: Path) -> None:
     summary = read_summary(root)
     if not summary.get(REVISED):
         with written_atomically(root / UNREVISED_MODEL) as kept:
-            shutil.copytree(root / PROGRAM_MODEL, kept, copy_function=_link, dirs_exist_ok=True)
+            shutil.copytree(
+                root / PROGRAM_MODEL, kept, copy_function=link_or_copy, dirs_exist_ok=True
+            )
         write_summary(root, summary | {REVISED: True})
     appear(revised, root / PROGRAM_MODEL)
 
@@ -112,10 +109,3 @@ def upload_results(home: Home) -> None:
 
     for name in (UNREVISED_MODEL, PROGRAM_MODEL, SUMMARY):
         store.attempt(partial(replace, name))
-
-
-def _link(source: str | Path, target: str | Path) -> None:
-    try:
-        os.link(source, target)
-    except OSError:  # no links on this disk
-        shutil.copy(source, target)

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from functools import cache, reduce
 from operator import xor
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 import torch
 from torch import Tensor
@@ -39,6 +39,13 @@ class _Part(NamedTuple):
     offset: int
     num_bytes: int  # of the whole tensor
     pieces: Iterable[tuple[int, memoryview]]
+
+
+def sync_unless_removed(file: IO[bytes]) -> None:
+    """Wait until the disk has what was written. Raises `OSError` if the file was removed."""
+    Path(file.name).stat()
+    file.flush()
+    os.fsync(file.fileno())
 
 
 def write_shards(path: Path, tensors: Located) -> list[int]:
@@ -120,7 +127,7 @@ def _write_parts(name: str, parts: Iterable[_Part]) -> list[int]:
                 crc.add(within, piece)
                 unsynced += len(piece)
                 if unsynced >= UNSYNCED_BYTES_MAX:
-                    os.fsync(file.fileno())
+                    sync_unless_removed(file)
                     unsynced = 0
             shares.append(crc.of_whole(part.num_bytes))
         os.fsync(file.fileno())

@@ -22,7 +22,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.cluster.storage.sharded_files import UNSYNCED_BYTES_MAX, read_shards, write_shards
+from gossamer.cluster.storage.sharded_files import (
+    UNSYNCED_BYTES_MAX,
+    read_shards,
+    sync_unless_removed,
+    write_shards,
+)
 from gossamer.errors import RunFailed
 from gossamer.sharding import LocalShard, Placement, ShardedTensor, ShardGroup, call, on_ranks
 from gossamer.sharding.crc import PartialCrc
@@ -86,8 +91,7 @@ def write_with_checksums(
                 checksums[name] = zlib.crc32(piece, checksums[name])
                 unsynced += file.write(piece)
                 if unsynced >= UNSYNCED_BYTES_MAX:
-                    file.flush()
-                    os.fsync(file.fileno())
+                    sync_unless_removed(file)
                     unsynced = 0
         if sharded:
             file.truncate()
