@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -84,6 +85,26 @@ def test_all_sites_have_the_first_ones_values_also_after_a_resume(
     assert all(COPY in text and "worker 0" in text for text in notices.texts("frozen_replaced"))
     restarted = [classifier(head=value) for value in (4, 5, 6)]
     assert train(tmp_path, method, restarted, rounds=4) == [1, 1, 1]
+
+
+@pytest.mark.extended
+def test_a_new_ema_takes_the_replaced_values_and_keeps_its_other_frozen_ones(
+    tmp_path: Path,
+) -> None:
+    def site(worker: int) -> tuple[float, float]:
+        model = classifier(head=1 + worker, base=1 / 3)
+        ema = copy.deepcopy(model)
+        model["base"].bfloat16()  # the EMA's copy has more digits
+        with gm.join(address, method=LOCAL_SGD, model=model, ema=ema, worker=worker) as run:
+            while run.step():
+                pass
+        return ema.get_parameter(COPY).unique().item(), ema["base"].weight.unique().item()
+
+    with (
+        ThreadPoolExecutor(2) as threads,
+        coordinator_and_syncers(tmp_path, LOCAL_SGD, workers=2, rounds=2) as address,
+    ):
+        assert list(threads.map(site, range(2))) == [(1, pytest.approx(1 / 3))] * 2
 
 
 @pytest.mark.extended

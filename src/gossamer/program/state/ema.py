@@ -10,16 +10,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.program.ranks.site import Site, local_part, notify_of_site
+from gossamer.program.ranks.site import Site, local_part, named_parameters, notify_of_site
 from gossamer.program.state.ema_decay import Decay, decay_of, is_uniform
 from gossamer.program.state.ema_origins import named_tensors, origins_of
-from gossamer.program.state.models import apart_from
+from gossamer.program.state.models import apart_from, originals_of
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import unwrapped
 from gossamer.training.layout import plain_name
@@ -49,6 +50,7 @@ class Ema:
         self.steps = 0
         self.shapes: dict[str, tuple[int, ...]] = {}
         self._originals: dict[str, str] = {}
+        self._frozen: Collection[str] = ()  # the model's parameters that the run does not train
         self._final: dict[str, Tensor] = {}
 
     def add_of_trainer(self, average: object) -> None:
@@ -99,6 +101,7 @@ class Ema:
             )
         self.shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
         self._originals = origins_of(tensors, model, trained) if tensors else {}
+        self._frozen = named_parameters(model).keys() - trained.keys()
 
     def follow_start(self, model: nn.Module, site: Site) -> None:
         """Copy the model's weights into EMAs that have not been updated yet.
@@ -109,9 +112,17 @@ class Ema:
             return
         weights = named_tensors(model)
         with self.writing() as tensors:
-            for name, original in site.broadcast(self._originals.copy).items():
+            for name, original in site.broadcast(partial(self._outdated, tensors, weights)).items():
                 if original in weights and self.shapes[name] == weights[original].shape:
                     site.write(tensors[name], site.read(weights[original]))
+
+    def _outdated(self, own: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> dict[str, str]:
+        """Return `_originals` without the frozen parameters that the run has left as they were."""
+        return {
+            name: original
+            for name, original in self._originals.items()
+            if original not in self._frozen or not _is_copy(own[name], weights.get(original))
+        }
 
     def keep_horizon(self, run_step: int, step_ratio: float, site: Site) -> None:
         """Adjust the EMAs' decays so that they average over as many examples as on a single site.
@@ -210,6 +221,10 @@ class EmaObserver(WeightObserver):
     def at_end(self) -> None:
         self._ema.follow_start(self._model, self._site)
         self._ema.end()
+
+
+def _is_copy(tensor: Tensor, original: Tensor | None) -> bool:
+    return original is not None and bool(originals_of({0: tensor}, {0: original}))
 
 
 def _mapped(change: Callable[[str, Any], object], name: str, value: Any) -> Any:

@@ -30,14 +30,13 @@ def named_tensors(model: nn.Module) -> dict[str, Tensor]:
 def origins_of(
     ema: Mapping[str, Tensor], model: nn.Module, trained: Collection[str]
 ) -> dict[str, str]:
-    """Map the names of an EMA's tensors to those of the trained parameters and the buffers."""
+    """Map the names of an EMA's tensors to those of the model's parameters and buffers."""
     copies = samples_of(ema)
     of_all = samples_of(apart_from(named_tensors(model), ema.values()))
     of_trained = {name: sample for name, sample in of_all.items() if name in trained}
     alignments = _aligned(copies, of_trained), _aligned(copies, of_all)
     _, pairs = max(alignments, key=lambda alignment: (alignment[0], len(alignment[1])))
-    frozen = named_parameters(model).keys() - trained
-    return {name: original for name, original in pairs.items() if original not in frozen}
+    return pairs
 
 
 def _aligned(

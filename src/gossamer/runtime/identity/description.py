@@ -178,7 +178,9 @@ def check_model(
         notify(
             "frozen_replaced",
             f"this site has built other values for the frozen {shown}, and takes those of {whose}. "
-            f"That is right for random values, as of a new head; loaded ones should be the same",
+            f"That suits random values, as of a new head; loaded ones should be the same. Copies "
+            f"that the program has made keep this site's values, unless they are in `ema=`: set a "
+            f"seed if it has others",
         )
 
 
