@@ -6,7 +6,7 @@ from functools import partial, wraps
 from typing import Any
 
 from gossamer.errors import ConfigError
-from gossamer.integrations.hugging_face import GossamerCallback
+from gossamer.integrations.hugging_face import GossamerCallback, refuse_search
 from gossamer.program.joining import join
 
 
@@ -34,3 +34,4 @@ def attach_to(trainer_class: Any) -> None:
             trainer.remove_callback(callback)
 
     trainer_class.train = _join_and_train
+    trainer_class.hyperparameter_search = refuse_search

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -75,11 +75,42 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
             load()
         return result
 
+    def _check_gradients(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        control = call(*given, **named)
+        # A gradient scaler skips such steps itself.
+        if state.best_model_checkpoint is not None and trainer.accelerator.scaler is None:
+            part.gradients.check(trainer.model.parameters())
+            control.should_training_stop |= part.gradients.has_given_up
+        return control
+
     if args.load_best_model_at_end or args.save_strategy == "best":
+        handler = trainer.callback_handler
+        part.hooks.enter_context(wrapped(handler, "on_pre_optimizer_step", _check_gradients))
         _evaluate_merged_model(part, trainer)
         _save_as_evaluated(part, trainer)
         part.hooks.enter_context(wrapped(trainer, "_load_best_model", lambda _: None))
-        part.hooks.enter_context(wrapped(trainer.callback_handler, "on_train_end", _on_train_end))
+        part.hooks.enter_context(wrapped(handler, "on_train_end", _on_train_end))
+
+
+def _ranking_of(saving: Any) -> dict[str, Any]:
+    """Return what a `ModelCheckpoint` knows of its best checkpoints, in JSON's types."""
+    return {
+        "scores": {str(path): float(score) for path, score in saving.best_k_models.items()},
+        "best": str(saving.best_model_path),
+        "last_kept": str(saving.kth_best_model_path),
+    }
+
+
+def _restore_ranking(saving: Any, ranking: Mapping[str, Any]) -> None:
+    """Give a `ModelCheckpoint` the result of `_ranking_of`, as Lightning's own resume would."""
+    if not ranking:
+        return
+    scores = {path: torch.tensor(score, device="cpu") for path, score in ranking["scores"].items()}
+    saving.best_k_models = scores
+    saving.best_model_path = ranking["best"]
+    saving.best_model_score = scores[ranking["best"]]
+    saving.kth_best_model_path = ranking["last_kept"]
+    saving.kth_value = scores.get(ranking["last_kept"], saving.kth_value)
 
 
 def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
@@ -92,7 +123,8 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
     if (saving := next(monitoring, None)) is None:
         return
     module, sign = trainer.lightning_module, -1 if saving.mode == "max" else 1
-    weights: dict[str, Any] = {}  # of the best checkpoint, whose file only unpickling could read
+    best = part.stored_best
+    _restore_ranking(saving, best.restore())
     is_agreed = False
 
     def _keep_weights(call: Callable[..., None], checkpoint: Any, path: str, **more: Any) -> None:
@@ -106,21 +138,26 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
             # A sharding strategy gathers the weights in another form than the module loads.
             is_sharded = trainer.strategy.restore_checkpoint_after_setup
             state = module.state_dict() if is_sharded else checkpoint["state_dict"]
-            for name, value in state.items():
-                weights[name] = value.to("cpu", copy=True) if torch.is_tensor(value) else value
+            best.replace(state, _ranking_of(saving), is_whole=not is_sharded)
         call(checkpoint, path, **more)
 
+    def _check_gradients(call: Callable[..., None], *given: Any, **named: Any) -> None:
+        call(*given, **named)
+        if best.exists and trainer.scaler is None:  # which skips such steps itself
+            part.gradients.check(module.parameters())
+            trainer.should_stop |= part.gradients.has_given_up
+
     def load() -> float | None:
-        if not weights:
+        if not best.exists:
             return None
-        module.load_state_dict(weights, strict=False)
+        best.load_into(module)
         return sign * float(saving.best_model_score)
 
     def save(score: float) -> None:
         nonlocal is_agreed
         is_agreed = True
         saving.best_model_score = torch.tensor(sign * score, device="cpu")
-        if not weights:  # an earlier process's checkpoint is never overwritten
+        if not best.exists:  # a checkpoint of earlier training is never overwritten
             name = f"best-step={trainer.global_step}"
             saving.best_model_path = saving.format_checkpoint_name({}, name)
         trainer.save_checkpoint(saving.best_model_path, saving.save_weights_only)
@@ -130,5 +167,6 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
         call()
 
     part.hooks.enter_context(wrapped(trainer.strategy, "save_checkpoint", _keep_weights))
+    part.hooks.enter_context(wrapped(trainer.precision_plugin, "_after_closure", _check_gradients))
     _save_as_evaluated(part, saving)
     part.hooks.enter_context(wrapped(trainer.fit_loop, "on_run_end", on_run_end))

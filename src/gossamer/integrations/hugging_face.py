@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Mapping, Sized
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import Any, NoReturn
 
 from torch import nn
 from torch.utils.data import IterableDataset
@@ -91,6 +91,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             self._default_steps = steps
         trainer = _calling_trainer()
         wrap(trainer, "train", partial(self._train, trainer))
+        wrap(trainer, "hyperparameter_search", refuse_search)
 
     def _train(self, trainer: Any, train: Callable[..., Any], *given: Any, **named: Any) -> Any:
         part = self._part
@@ -112,6 +113,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if not self._run.is_alone:
             for name, hook in hooks.items():
                 part.hooks.enter_context(wrapped(trainer, name, hook))
+            begin = partial(self._begin_callbacks, trainer)
+            part.hooks.enter_context(wrapped(trainer.callback_handler, "on_train_begin", begin))
             if trainer.is_deepspeed_enabled:
                 hook_engine(part, trainer)
         try:
@@ -121,6 +124,10 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             raise
         loss = getattr(result, "metrics", {}).get("train_loss")  # as `StepFollower` has corrected
         return result if loss is None else result._replace(training_loss=loss)
+
+    def _begin_callbacks(self, trainer: Any, call: Callable[..., Any], *given: Any) -> Any:
+        self._part.note_trainable(trainer.model)
+        return call(*given)
 
     def _loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
         part = self._part
@@ -231,7 +238,6 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if part.first_step and not run.is_alone:  # a late callback knows only the arguments
             wanted = self._own_values or {"optimizer.lr": args.learning_rate}
             warn_of_restored("resume_from_checkpoint", wanted, values_in([optimizer], lr_scheduler))
-        run.use(trainer.deepspeed or model, optimizer=optimizer, scheduler=lr_scheduler)
         compares = trainer.processing_class is not None
         collator = trainer.data_collator
         tokenizer = trainer.processing_class
@@ -239,7 +245,9 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             tokenizer = getattr(collator, "tokenizer", None)
         length = self._wanted or (state.max_steps, None)
         files = None if run.is_alone else hugging_face_files(args, state)
-        part.start(*length, tokenizer=tokenizer, compares=compares, files=files)
+        with part.all_trainable(optimizer):
+            run.use(trainer.deepspeed or model, optimizer=optimizer, scheduler=lr_scheduler)
+            part.start(*length, tokenizer=tokenizer, compares=compares, files=files)
         self._figures.listen(model, trainer, part.hooks)
         if run.is_alone:
             return
@@ -318,6 +326,15 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             self._part.announce("evaluation")
         elif control.should_save:
             self._part.announce("saving a checkpoint")
+
+
+def refuse_search(*given: Any, **named: Any) -> NoReturn:
+    """Raise `ConfigError` in place of `Trainer.hyperparameter_search`."""
+    raise ConfigError(
+        "hyperparameter_search trains once for each trial, and a run is one training. Search "
+        "with plain `python` and no GossamerCallback, and then launch one run with the best "
+        "values; or launch each trial as a run of its own"
+    )
 
 
 def _calling_trainer() -> Any:

@@ -28,6 +28,7 @@ from gossamer.integrations.lightning_weights import (
 )
 from gossamer.integrations.trainer_files import lightning_files
 from gossamer.integrations.trainer_schedules import setup_optimizers
+from gossamer.notices import notify
 from gossamer.program.loaders.streams import nodes_of
 from gossamer.program.run import Run
 from gossamer.program.schedule.hyperparameters import values_in, warn_of_restored
@@ -108,10 +109,13 @@ class LightningCallback:
                 part.data.keep_equal_batches(loader)
             return _prepared_with_accumulation(part, trainer, loader, obstacle)
 
+        def with_optimizers(*given: Any, **named: Any) -> None:
+            setup_optimizers(part, *given, **named)
+            part.note_trainable(pl_module)
+
         source = trainer.fit_loop._data_source
         part.hooks.enter_context(wrapped(source, "dataloader", prepared))
-        as_alone = partial(setup_optimizers, part)
-        part.hooks.enter_context(wrapped(trainer.strategy, "setup_optimizers", as_alone))
+        part.hooks.enter_context(wrapped(trainer.strategy, "setup_optimizers", with_optimizers))
 
     def on_load_checkpoint(self, trainer: Any, pl_module: nn.Module, checkpoint: Any) -> None:
         """Keep the optimizers of a checkpoint from before the run; the run has any later ones."""
@@ -141,7 +145,6 @@ class LightningCallback:
         if part.first_step and not run.is_alone:
             loaded = values_in(trainer.optimizers, schedulers)
             warn_of_restored("ckpt_path", self._own_values, loaded)
-        run.use(pl_module, optimizer=trainer.optimizers, scheduler=schedulers)
         for average in averages_of(trainer):
             part.add_ema(average)
         leave_after_last_hooks(part, trainer)
@@ -149,11 +152,14 @@ class LightningCallback:
             skip_statistics_epoch(trainer)
         last_step, epochs = self._length(trainer)
         tokenizer = getattr(pl_module, "tokenizer", None)
-        part.start(last_step, epochs, tokenizer=tokenizer, files=lightning_files(trainer))
+        with part.all_trainable(trainer.optimizers):
+            run.use(pl_module, optimizer=trainer.optimizers, scheduler=schedulers)
+            part.start(last_step, epochs, tokenizer=tokenizer, files=lightning_files(trainer))
         if not run.is_alone:
             part.schedule.check(last_step, is_constant=not schedulers or trainer.max_steps < 0)
             _share_decisions(part, trainer, partial(self._report, trainer))
             share_lightning_best(part, trainer)
+            _warn_of_finetuning(part, trainer)
             validate_shared_model(part, trainer)
             if part.data.is_ordered:
                 self._follower = LoopFollower(part, trainer)
@@ -287,6 +293,18 @@ class LightningCallback:
                 "the Trainer had nothing to train, and has not joined the run: it has no batches, "
                 "or its `ckpt_path` has reached `max_steps` or `max_epochs`",
                 stacklevel=2,
+            )
+
+
+def _warn_of_finetuning(part: TrainerRun, trainer: Any) -> None:
+    """Warn at the start of a `BaseFinetuning` callback, which would end the run much later."""
+    for callback in trainer.callbacks:
+        if part.is_leader and hasattr(callback, "unfreeze_and_add_param_group"):
+            notify(
+                "unfreezing_will_fail",
+                f"the run will end with an error if {type(callback).__name__} unfreezes a layer "
+                f"that the optimizer does not have yet. Give the optimizer all layers, and freeze "
+                f"and unfreeze them with `requires_grad_` from `on_train_start` on",
             )
 
 

@@ -20,6 +20,12 @@ _TRANSIENT = re.compile(
     r"|rendezvous|signal|killed|exited unexpectedly",
     re.IGNORECASE,
 )
+# The same steps give NaN again, though not at the same place in the code or at the same step.
+_NOT_FINITE = "gossamer.errors.NonFiniteError"
+_DIVERGED = (
+    "training has diverged to NaN or infinity; lower the learning rate, or check the data. "
+    "`gossamer export` writes the last sound model, and with --best the best one"
+)
 _LINES_MAX = 400  # of a traceback and the output after it
 
 
@@ -37,6 +43,8 @@ def lasting_exception(output: str, first_error: str = "", code: int = 1) -> str:
     last = max(reversed(found), key=lambda match: match[1] in first_error, default=None)
     if last is None or code != 1:
         return ""
+    if last[1].startswith(_NOT_FINITE):
+        return _DIVERGED
     is_transient = _TRANSIENT.search(last[1]) and not _OF_CODE.match(last[1])
     return "" if is_transient else re.sub(r"0x[0-9a-f]{6,}", "0x...", last[0])
 

@@ -163,6 +163,7 @@ class SiteRun(Run):
 
     is_at_boundary = True  # no step has been done in this round
     best_metric: tuple[str, int] | None = None  # see `ProgramHooks`
+    has_reason_to_stop = False  # the user knows why this loop ends early
     _phase = _Phase.NEW
     _last_loss: Tensor | float | Closure | None = None
     _is_between_epochs = False  # the last step has ended an epoch of the prepared loader
@@ -482,7 +483,8 @@ class SiteRun(Run):
             if self.site.sum([has_ended_alone])[0]:
                 return
         self._raise_failure()
-        if is_far_from_end and process is not None and process.early_end.is_unasked:
+        is_unexplained = is_far_from_end and not self.has_reason_to_stop
+        if is_unexplained and process is not None and process.early_end.is_unasked:
             notify(
                 "loops_ended_early",
                 f"this loop has stopped after {position}, and the run has ended without the rest. "

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cached_property
 from typing import Any, cast
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from gossamer.cluster.process.needs import TrainerFiles
 from gossamer.errors import ConfigError
@@ -23,7 +23,10 @@ from gossamer.program.alone import AloneRun
 from gossamer.program.options import allowance_s
 from gossamer.program.run import Run
 from gossamer.program.site_run import SiteRun
+from gossamer.program.state.optimizer import parameters_by_optimizer
+from gossamer.program.trainer_best import StoredBest
 from gossamer.program.trainer_data import TrainerData
+from gossamer.program.trainer_gradients import GradientCheck
 from gossamer.program.trainer_site import TrainerSite, is_site
 
 MARK = "gossamer"  # the key of `TrainerRun.mark` in a Trainer's checkpoints
@@ -68,13 +71,46 @@ class TrainerRun:
         self.resume_option = resume_option
         self._pause = ExitStack()  # the announced work, until the next step
         self._training = ExitStack()
+        self._trainable: list[Tensor] = []
 
     @cached_property
     def _site(self) -> TrainerSite:
         assert is_site(self.run)
         return TrainerSite(self.run)
 
+    @cached_property
+    def gradients(self) -> GradientCheck:
+        """The check for a site's Trainer that has a best checkpoint."""
+        assert is_site(self.run)
+        return GradientCheck(self.run)
+
+    @cached_property
+    def stored_best(self) -> StoredBest:
+        """The best weights of a site that has started, if its Trainer cannot load them itself."""
+        assert is_site(self.run)
+        return StoredBest(self.run)
+
     # ----------------------------------------------------------------------------- before the start
+
+    def note_trainable(self, model: nn.Module) -> None:
+        """Note what the Trainer's optimizer was made to train, before callbacks can freeze it."""
+        self._trainable = [own for own in model.parameters() if own.requires_grad]
+
+    @contextmanager
+    def all_trainable(self, optimizer: object) -> Iterator[None]:
+        """Return a context for the start, in which nothing of `note_trainable` is frozen.
+
+        A callback may unfreeze it later, and a run exchanges only what it has begun with.
+        """
+        frozen = [parameter for parameter in self._trainable if not parameter.requires_grad]
+        stepped = {own for group in parameters_by_optimizer(optimizer) for own in group}
+        # An optimizer with master weights has none of the model's parameters.
+        if not stepped.isdisjoint(self._trainable):
+            frozen = [parameter for parameter in frozen if parameter in stepped]
+        with ExitStack() as refreeze:
+            for parameter in () if frozen and self.began_before("0.11.0") else frozen:
+                refreeze.callback(parameter.requires_grad_().requires_grad_, False)
+            yield
 
     def check_new(self, ranks: int, advice: str = "make the process group first") -> None:
         """Raise `ConfigError` if the run has started, or its site has fewer than `ranks` ranks."""
@@ -339,6 +375,8 @@ class TrainerRun:
         assert is_site(run)
         run.engine.queries.merged.release()
         if not self._site.reach_end():
+            if self.gradients.has_given_up:  # a restart gives this site the others' sound weights
+                raise self.gradients.error()
             return False
         self._site.name_best_metric(metric)
         values = self._site.weights

@@ -51,6 +51,7 @@ from gossamer.comm.state import shared_tensors
 from gossamer.membership.protocol import Entry
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.guard.history import UpdateHistory
 from gossamer.runtime.model_agreement import agree_on_model
 from gossamer.runtime.state_transfer import digest
 from gossamer.training.replica import Replica
@@ -108,9 +109,10 @@ class Ending:
         earlier_best = self._earlier_best()
         summary = await self._write()
         # A Trainer now evaluates the final model, and may prefer one of its checkpoints.
-        if has_trainer and not summary["failure"]:
+        if has_trainer and (self._has_only_diverged() or not summary["failure"]):
             summary.update(earlier_best)
             await self._choose_best(summary)
+            self._excuse_divergence(summary)
             await self._rewrite_summary(summary)
             await self._serve_late_sites()
         return summary
@@ -225,6 +227,26 @@ class Ending:
         summary.update(await self._write())
         if not averages:
             summary["best"] = best._asdict()
+
+    def _excuse_divergence(self, summary: dict[str, Any]) -> None:
+        """Count the result as sound despite a divergence, if the best model beats the start."""
+        if "best" not in summary or not self._has_only_diverged():
+            return
+        history = UpdateHistory(**self.ctx.replica.update_history)
+        limit = history.first_loss or 0.0
+        losses = (result.value("loss") for result in self.member.client.held_out)
+        if any(loss is not None and loss <= limit for loss in losses):
+            self._training_failure = None
+            summary["failure"] = self._failure()
+            notify(
+                "best_before_divergence",
+                f"this site has diverged: {history.divergence}. The run's model is the best "
+                f"checkpoint from before that; to train further, lower the learning rate",
+            )
+
+    def _has_only_diverged(self) -> bool:
+        divergence = self.ctx.replica.update_history.get("divergence")
+        return bool(divergence) and divergence in (self._training_failure or "")
 
     async def _rewrite_summary(self, summary: dict[str, Any]) -> None:
         """Write the summary again, with the Trainers' last evaluation."""

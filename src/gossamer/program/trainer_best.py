@@ -1,0 +1,115 @@
+"""Keeps the weights of a Trainer's best checkpoint in its worker's folder, for after a restart.
+
+It is for Trainers whose own checkpoints only unpickling could read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+
+from gossamer.cluster.storage.state_dicts import decode_state, encode_state
+from gossamer.cluster.storage.tensor_file import storable, write_tensors
+from gossamer.errors import CheckpointError
+from gossamer.notices import notify
+from gossamer.program.site_run import SiteRun
+from gossamer.training.layout import plain_name
+from gossamer.utils.stored_tensors import StoredTensors
+
+TRAINER_BEST = "trainer-best-1.safetensors"  # in a worker's folder; the number is its version
+_RECORD = ".record"  # no tensor of a module has this name
+
+
+class StoredBest:
+    """The best weights of one site, with a record in JSON's types. All ranks make each call.
+
+    Attributes:
+        weights: by name, in host memory. Only rank 0 has those of an earlier process.
+    """
+
+    def __init__(self, run: SiteRun) -> None:
+        self._run = run
+        self.weights: dict[str, Any] = {}
+        self.exists = False
+        self._is_on_all_ranks = True
+        process = run.network.process
+        home = None if process is None else process.result_home
+        self._path = None if home is None else home.folder / TRAINER_BEST
+        self._run_id = None if process is None else process.run_id
+
+    def restore(self) -> dict[str, Any]:
+        """Take up an earlier process's best weights, and return their record; {} without any."""
+        record = self._run.site.broadcast(self._read)
+        self.exists = bool(record)
+        self._is_on_all_ranks = not record
+        return record
+
+    def _read(self) -> dict[str, Any]:
+        run = self._run
+        if self._path is not None and self._path.is_file():
+            try:
+                stored = StoredTensors(self._path)
+                label = decode_state(stored[_RECORD])
+                if label["run_id"] == self._run_id:
+                    self.weights = {name: stored[name] for name in stored if name != _RECORD}
+                    return dict(label["record"])
+            except CheckpointError as error:
+                notify("best_checkpoint_damaged", str(error))
+        is_added = run.worker >= run.sites.planned_sites()
+        if run.steps_completed and not is_added:
+            notify(
+                "best_checkpoint_lost",
+                f"this site continues at step {run.steps_completed} without its earlier best "
+                f"checkpoint, so it offers only later ones as the run's model. Compare that with "
+                f"the Trainer's earlier checkpoint files",
+            )
+        self._write({}, {})  # which tells a later process that there has been none
+        return {}
+
+    def replace(self, state: Mapping[str, Any], record: dict[str, Any], *, is_whole: bool) -> None:
+        """Keep the values in a state dict that training changes.
+
+        Args:
+            is_whole: they are not sharded; only then do they outlast this process.
+        """
+        self.exists = True
+        self._is_on_all_ranks = True
+        self.weights = {
+            name: value.to("cpu", copy=True) if isinstance(value, Tensor) else value
+            for name, value in state.items()
+        }
+        if is_whole:
+            changing = set(self._run.engine.values.names)
+            names = [name for name in self.weights if plain_name(name) in changing]
+            self._write({name: storable(self.weights[name]) for name in names}, record)
+        elif self._path is not None:
+            self._path.unlink(missing_ok=True)
+
+    def _write(self, tensors: dict[str, Tensor], record: dict[str, Any]) -> None:
+        if self._path is None:
+            return
+        label = encode_state({"run_id": self._run_id, "record": record})
+        partial = self._path.with_suffix(".partial")
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            write_tensors(partial, tensors | {_RECORD: label})
+            partial.replace(self._path)
+        except OSError as error:
+            partial.unlink(missing_ok=True)
+            self._path.unlink(missing_ok=True)
+            text = f"a restart would lose this site's best checkpoint: {self._path}: {error}"
+            notify("best_checkpoint_not_kept", text)
+
+    def load_into(self, module: Any) -> None:
+        """Give a module the best weights, on all ranks."""
+        module.load_state_dict(self.weights, strict=False)
+        if self._is_on_all_ranks:
+            return
+        changing = set(self._run.engine.values.names)
+        for name, tensor in module.state_dict().items():
+            if plain_name(name) in changing:
+                flat = tensor.flatten().contiguous()
+                self._run.site.copy_each([(flat, 0)])
+                tensor.copy_(flat.view(tensor.shape))

@@ -1,0 +1,227 @@
+"""Ordinary Trainer programs that freeze layers, turn NaN, are resumed, or search for settings."""
+
+from __future__ import annotations
+
+import math
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytorch_lightning as pl
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import DataLoader
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+import gossamer as gm
+from gossamer.errors import ConfigError, NonFiniteError, RunFailed
+from gossamer.integrations import GossamerCallback, LightningCallback
+from gossamer.integrations.attach import attach_to
+from gossamer.launch.tracebacks import lasting_exception
+from gossamer.program.trainer_best import TRAINER_BEST
+from gossamer.program.trainer_gradients import SKIPPED_MAX
+from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
+from harnesses.notices import noticed
+
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # Lightning's advice
+
+METHOD = gm.DiLoCo(inner_steps=5, outer_learning_rate=1.0, outer_momentum=0.0)
+TRAINED, HELD_OUT = [{"labels": 10.0}] * 10, [{"labels": 3.0}]
+_building = threading.Lock()  # Accelerate's state is global
+
+
+class Crash(Exception):
+    pass
+
+
+class Model(pl.LightningModule):
+    """A weight that passes the held-out optimum early; `factor` scales the loss of each step."""
+
+    def __init__(self, factor=lambda step: 1.0):
+        super().__init__()
+        self.weight, self.late = nn.Parameter(torch.zeros(1)), nn.Parameter(torch.zeros(1))
+        self.factor, self.steps, self.evaluated = factor, 0, []
+
+    def forward(self, labels):
+        loss = (self.weight - labels).square().mean()
+        if not self.training:
+            self.evaluated.append(self.weight.item())
+            return {"loss": loss}
+        self.steps += 1
+        return {"loss": self.factor(self.steps) * (loss + (self.late - 1).square().sum())}
+
+    def training_step(self, batch):
+        return self(**batch)
+
+    def validation_step(self, batch):
+        self.log("val_loss", self(**batch)["loss"])
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.02)
+
+
+def hugging_face(run, model, out, *, epochs=8, at_start=None, built=None) -> Any:
+    class Starting(TrainerCallback):
+        def on_train_begin(self, *given, **named):
+            if at_start:
+                at_start()
+
+    with _building:
+        arguments = TrainingArguments(
+            str(out), num_train_epochs=epochs, per_device_train_batch_size=1, max_grad_norm=0,
+            eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True, optim="sgd",
+            learning_rate=0.02, lr_scheduler_type="constant", report_to="none", disable_tqdm=True,
+            use_cpu=True,
+        )  # fmt: skip
+        callbacks = [Starting(), GossamerCallback(run)]
+        trainer = Trainer(model, arguments, None, TRAINED, HELD_OUT, callbacks=callbacks)
+    if built:
+        built.wait()
+    trainer.train()
+
+
+def lightning(run, model, out, *, epochs=8, at_start=None, built=None) -> Any:
+    starting = pl.callbacks.LambdaCallback(on_fit_start=lambda *_: at_start and at_start())
+    saving = pl.callbacks.ModelCheckpoint(out, monitor="val_loss")
+    pl.Trainer(
+        accelerator="cpu", max_epochs=epochs, logger=False, enable_progress_bar=False,
+        num_sanity_val_steps=0, callbacks=[starting, LightningCallback(run), saving],
+    ).fit(model, DataLoader(TRAINED), DataLoader(HELD_OUT))  # fmt: skip
+    return saving
+
+
+def train_sites(fit, models, folder: Path, **options) -> list[dict[str, Any]]:
+    """Train each model at a site, and return the summaries."""
+
+    def train(worker):
+        run = gm.join(address, worker=worker, folder=folder)
+        at_start = getattr(models[worker], "at_start", None)
+        fit(
+            run, models[worker], folder / f"out-{worker}", built=built, at_start=at_start, **options
+        )
+        return run.summary
+
+    built = threading.Barrier(len(models), timeout=PATIENCE_S)
+    with (
+        coordinator_and_syncers(folder, METHOD, workers=len(models), rounds=None) as address,
+        ThreadPoolExecutor(len(models)) as threads,
+    ):
+        return list(threads.map(train, range(len(models)), timeout=PATIENCE_S))
+
+
+def saved(folder: Path, name: str = "weight") -> float:
+    return load_file(folder / "worker-000/model/model.safetensors")[name].item()
+
+
+def best_of(*models: Model) -> float:
+    return min((w for model in models for w in model.evaluated), key=lambda w: abs(w - 3))
+
+
+@pytest.mark.parametrize("fit", [hugging_face, lightning])
+def test_a_layer_that_a_callback_freezes_at_the_start_is_trained_later(tmp_path, fit):
+    def unfreeze(step):
+        model.late.requires_grad_(step > 6)
+        return 1.0
+
+    model = Model(unfreeze)
+    model.at_start = lambda: model.late.requires_grad_(False)
+    train_sites(fit, [model], tmp_path, epochs=1)
+    assert saved(tmp_path, "late") == pytest.approx(1 - 0.96**4)  # four steps of SGD
+
+
+def test_a_finetuning_callback_gets_a_warning_before_it_unfreezes_anything(tmp_path):
+    model = Model()
+    model.backbone = nn.Linear(1, 1)
+    model.configure_callbacks = lambda: pl.callbacks.BackboneFinetuning(
+        unfreeze_backbone_at_epoch=5
+    )
+    with noticed("unfreezing_will_fail", match="BackboneFinetuning"):
+        train_sites(lightning, [model], tmp_path, epochs=1)
+
+
+@pytest.mark.parametrize("fit", [hugging_face, lightning])
+def test_sites_whose_loss_turns_nan_end_with_their_best_checkpoint(tmp_path, notices, fit):
+    models = [Model(lambda step: math.nan if step > 16 else 1.0) for _ in range(2)]
+    with noticed("training_diverged", match="best checkpoint"):
+        summaries = train_sites(fit, models, tmp_path)
+    assert [model.steps for model in models] == [16 + SKIPPED_MAX] * 2
+    assert not any(summary["failure"] for summary in summaries)
+    assert saved(tmp_path) == pytest.approx(best_of(*models))
+
+
+def test_one_bad_batch_is_skipped(tmp_path):
+    model = Model(lambda step: math.inf if step == 12 else 1.0)
+    with noticed("step_skipped"):
+        train_sites(hugging_face, [model], tmp_path, epochs=2)
+    assert model.evaluated[-1] == pytest.approx(10 * (1 - 0.96**19))
+
+
+def test_a_run_that_diverges_late_ends_well_with_its_best_checkpoint(tmp_path):
+    model = Model(lambda step: 55.0 if step > 40 else 1.0)  # each step then overshoots
+    with noticed("best_before_divergence"):
+        train_sites(hugging_face, [model], tmp_path, epochs=10)
+    assert model.weight.item() == saved(tmp_path) == pytest.approx(best_of(model))
+
+
+def test_a_run_that_diverges_before_its_first_evaluation_is_spoilt(tmp_path):
+    model = Model(lambda step: 90.0 if step > 3 else 1.0)
+    with pytest.raises(RunFailed, match="has diverged"):
+        train_sites(hugging_face, [model], tmp_path, epochs=4)
+
+
+def test_a_second_nan_counts_as_the_same_exception():
+    def output(step, line):
+        error = NonFiniteError("a parameter", worker=0, step=step, learning_rate=0.1)
+        frame = f'  File "loop.py", line {line}, in main'
+        return (
+            f"Traceback (most recent call last):\n{frame}\ngossamer.errors.NonFiniteError: {error}"
+        )
+
+    assert lasting_exception(output(331, 7)) == lasting_exception(output(338, 9)) != ""
+
+
+@pytest.mark.parametrize("has_best", [True, False])
+def test_a_resumed_lightning_site_has_its_best_checkpoint_or_warns(tmp_path, has_best):
+    def crash(step):
+        if step > 35:
+            raise Crash
+        return 1.0
+
+    def fit(model, out):
+        with coordinator(tmp_path, METHOD, workers=1, rounds=None, linger_s=0.0) as address:
+            run = gm.join(address, worker=0, folder=tmp_path, checkpoint_every=1)
+            return lightning(run, model, tmp_path / out, epochs=5)
+
+    first, second = Model(crash), Model()
+    with pytest.raises(Crash):
+        fit(first, "version_0")
+    if not has_best:
+        (tmp_path / "worker-000" / TRAINER_BEST).unlink()
+        with noticed("best_checkpoint_lost"):
+            fit(second, "version_1")
+        return
+    saving = fit(second, "version_1")
+    assert best_of(first) < best_of(second)
+    in_file = torch.load(saving.best_model_path)["state_dict"]["weight"].item()
+    assert saved(tmp_path) == in_file == pytest.approx(best_of(first))
+
+
+@pytest.mark.parametrize("is_attached", [True, False])
+def test_a_search_is_refused_before_its_first_trial(tmp_path, is_attached):
+    class OwnTrainer(Trainer):
+        pass
+
+    if is_attached:
+        attach_to(OwnTrainer)
+    model = Model()
+    arguments = TrainingArguments(str(tmp_path), report_to="none", use_cpu=True)
+    callbacks = [] if is_attached else [GossamerCallback(gm.join())]
+    trainer = OwnTrainer(
+        None, arguments, None, TRAINED, model_init=lambda: model, callbacks=callbacks
+    )
+    with pytest.raises(ConfigError, match="Search with plain `python`"):
+        trainer.hyperparameter_search(n_trials=2, backend="optuna")
+    assert not model.steps
