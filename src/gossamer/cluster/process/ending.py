@@ -246,7 +246,7 @@ class Ending:
 
     def _has_only_diverged(self) -> bool:
         divergence = self.ctx.replica.update_history.get("divergence")
-        return bool(divergence) and divergence in (self._training_failure or "")
+        return divergence is not None and divergence in (self._training_failure or "")
 
     async def _rewrite_summary(self, summary: dict[str, Any]) -> None:
         """Write the summary again, with the Trainers' last evaluation."""

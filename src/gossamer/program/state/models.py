@@ -101,7 +101,7 @@ def tensors_to_save(model: nn.Module, trained: Collection[str] = ()) -> dict[str
     parts = models_by_folder(model)
     if isinstance(model, WithOutside):
         parts[OUTSIDE_MODEL] = model.get_submodule(OUTSIDE_MODEL)
-    tensors = {}
+    tensors: dict[str, Tensor] = {}
     for folder, part in parts.items():
         own = without_base(part, exported_tensors(part), trained_in(part, folder, trained))
         tensors |= {plain_name(f"{folder}.{name}".removeprefix(".")): own[name] for name in own}
