@@ -59,7 +59,9 @@ def test_the_printed_lines_train_two_closed_sites(gossamer: Any, tmp_path: Path)
     ended = subprocess.run(
         ["sh", "-c", script], cwd=tmp_path, capture_output=True, timeout=240, check=False
     )
-    models = [path.read_bytes() for path in tmp_path.glob("runs/planned-*/worker-*/model/*")]
+    models = [
+        path.read_bytes() for path in tmp_path.glob("runs/planned-*/worker-*/model/*.safetensors")
+    ]
     assert len(models) == 2 and models[0] == models[1], ended.stderr.decode()
 
 

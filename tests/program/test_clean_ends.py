@@ -67,7 +67,9 @@ def test_only_a_clean_exit_saves_a_model(tmp_path, method, ending, code, saved):
             ThreadPoolExecutor() as threads,
         ):
             assert list(threads.map(run, [address] * 2)) == [code] * 2
-    weights = [float(load_file(path)["weight"]) for path in tmp_path.glob("worker-*/model/*")]
+    weights = [
+        float(load_file(path)["weight"]) for path in tmp_path.glob("worker-*/model/*.safetensors")
+    ]
     assert len(weights) == saved and len(set(weights)) <= 1
 
 
