@@ -20,15 +20,27 @@ def hugging_face_files(args: Any, state: Any) -> TrainerFiles:
         saves = 1
     kept = min(saves, args.save_total_limit or saves)
     most = min(saves, kept + 1)  # it removes the oldest after it has written another
-    return TrainerFiles(Path(args.output_dir).absolute(), most, kept, not args.save_only_model)
+    return TrainerFiles(
+        Path(args.output_dir).absolute(),
+        most,
+        kept,
+        has_moments=not args.save_only_model,
+        keeps_best=args.load_best_model_at_end or args.save_strategy == "best",
+    )
 
 
 def lightning_files(trainer: Any) -> TrainerFiles | None:
     """Return the fewest checkpoints that a Lightning Trainer's first `ModelCheckpoint` saves."""
     saving = trainer.checkpoint_callback
     folder = getattr(saving, "dirpath", None)
-    if folder is None or "://" in str(folder):
+    if folder is None or "://" in str(folder) or not hasattr(saving, "save_top_k"):
         return None
     kept = int(bool(saving.save_top_k)) + int(saving.save_last is True)
     most = kept + 1 if kept and (trainer.max_epochs or 0) > 1 else kept
-    return TrainerFiles(Path(folder).absolute(), most, kept, not saving.save_weights_only)
+    return TrainerFiles(
+        Path(folder).absolute(),
+        most,
+        kept,
+        has_moments=not saving.save_weights_only,
+        keeps_best=saving.monitor is not None,
+    )

@@ -26,7 +26,7 @@ def program_sizes(
     ema = sum(map(math.prod, replica.ema_shapes.values())) * trained // layout.numel
     optimizers = () if optimizer is None else optimizer.optimizers
     moments = min(map(_moments_per_value, optimizers), default=0)
-    return ProgramSizes(trained + frozen + ema, moments * trained, trainer)
+    return ProgramSizes(trained + frozen, moments * trained, ema, trainer)
 
 
 def _moments_per_value(optimizer: torch.optim.Optimizer) -> int:

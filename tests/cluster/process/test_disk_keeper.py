@@ -121,6 +121,16 @@ def test_a_stop_may_exceed_the_budget_until_the_trainer_needs_the_room(disk: Dis
         raise RuntimeError("as `torch.save` says it")
 
 
+def test_only_an_error_on_a_full_disk_prevents_a_restart(disk: Disk) -> None:
+    disk.units = 20
+    _, keeper = disk.worker()
+    with pytest.raises(OSError, match="gone"), keeper.explaining_errors():
+        raise OSError("the file server is gone")
+    disk.fill()
+    with pytest.raises(DiskFull, match="rollbacks"), keeper.explaining_errors():
+        raise OSError("cannot write the list of rollbacks")
+
+
 def test_the_site_that_finds_no_room_for_its_result_is_refused(disk: Disk) -> None:
     disk.units = 1
     disk.worker(0)

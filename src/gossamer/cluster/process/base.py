@@ -297,6 +297,8 @@ class Process(Participant):
             )
             stack.push_async_callback(self._client.close)
             await self._open(stack)
+            if self._folder.disk is not None:
+                stack.enter_context(self._folder.disk.explaining_errors())
             stack.push_async_callback(self._close)
             await self._join()
             stack.enter_context(self.notices.connected(self._pass_on))

@@ -193,6 +193,19 @@ class DiskKeeper:
             report_outcome(*Outcome.of(full))
             raise full from None
 
+    @contextmanager
+    def explaining_errors(self) -> Iterator[None]:
+        """Raise `DiskFull` for a block's `OSError` on a full disk, which a restart would repeat."""
+        try:
+            yield
+        except OSError as error:
+            if self.room.free_bytes() >= SMALL_FILES_BYTES:
+                raise
+            raise DiskFull(
+                f"the disk of {self.room.root.parent} is full ({error}). Make room there; "
+                f"{resuming_command()} then continues the run"
+            ) from None
+
     def _saved(self) -> list[_Saved]:
         """Return the states on the disk, the least valuable first."""
         rounds = self._rounds

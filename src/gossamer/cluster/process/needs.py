@@ -20,19 +20,22 @@ class TrainerFiles(NamedTuple):
         most: the number on the disk at once, with the one that is being written.
         kept: the number that stay at the end.
         has_moments: they have the optimizer's state too.
+        keeps_best: the run then writes the best model beside its other one.
     """
 
     folder: Path
     most: int
     kept: int
     has_moments: bool
+    keeps_best: bool = False
 
 
 class ProgramSizes(NamedTuple):
-    """The bytes of a program's saved model, and at least those of its optimizer's state."""
+    """The bytes of a program's saved model, of its EMA, and at least of its optimizer's state."""
 
     model: int
     moments: int
+    ema: int = 0
     trainer: TrainerFiles | None = None
 
     @property
@@ -44,36 +47,41 @@ class ProgramSizes(NamedTuple):
 
 
 def worker_needs(
-    job: Work, replica: Replica, program: ProgramSizes | None, *, copies_state: bool
+    job: Work, replica: Replica, program: ProgramSizes | None, *, is_large: bool
 ) -> Needs:
     """Return a worker's needs. Its first checkpoint then gives the true size of these.
 
     Args:
         program: None for a recipe.
-        copies_state: it writes its checkpoints from a copy in memory.
+        is_large: it writes its checkpoints from a copy in memory, and its final weights once.
     """
     weights = replica.layout.numel * replica.layout.dtype.itemsize
     state = worker_state_bytes(replica.layout, job.method)
     if program is None:
         program = ProgramSizes(weights, moments_per_value(job.training) * weights)
-    checkpoint = weights + program.moments + state.saved
+    checkpoint = weights + program.moments + program.ema + state.saved
+    result = program.model + 2 * program.ema + SMALL_FILES_BYTES
+    if not is_large:
+        result += weights
     own_checkpoints = 0
     final_save = program.model
     if program.trainer is not None:
         own_checkpoints = program.trainer.most * program.trainer_checkpoint
         if program.trainer.most > program.trainer.kept:  # which leaves that room
             final_save = 0
+        if program.trainer.keeps_best:
+            final_save += program.model
     has_log = job.method.logs_updates(job.training.workers)
     memory = state.held + (round(MEMORY_SHARE * weights) if has_log else 0)
     # A site's ranks may be on several machines; `HostCopies` asks each of them.
     is_here = not isinstance(replica.parameters, ShardedTensor)
     is_on_host = is_here and replica.parameters.device.type == "cpu"
     return Needs(
-        result=program.model + SMALL_FILES_BYTES,
+        result=result,
         program=own_checkpoints,
         final_save=final_save,
         worker_checkpoint=checkpoint,
         worker_log=log_bytes(weights) if has_log else 0,
         memory=memory if is_on_host else 0,
-        memory_copy=checkpoint if is_here and copies_state else 0,
+        memory_copy=checkpoint if is_here and is_large else 0,
     )

@@ -398,7 +398,7 @@ class WorkerProcess(Process, Worker):
         folder.retain(checkpoints, self._client, self._emit)
         assert folder.keeper is not None and folder.disk is not None
         sizes = self._program.sizes
-        needs = worker_needs(self.job, self._replica, sizes, copies_state=self._is_large)
+        needs = worker_needs(self.job, self._replica, sizes, is_large=self._is_large)
         folder.disk.room.expect(needs, sizes.trainer.folder if sizes and sizes.trainer else None)
         self._saved = SavedStates(home, checkpoints, folder.keeper, folder.copies)
         self.results = Results(root, folder.copies)
