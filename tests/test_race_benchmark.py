@@ -51,7 +51,7 @@ for interval in 1, 12:
 SEARCH = """
 from entrants import Field
 from measurements import Measurements
-from standings import BY_RANK, rows_of
+from standings import BY_RANK, HELD, rows_of
 from store import Store
 
 class Known(Measurements):
@@ -70,15 +70,24 @@ field = Field(Known(Store(Path("none")), Path("none")), Heat("bert_w128", "1Gbit
 assert row[1:6] == ["rank 16, rate x 2", "calculated", "2", "1.50", "50.0"], row
 # A ring sends 1.5 times 16 bits for each value. The sides of the 8B's matrices sum to 2.886M.
 step_s = 2 / 3 * 1.075 + 24 * 16 * 2.886e6 / 1e9
-start_s = 2 * (2 / 3 * 1.075 + 24 * 8.03 - step_s)
-for cell, weight in zip(row[6:], (1, 1 / 3, 0), strict=True):
-    assert isclose(float(cell), 1200 / (450 * step_s + weight * start_s), abs_tol=0.01), row
+for cell in row[6:]:
+    assert isclose(float(cell), 1200 / (450 * step_s), abs_tol=0.01), row
 
 # All wait for a site of half the speed, and for two that are away for 30 s each.
 field = Field(Known(Store(Path("none")), Path("none")), Heat("bert_w128", "disturbed"))
 (row,) = rows_of(field, BY_RANK, [0, 1])
 step_s = 2 / 3 * 2 * 1.075 + 24 * 16 * 2.886e6 / 1e9
 assert isclose(float(row[-1]), 1200 / (450 * step_s + 2 * 30), abs_tol=0.01), row
+
+class BetterHeld(Known):
+    def rival_score(self, heat, rival, epochs, seed):
+        return {"loss": (0.75 if rival.holds_peak else 1) / epochs, "accuracy": 0.5}
+
+field = Field(BetterHeld(Store(Path("none")), Path("none")), Heat("bert_w128", "1Gbit/s"))
+for system in BY_RANK, DILOCO, FP16, HELD:
+    (row,) = rows_of(field, system, [0])
+    assert row[1].endswith("held peak") and row[4] == "0.75", row
+assert row[-1] == "1.33", row
 """
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("warm_python")]

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from heats import CONDITIONS, HOUR_S, Condition, Heat
 from measurements import Measurements
-from rivals import FP16, Lane
+from rivals import FP16, Lane, Rival
 from runs import Score
 from time_to_loss import LENGTHS, time_to_loss
 
@@ -105,6 +105,15 @@ class Field:
         learning_rate = self.heat.alone().program.learning_rate
         return Entrant(score, "given", settings=f"rate {learning_rate:g}", is_exact=True)
 
+    def one_machine_with_held_peak(self) -> Entrant:
+        held = Rival(FP16, holds_peak=True)  # DDP makes one machine's model
+
+        def score(epochs: float, seed: int) -> Score:
+            found = self.measured.rival_score(self.heat, held, epochs, seed)
+            return found | {"seconds": epochs * self.alone_s}
+
+        return Entrant(score, "given", settings=held.describe())
+
     def rival(self, lane: Lane, guess: float, *, is_timed: bool) -> Entrant:
         times = self.measured.times(lane, are_real=is_timed)
         fixed_s = times.ends_s + self.heat.restarts * times.restart_s
@@ -114,7 +123,7 @@ class Field:
             return found | {"seconds": fixed_s + epochs * self.steps * times.step_s}
 
         clock = "short real run" if is_timed else "calculated"
-        is_exact = lane.rival.system == FP16
+        is_exact = lane.rival.is_exact
         return Entrant(score, clock, times.ends_s, lane.rival.describe(), is_exact, guess)
 
     def simulated(self) -> Entrant:

@@ -11,11 +11,10 @@ import rival_timing
 from heats import Heat
 from results import Results
 from rival_training import Replica, score_in_one_process
-from rivals import DILOCO, FP16, POWER_SGD, Lane, Rival, Shapes, Times
+from rivals import DILOCO, HOLD, Lane, Rival, Shapes, Times
 from runs import Run, Score
 from store import LOSSES, REAL, SIMULATIONS, TIMES, Missing, Store
 
-from gossamer.plan.data_parallel import DENSE_STEPS
 from tasks import TASKS
 
 TIMED_RATE = 1 / 8  # so short a run has no warm-up
@@ -52,24 +51,22 @@ class Measurements:
 
     def rival_score(self, heat: Heat, rival: Rival, epochs: float, seed: int) -> Score:
         run = heat.alone(epochs, seed)
-        if rival.system == FP16:
+        if rival.is_exact:
             return self.score(run)
         key = {"task": run.task, "rate": run.rate, "epochs": run.epochs, "seed": seed}
         key |= {"system": rival.system, "settings": rival.describe()}
         task = run.program.scaled(rate=rival.rate)
+        if rival.holds_peak:
+            task = replace(task, hold=HOLD)
         return self.store.get(LOSSES, key, lambda: score_in_one_process(task, rival, seed))
 
     def times(self, lane: Lane, *, are_real: bool) -> Times:
-        """Return a rival's real or calculated times. PowerSGD starts with steps of plain DDP."""
-        times = self._real_times(lane) if are_real else lane.calculated()
-        if lane.rival.system != POWER_SGD:
-            return times
-        dense = self.times(replace(lane, rival=Rival(FP16), by_rank=False), are_real=are_real)
-        return times._replace(ends_s=DENSE_STEPS * max(0, dense.step_s - times.step_s))
+        """Return a rival's real or calculated times."""
+        return self._real_times(lane) if are_real else lane.calculated()
 
     def _real_times(self, lane: Lane) -> Times:
         heat = Heat(lane.heat.task, lane.heat.condition, TIMED_RATE)
-        rival = replace(lane.rival, rate=1.0)
+        rival = replace(lane.rival, rate=1.0, holds_peak=False)
         key = {"task": heat.task, "condition": heat.condition}
         key |= {"system": rival.system, "size": rival.size, "by_rank": lane.by_rank}
         python = self.torchft if rival.system == DILOCO else sys.executable

@@ -30,13 +30,13 @@ from rivals import DILOCO, Lane, Rival
 from runs import AWAY_S, Score
 from store import RunFailed
 
-from gossamer.plan.data_parallel import DENSE_STEPS
 from gossamer.testing.namespaces import Hosts, shaped_hosts
 
 TIMED_S = 12.0
 TIMED_STEPS_LEAST = 6
 STEP_S_LEAST = 0.15  # in which two cores compute the steps of all sites
 FAST_MBIT = 1000
+FAST_STEPS = 2  # of DDP
 LOSS_TOLERANCE = 0.01
 
 
@@ -111,7 +111,7 @@ def _compared_losses(course: Course, results: list[Score]) -> Score:
 def _timed(lane: Lane, folder: Path) -> Score:
     heat = lane.heat
     is_torchft = lane.rival.system == DILOCO
-    fast_steps = lane.rival.period if is_torchft else DENSE_STEPS
+    fast_steps = lane.rival.period if is_torchft else FAST_STEPS
     timed_steps = max(TIMED_STEPS_LEAST, lane.rival.size if is_torchft else 0)
     first = 2 * fast_steps  # when the sites have settled on the slow links
     last = first + timed_steps

@@ -22,7 +22,6 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from gossamer.plan.data_parallel import DENSE_STEPS
 from tasks import Task
 
 
@@ -67,10 +66,11 @@ class Replica:
         state = PowerSGDState(
             _hook_group(),
             matrix_approximation_rank=rival.size,
-            start_powerSGD_iter=DENSE_STEPS,
+            start_powerSGD_iter=2,
             min_compression_rate=1,
             orthogonalization_epsilon=1e-12,
         )
+        state.start_powerSGD_iter = 0  # the constructor demands two dense steps, for a reordering
         self._forward.register_comm_hook(state, powerSGD_hook)
         return state
 

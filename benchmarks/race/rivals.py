@@ -21,6 +21,7 @@ POWER_SGD = "powersgd"
 DILOCO = "diloco"
 GPU_BITS = {FP16: 16, POWER_SGD: 16, DILOCO: 8}
 CPU_BITS = {FP16: 16, POWER_SGD: 32, DILOCO: 32}
+HOLD = 2  # Gossamer's factor on a falling learning rate, for four sites that divide the batch
 FRAGMENTS = 6  # the tasks' tensors make no more of about one size
 
 Shapes = Sequence[Sequence[int]]
@@ -35,6 +36,7 @@ class Rival:
         rate: a multiple of one machine's learning rate.
         outer: DiLoCo's outer learning rate and Nesterov momentum.
         alpha: the share of its own weights that a site keeps in a merge of DiLoCo.
+        holds_peak: the learning rate stays at its peak for longer, as Gossamer's does.
     """
 
     system: str
@@ -42,6 +44,7 @@ class Rival:
     rate: float = 1.0
     outer: Sequence[float] = (1.0, 0.5)
     alpha: float = 0.0
+    holds_peak: bool = False
 
     @property
     def fragments(self) -> int:
@@ -54,13 +57,22 @@ class Rival:
 
     def describe(self) -> str:
         """Return the settings, as the table shows them and as losses are stored by them."""
-        if self.system == FP16:
-            return ""
-        text = f"rank {self.size}"
+        parts = []
+        if self.system == POWER_SGD:
+            parts.append(f"rank {self.size}")
         if self.system == DILOCO:
             outer_rate, momentum = self.outer
-            text = f"H {self.size}, outer {outer_rate:g}/{momentum:g}, alpha {self.alpha:g}"
-        return text if self.rate == 1 else f"{text}, rate x {self.rate:g}"
+            parts.append(f"H {self.size}, outer {outer_rate:g}/{momentum:g}, alpha {self.alpha:g}")
+        if self.rate != 1:
+            parts.append(f"rate x {self.rate:g}")
+        if self.holds_peak:
+            parts.append("held peak")
+        return ", ".join(parts)
+
+    @property
+    def is_exact(self) -> bool:
+        """True if it makes one machine's model."""
+        return self == Rival(FP16)
 
     def sent_values(self, shapes: Shapes) -> int:
         """Return the values that one exchange of all tensors reduces."""
@@ -106,7 +118,7 @@ class Lane:
         return job.bits_per_s * scale * CPU_BITS[self.rival.system] / GPU_BITS[self.rival.system]
 
     def calculated(self) -> Times:
-        """Return the times with a ring all-reduce that fills the links, less PowerSGD's start."""
+        """Return the times with a ring all-reduce that fills the links."""
         rival = self.rival
         bits = CPU_BITS[rival.system] * rival.sent_values(self.shapes)
         exchange_s = 2 * (SITES - 1) / SITES * bits / self.bits_per_s

@@ -14,10 +14,12 @@ from tuning import tuned
 
 OVERRUN_MAX = 0.03
 ALONE = "alone"
+HELD = "alone-held"
 GOSSAMER = "gossamer"
 BY_RANK = "powersgd-by-rank"
 SYSTEMS = {
     ALONE: "one machine",
+    HELD: "one machine, held peak",
     FP16: "DDP, fp16",
     POWER_SGD: "PowerSGD, link by bits",
     BY_RANK: "PowerSGD, link by rank",
@@ -46,6 +48,8 @@ def entrant_of(field: Field, system: str) -> Entrant:
     """Return one of `SYSTEMS`. A rival that has not been timed has its calculated times."""
     if system == ALONE:
         return field.one_machine()
+    if system == HELD:
+        return field.one_machine_with_held_peak()
     if system == GOSSAMER:
         return field.simulated()
     by_rank = system == BY_RANK

@@ -16,6 +16,7 @@ from entrants import Field
 from heats import PROGRAMS, Heat
 from measurements import Measurements
 from rivals import DILOCO, FP16, POWER_SGD, Lane, Rival
+from store import Missing
 from time_to_loss import LENGTHS
 
 from tasks import TASKS
@@ -87,7 +88,17 @@ def _with_best_loss(measured: Measurements, lane: Lane) -> Rival:
     for name, values in choices.items():
         best = descend(values, getattr(rival, name), partial(loss, rival, name))
         rival = replace(rival, **{name: best})
-    return rival
+    return _with_best_schedule(measured, heat, rival, epochs)
+
+
+def _with_best_schedule(measured: Measurements, heat: Heat, rival: Rival, epochs: float) -> Rival:
+    """Return the rival with a held peak if that is known to lower its loss."""
+    held = replace(rival, holds_peak=True)
+    try:
+        held_loss = measured.rival_score(heat, held, epochs, 0)["loss"]
+    except Missing:
+        return rival
+    return held if held_loss < measured.rival_score(heat, rival, epochs, 0)["loss"] else rival
 
 
 def _fastest_size(field: Field, lane: Lane) -> tuple[Lane, float]:
@@ -121,5 +132,5 @@ def tuned(field: Field, system: str, *, by_rank: bool = False) -> tuple[Lane, fl
     """Return a rival with its best settings, and the epochs that its first seed needs."""
     lane = Lane(field.heat, Rival(system), field.measured.shapes(field.heat.task), by_rank)
     if system == FP16:
-        return lane, 1
+        return replace(lane, rival=_with_best_schedule(field.measured, lane.heat, lane.rival, 1)), 1
     return _fastest_size(field, replace(lane, rival=_with_best_loss(field.measured, lane)))

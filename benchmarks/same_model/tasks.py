@@ -36,6 +36,7 @@ class Task:
         clip_norm: the limit on a gradient's norm; 0: none.
         job: the job in `jobs.py` as which its runs on several sites are timed.
         decays: after a linear warm-up, the learning rate falls linearly to zero; else it stays.
+        hold: a factor on the falling learning rate, which stays at its peak for longer.
     """
 
     network: Callable[[], nn.Module]
@@ -47,6 +48,7 @@ class Task:
     clip_norm: float = 0
     epochs: float = 1
     decays: bool = True
+    hold: float = 1
     optimizer_type: partial[Optimizer] = ADAMW
     is_fine_tuning: bool = False
 
@@ -62,7 +64,7 @@ class Task:
     def rate_share(self, step: int, steps: int) -> float:
         """Return a step's share of the peak learning rate; 0 after the last step."""
         left = (steps - step) / ((1 - WARM_UP) * steps) if self.decays else step < steps
-        return max(0, min((step + 1) / (WARM_UP * steps), 1, left))
+        return max(0, min((step + 1) / (WARM_UP * steps), 1, self.hold * left))
 
     def model(self, seed: int) -> nn.Module:
         self.network()  # the first call loads files, and may draw random numbers for that

@@ -138,10 +138,9 @@ def test_powersgd_is_advised_where_it_is_the_fastest(gossamer: Any) -> None:
     near = (*job, "--link=2Gbit/s,latency=1ms")
     rival = gossamer(*near, "--json").json["same_loss"][0]["power_sgd"]
     # A ring sends 1.5 times 16 bits for a value, and the matrices of 8B have sides of about 2.9M.
-    dense_step_s = 2 / 3 + 24 * 8 / 2
     step_s = max(1, 2 / 3 + 24 * 8 * 2.9e-3 / 2 + 18e-3)
     assert rival["rank"] == 8
-    assert rival["time_s"] == pytest.approx(1.2 * 3000 * step_s + 2 * dense_step_s, rel=0.01)
+    assert rival["time_s"] == pytest.approx(1.2 * 3000 * step_s, rel=0.01)
     assert "PowerSGD of rank 8 may be faster" in gossamer(*near).out
 
 
@@ -151,7 +150,6 @@ def test_powersgd_is_advised_where_it_is_the_fastest(gossamer: Any) -> None:
         "--link=2Gbit/s,latency=50ms",
         "--link=200Mbit/s,latency=1ms",
         "--link=800Gbit/s,latency=1ms",  # plain DDP needs no more epochs
-        "--link=2Gbit/s,latency=1ms --steps=100",  # the two dense steps take too long
         "--link=2Gbit/s,latency=1ms --steps=100000",  # nothing is known of such runs
         "--link=2Gbit/s,latency=1ms --parameters=8B-A1B",  # each expert would need its own factors
     ],
@@ -159,6 +157,15 @@ def test_powersgd_is_advised_where_it_is_the_fastest(gossamer: Any) -> None:
 def test_powersgd_is_not_advised_elsewhere(gossamer: Any, change: str) -> None:
     job = (*JOB, "--hosts=4", "--steps=3000", "--from-scratch")
     assert "PowerSGD" not in gossamer(*job, *change.split()).out
+
+
+def test_powersgd_takes_no_time_to_start() -> None:
+    def time_s(steps: int) -> float:
+        values = {"parameters": "8B", "network": ["1Gbit/s"]}
+        question = by_steps.question_by_steps(values, steps=steps, step_s=4, hosts="abcd", gpus=8)
+        return fastest_power_sgd(question, "fine-tuning").time_s
+
+    assert time_s(10) == pytest.approx(time_s(1000) / 100)
 
 
 def test_powersgd_pays_the_latency_of_three_rings_in_a_step() -> None:

@@ -1,7 +1,8 @@
 """The times of DDP, plain and with PowerSGD, on the sites of a question.
 
 Both reduce 16-bit values in a ring after each step. PowerSGD's epochs are fitted to the tiny models
-of `benchmarks/race`, so they hold only if a large model needs no higher rank.
+of `benchmarks/race`, so they hold only if a large model needs no higher rank. It compresses from
+the first step on, which PyTorch's hook can do if DDP has `find_unused_parameters=True`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ from gossamer.sim.network.paths import SimPaths
 
 OVERLAP = 1 / 3  # of a step hides its all-reduces: the second of two backward passes
 _RANKS = (1, 2, 4, 8)  # those that the race has measured
-DENSE_STEPS = 2  # the fewest with which PyTorch's hook can start
 _ALL_REDUCES = 3  # in a step of PowerSGD: the vectors, and then each factor
 _EXCESS_AT_RANK_ONE: dict[Kind, float] = {"fine-tuning": 0.9, "from scratch": 1.6}
 _LORA_EXCESS_AT_RANK_ONE = 0.35
@@ -78,6 +78,6 @@ def fastest_power_sgd(question: Question, kind: Kind) -> PowerSgd:
         share = min(1, rank * _values_per_rank(question) / question.num_trained)
         factor = power_sgd_factor(rank, kind, is_lora=bool(question.lora))
         steps_s = factor * question.num_steps * _step_s(question, share, _ALL_REDUCES)
-        return PowerSgd(rank, factor, steps_s + DENSE_STEPS * _step_s(question))
+        return PowerSgd(rank, factor, steps_s)
 
     return min(map(with_rank, _RANKS), key=lambda run: run.time_s)
