@@ -1,0 +1,172 @@
+"""A run of the real race, from a system's command to the score of its model."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from race_figures import costs_of, divided_step_s, times_of
+from race_hosts import ENVIRONMENT, RaceHosts, RunFailed, race_hosts
+from race_models import score, write_work_folder
+from race_runs import (
+    ALONE,
+    DDP,
+    DDP_STEPS,
+    DISTURBED,
+    GOSSAMER,
+    HOSTS,
+    KILLS,
+    LATENCY_S,
+    TORCHFT,
+    Result,
+    Run,
+    Stored,
+)
+
+from gossamer.codec.kernels import LARGE_VALUES, load_kernels
+from harnesses.ssh_hosts import ACTIVATE, Command
+
+_GOSSAMER = (sys.executable, "-m", "gossamer")
+
+
+def _program(run: Run) -> list[str]:
+    return ["train.py", run.job, f"{run.program_epochs:g}", str(run.seed)]
+
+
+def _kills(run: Run) -> dict[int, float]:
+    return KILLS if run.condition == DISTURBED and run.system != DDP else {}
+
+
+def _planned_s(run: Run, alone: Result) -> float:
+    """Return the time that `gossamer plan` gives a run, from the unchanged program's figures."""
+    words = [
+        f"--parameters={alone['parameters']}",
+        f"--steps={round(run.epochs * alone['steps'])}",
+        f"--step-time={alone['step_s']}s",
+        f"--hosts={HOSTS}",
+        f"--link={run.mbit:g}Mbit/s,latency={1000 * LATENCY_S:g}ms",
+    ]
+    if run.job == "lora":
+        words[:1] = ["--parameters=82M", "--lora=16"]
+    printed = subprocess.check_output([*_GOSSAMER, "plan", *words, "--json"])
+    return round(json.loads(printed)["time_s"], 1)
+
+
+@dataclass(frozen=True)
+class Launcher:
+    """Makes runs, and stores each as it ends.
+
+    Attributes:
+        banking: the folder with Banking77.
+        torchft: the interpreter that has torchft.
+        keeps_files: a run's folder stays also after a success.
+    """
+
+    stored: Stored
+    banking: Path
+    torchft: str | None = None
+    keeps_files: bool = False
+
+    def make(self, run: Run) -> None:
+        """Make and store a run; with one machine, also other seeds. Raises `RunFailed`."""
+        root = Path(tempfile.mkdtemp(prefix="real-race-"))
+        print(f"in {root}: {run}", file=sys.stderr, flush=True)
+        launch = {ALONE: self._alone, GOSSAMER: self._gossamer}.get(run.system, self._rival)
+        with race_hosts(root, run) as hosts:
+            write_work_folder(run.job, hosts.ssh.work, self.banking)
+            for made, result in launch(hosts, run):
+                if made not in self.stored.results:
+                    self.stored.add(made, result)
+                outcome = f"{result['seconds']:.0f} s, loss {result['loss']}"
+                print(f"seed {made.seed}: {outcome}", file=sys.stderr, flush=True)
+        if not self.keeps_files:
+            shutil.rmtree(root)
+
+    def _alone(self, hosts: RaceHosts, run: Run) -> Iterator[tuple[Run, Result]]:
+        """Train a seed on each host, so that the cores are as busy as in the other runs."""
+        first_seed = run.seed - run.seed % HOSTS
+        runs = [replace(run, seed=first_seed + host) for host in range(HOSTS)]
+        began_s = time.time()
+        commands = [self._start(hosts, host, runs[host], fetches=True) for host in range(HOSTS)]
+        for host, ended_s in enumerate(hosts.wait(commands, {})):
+            times = times_of([hosts.marks(host)], began_s, ended_s)
+            times["divided_step_s"] = divided_step_s(hosts.marks(host))
+            yield runs[host], times | _score(hosts, run, f"model-{host}")
+
+    def _rival(self, hosts: RaceHosts, run: Run) -> Iterator[tuple[Run, Result]]:
+        began_s = time.time()
+        commands = [self._start(hosts, host, run, fetches=host == 0) for host in range(HOSTS)]
+        (ended_s,) = hosts.wait(commands[:1], _kills(run))
+        times = times_of([hosts.marks(host) for host in range(HOSTS)], began_s, ended_s)
+        yield run, times | _score(hosts, run, "model-0")
+
+    def _gossamer(self, hosts: RaceHosts, run: Run) -> Iterator[tuple[Run, Result]]:
+        options = [f"--hosts={','.join(hosts.addresses)}", "--attach", "--out=run", *ACTIVATE]
+        load_kernels(LARGE_VALUES)  # fills the cache that hosts have from their second run on
+        began_s = time.time()
+        command = hosts.start(*_GOSSAMER, "launch", *options, "--", "python", *_program(run))
+        (ended_s,) = hosts.wait([command], _kills(run))
+        marks = [hosts.marks(host) for host in range(HOSTS)]
+        result = times_of(marks, began_s, ended_s) | _score(hosts, run, "run/model")
+        result |= costs_of(hosts.shares, marks, result["parameters"])
+        verdict = json.loads((hosts.ssh.work / "run/summary.json").read_text())["verdict"]
+        alone = self.stored.results.get(run.unchanged)
+        result |= {
+            "launcher_cpu_s": round(hosts.launcher_share.cpu_s(), 1),
+            "sent_bytes": [hosts.ssh.network.sent_bytes(host) for host in range(HOSTS)],
+            "plan_s": alone and _planned_s(run, alone),
+            "alone_s": verdict and round(verdict["alone_s"], 1),
+            "verdict": verdict,
+        }
+        yield run, result
+
+    def _start(self, hosts: RaceHosts, host: int, run: Run, *, fetches: bool) -> Command:
+        """Copy the work folder to a host, train there, and perhaps fetch the model."""
+        address = hosts.addresses[host]
+        work = f"{address}:{hosts.home(host)}/work"
+        commands = [
+            ["rsync", "-az", "--exclude=model-*", "./", work],
+            ["ssh", address, self._script(hosts, host, run)],
+        ]
+        if fetches:
+            commands.append(["rsync", "-a", f"{work}/out/final/", f"model-{host}"])
+        return hosts.start("sh", "-c", " && ".join(map(shlex.join, commands)))
+
+    def _script(self, hosts: RaceHosts, host: int, run: Run) -> str:
+        """Return the shell's line that trains on a host, and starts again after each kill."""
+        settings = {
+            "system": run.system,
+            "size": run.size,
+            "momentum": run.momentum,
+            "holds_peak": run.holds_peak,
+            "expects_failures": bool(_kills(run)),
+            "steps": DDP_STEPS if run.system == DDP else None,
+        }
+        python = "python"
+        variables = ["GLOO_SOCKET_IFNAME=eth0"]
+        if run.system == TORCHFT:
+            python = str(self.torchft)
+            variables += [f"RACE_HOST={host}", f"RACE_ADDRESSES={','.join(hosts.addresses)}"]
+        elif run.system != ALONE:
+            variables += [f"RANK={host}", f"WORLD_SIZE={HOSTS}", "LOCAL_RANK=0"]
+            variables += ["LOCAL_WORLD_SIZE=1", f"MASTER_ADDR={hosts.addresses[0]}"]
+        words = [python, "as_rival.py", json.dumps(settings), *_program(run)]
+        if run == run.unchanged:
+            words = [python, *_program(run)]
+        attempts = [shlex.join(["env", *variables, *words])] * (1 + len(_kills(run)))
+        return f". ~/{shlex.quote(ENVIRONMENT)} && cd ~/work && ({' || '.join(attempts)})"
+
+
+def _score(hosts: RaceHosts, run: Run, model: str) -> Result:
+    folder = hosts.ssh.work / model
+    if not any(folder.glob("*.safetensors")):
+        raise RunFailed(f"the command has succeeded, but {folder} has no model")
+    return score(run.job, folder, hosts.ssh.work / "data")

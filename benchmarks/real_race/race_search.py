@@ -1,0 +1,90 @@
+"""The order of the real race's runs: a rival's tuning, and the search for a system's epochs.
+
+Each function is a generator of the runs that it needs. It reads a run's result after yielding it,
+so the caller stores that first. Stored runs are yielded too, which lets a command go on anywhere.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import replace
+
+from race_runs import ALONE, DDP, GOSSAMER, JOBS, STEADY, TORCHFT, Result, Run, Stored
+
+EPOCHS = (0.5, 0.75, 1, 1.25, 1.5, 2, 3, 4)
+MOMENTA = (0.5, 0)
+
+
+def reaches(result: Result, target: Result) -> bool:
+    return bool(result["loss"] <= target["loss"])
+
+
+def search_epochs(stored: Stored, run: Run) -> Iterator[Run]:
+    """Yield longer or shorter runs from this one on, until two enclose one machine's loss.
+
+    No run follows one that misses the loss and is slower than one machine.
+    """
+    yield run.unchanged
+    target = stored.results[run.unchanged]
+    yield run
+    is_enough = reaches(stored.results[run], target)
+    shorter = [epochs for epochs in reversed(EPOCHS) if epochs < run.epochs]
+    longer = [epochs for epochs in EPOCHS if epochs > run.epochs]
+    for epochs in shorter if is_enough else longer:
+        if not is_enough and stored.results[run]["seconds"] > target["seconds"]:
+            return
+        run = replace(run, epochs=epochs)
+        yield run
+        if reaches(stored.results[run], target) != is_enough:
+            return
+
+
+def _likely_epochs(stored: Stored, run: Run) -> float:
+    """Return the epochs for the target, if doubling them gains as much as on one machine."""
+    target = stored.results[run.unchanged]["loss"]
+    gain = stored.results[replace(run.unchanged, epochs=0.5)]["loss"] - target
+    doublings = (stored.results[run]["loss"] - target) / max(gain, 1e-9)
+    if math.isnan(doublings):
+        return math.inf
+    return run.epochs * 2 ** max(-10, min(doublings, 10))
+
+
+def _likely_seconds(stored: Stored, run: Run) -> float:
+    result = stored.results[run]
+    further_share = _likely_epochs(stored, run) / run.epochs - 1
+    return float(result["seconds"] + further_share * result["steps"] * result["step_s"])
+
+
+def tune(stored: Stored, run: Run) -> Generator[Run, None, Run]:
+    """Yield a rival's trials, which change one setting each; return the best, at likely epochs."""
+    yield run.unchanged
+    yield replace(run.unchanged, epochs=0.5)
+    choices = {"holds_peak": (True, False), "size": JOBS[run.job].sizes[run.system]}
+    if run.system == TORCHFT:
+        choices["momentum"] = MOMENTA
+    best = replace(run, **{name: values[0] for name, values in choices.items()})
+    for name, values in choices.items():
+        trials = [replace(best, **{name: value}) for value in values]
+        yield from trials
+        best = min(trials, key=lambda trial: _likely_seconds(stored, trial))
+    likely = min(_likely_epochs(stored, best), EPOCHS[-1])
+    if _likely_seconds(stored, best) > 2 * stored.results[run.unchanged]["seconds"]:
+        return best  # so long a run is not worth its hour
+    return replace(best, epochs=min(EPOCHS, key=lambda epochs: abs(epochs - likely)))
+
+
+def runs_of(stored: Stored, run: Run, seeds: Sequence[int]) -> Iterator[Run]:
+    """Yield the runs for the row of a system, of which `run` has no settings yet."""
+    if run.system == DDP:
+        yield from (run.unchanged, run)
+        return
+    if run.system not in (ALONE, GOSSAMER):
+        best = yield from tune(stored, replace(run, condition=STEADY))
+        run = replace(best, condition=run.condition)
+    for seed in seeds:
+        seeded = replace(run, seed=seed)
+        if seeded == seeded.unchanged:
+            yield seeded
+        else:
+            yield from search_epochs(stored, seeded)

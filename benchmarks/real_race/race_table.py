@@ -1,0 +1,163 @@
+"""The real race's tables, from its stored runs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from statistics import mean
+from typing import NamedTuple
+
+from race_runs import ALONE, DDP, DISTURBED, GOSSAMER, KILLS, SYSTEMS, Result, Run, Stored
+from race_search import reaches
+
+COLUMNS = (
+    *("job", "condition", "system", "settings", "seeds", "epochs", "loss", "accuracy, %"),
+    *("seconds", "**speed**", "speed, interpolated"),
+)
+COST_COLUMNS = (
+    *("job", "condition", "epochs", "seed", "seconds", "to the first step", "after the last"),
+    *("the plan's seconds", "alone, by the verdict", "our share of the CPU, %"),
+    *("bytes written", "bytes read"),
+)
+GRADIENT_STEPS = (30, 50)
+
+
+class Finish(NamedTuple):
+    """A seed's shortest whole run that reaches the target, or else its longest.
+
+    Attributes:
+        speed: one machine's time, divided by that run's.
+        interpolated: the speed at the target, between that run and the next shorter one.
+    """
+
+    epochs: float
+    result: Result
+    has_reached: bool
+    speed: float
+    interpolated: float
+
+
+def finish_of(by_epochs: Mapping[float, Result], target: Result) -> Finish:
+    enough = [epochs for epochs, result in by_epochs.items() if reaches(result, target)]
+    epochs = min(enough, default=max(by_epochs))
+    result = by_epochs[epochs]
+    seconds = result["seconds"]
+    shorter = [other for other in by_epochs if other < epochs]
+    if enough and shorter and math.isfinite(by_epochs[max(shorter)]["loss"]):
+        short = by_epochs[max(shorter)]
+        share = (short["loss"] - target["loss"]) / (short["loss"] - result["loss"])
+        seconds = short["seconds"] * (seconds / short["seconds"]) ** share
+    alone_s = target["seconds"]
+    return Finish(epochs, result, bool(enough), alone_s / result["seconds"], alone_s / seconds)
+
+
+def _as_ddp(alone: Result, short: Result, condition: str) -> Result:
+    """Return one machine's result, at the time that follows from a few steps of DDP."""
+    seconds = short["seconds"] + (alone["steps"] - short["steps"]) * short["step_s"]
+    if condition == DISTURBED:
+        seconds += len(KILLS) * short["start_s"]
+    return alone | {"seconds": seconds}
+
+
+def _by_epochs(stored: Stored, run: Run) -> dict[float, Result]:
+    if run.system != DDP:
+        return stored.by_epochs(run)
+    short = stored.results.get(replace(run, holds_peak=False))
+    if short is None:
+        return {}
+    alone = stored.by_epochs(replace(run.unchanged, holds_peak=run.holds_peak))
+    return {epochs: _as_ddp(result, short, run.condition) for epochs, result in alone.items()}
+
+
+def _finishes(stored: Stored, entrant: Run) -> list[Finish]:
+    """Return those of the seeds that have a run and a target."""
+    finishes = []
+    for seed in sorted({run.seed for run in stored.results}):
+        run = replace(entrant, seed=seed)
+        by_epochs = _by_epochs(stored, run)
+        if run == run.unchanged:
+            by_epochs = {epochs: each for epochs, each in by_epochs.items() if epochs == 1}
+        if by_epochs and run.unchanged in stored.results:
+            finishes.append(finish_of(by_epochs, stored.results[run.unchanged]))
+    return finishes
+
+
+def _entrants(stored: Stored, heat: Run, system: str) -> list[Run]:
+    """Return a system's settings in a job and condition, as runs of one length and seed."""
+    plain = replace(heat, system=system)
+    if system in (ALONE, DDP):
+        return [plain, replace(plain, holds_peak=True)]
+    entrants = dict.fromkeys(replace(run, epochs=1, seed=0) for run in stored.results)
+    return [run for run in entrants if replace(run, size=0, momentum=0, holds_peak=False) == plain]
+
+
+def _rank(finishes: Sequence[Finish]) -> tuple[bool, float]:
+    """Return the key by which the best settings are greatest."""
+    if all(finish.has_reached for finish in finishes):
+        return True, mean(finish.interpolated for finish in finishes)
+    return False, -mean(finish.result["loss"] for finish in finishes)
+
+
+def _with_range(values: Sequence[float], digits: int) -> str:
+    half = round((max(values) - min(values)) / 2, digits)
+    text = f"{mean(values):.{digits}f}"
+    return f"{text}±{half:.{digits}f}" if half else text
+
+
+def _row(entrant: Run, finishes: Sequence[Finish]) -> list[str]:
+    speeds = [
+        _with_range([finish.speed for finish in finishes], 2),
+        _with_range([finish.interpolated for finish in finishes], 2),
+    ]
+    if not all(finish.has_reached for finish in finishes):
+        speeds = [f"not reached, at {speeds[0]}", ""]
+    return [
+        *(entrant.job, entrant.condition, SYSTEMS[entrant.system], entrant.settings()),
+        str(len(finishes)),
+        _with_range([finish.epochs for finish in finishes], 2),
+        _with_range([finish.result["loss"] for finish in finishes], 3),
+        _with_range([100 * finish.result["accuracy"] for finish in finishes], 1),
+        _with_range([finish.result["seconds"] for finish in finishes], 0),
+        *speeds,
+    ]
+
+
+def rows_of(stored: Stored, heat: Run) -> Iterator[list[str]]:
+    """Yield a job's rows in a condition: one machine's two, and each other system's best."""
+    for system in SYSTEMS:
+        found = [(run, _finishes(stored, run)) for run in _entrants(stored, heat, system)]
+        found = [(run, finishes) for run, finishes in found if finishes]
+        if found and system != ALONE:
+            found = [max(found, key=lambda pair: _rank(pair[1]))]
+        yield from (_row(run, finishes) for run, finishes in found)
+
+
+def cost_rows_of(stored: Stored, heat: Run) -> Iterator[list[str]]:
+    """Yield the cells under `COST_COLUMNS` for each of Gossamer's runs in a job and condition."""
+    for run, result in stored.results.items():
+        if replace(run, epochs=1, seed=0) != replace(heat, system=GOSSAMER):
+            continue
+        figures = [result[name] for name in ("seconds", "start_s", "end_s", "plan_s", "alone_s")]
+        figures.append(100 * result["own_cpu_share"])
+        figures += [result["bytes_per_parameter"][name] for name in ("written", "read")]
+        cells = ["" if figure is None else f"{figure:.0f}" for figure in figures]
+        yield [run.job, run.condition, f"{run.epochs:g}", str(run.seed), *cells]
+
+
+def link_line(run: Run, alone: Result) -> str:
+    """Return a sentence on a job's link, in the steps of hosts that divide the batch."""
+    gradient_s = 16 * alone["parameters"] / (run.mbit * 1e6)
+    steps = gradient_s / alone["divided_step_s"]
+    line = f"{run.job}: at {run.mbit:g} Mbit/s an fp16 gradient takes {steps:.0f} steps of a host."
+    least, most = GRADIENT_STEPS
+    if run.job != "lora" and not least <= steps <= most:
+        fitting = run.mbit * steps / mean(GRADIENT_STEPS)
+        line += f" The race is meant for {least} to {most}, as with --mbit {fitting:.2g}."
+    return line
+
+
+def markdown(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    lines = [f"| {' | '.join(cells)} |" for cells in (columns, *rows)]
+    lines.insert(1, "|---" * len(columns) + "|")
+    return "\n".join(lines)

@@ -1,0 +1,141 @@
+"""The real race finds each system's fastest run, goes on where it stopped, and reports it truly."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from harnesses.written_commands import ROOT
+
+sys.path.append(str(ROOT / "benchmarks" / "real_race"))
+
+from cpu_shares import process_kind
+from race_figures import divided_step_s, own_share, times_of
+from race_runs import DDP, DISTURBED, GOSSAMER, POWER_SGD, TORCHFT, Result, Run, Stored
+from race_search import runs_of
+from race_table import COLUMNS, link_line, rows_of
+
+HEAT = Run("minilm")
+
+
+@pytest.fixture
+def stored(tmp_path: Path) -> Stored:
+    return Stored(tmp_path / "runs.jsonl")
+
+
+def result_of(run: Run, needed_epochs: float, step_s: float) -> Result:
+    """Return a result whose loss is 1 with the needed epochs, and 1 less with twice as many."""
+    steps = 4 if run.system == DDP else 100 * run.epochs
+    loss = 1 - math.log2(run.epochs / needed_epochs)
+    times = {"seconds": 20 + steps * step_s, "start_s": 10, "steps": steps, "step_s": step_s}
+    times["divided_step_s"] = step_s / 4
+    return times | {"loss": loss, "accuracy": 0.5, "parameters": 25e6}
+
+
+def make(stored: Stored, runs: Iterable[Run], outcome: Callable[[Run], Result]) -> list[Run]:
+    """Store the missing runs, of which one machine's take 420 s; return the other systems'."""
+    made = []
+    for run in runs:
+        if run in stored.results:
+            continue
+        if run.system == "alone":
+            stored.add(run, result_of(run, 0.7 if run.holds_peak else 1, step_s=4))
+        else:
+            stored.add(run, outcome(run))
+            made.append(run)
+    return made
+
+
+def last_row(stored: Stored, heat: Run = HEAT) -> dict[str, str]:
+    *_, row = rows_of(stored, heat)
+    return dict(zip(COLUMNS, row, strict=True))
+
+
+@pytest.mark.parametrize(("needed", "tried"), [(1.4, [1, 1.25, 1.5]), (0.8, [1, 0.75])])
+def test_two_whole_runs_enclose_the_target(
+    stored: Stored, needed: float, tried: list[float]
+) -> None:
+    runs = runs_of(stored, replace(HEAT, system=GOSSAMER), [0, 1])
+    made = make(stored, runs, lambda run: result_of(run, needed, step_s=1))
+    assert [run.epochs for run in made] == 2 * tried
+    row = last_row(stored)
+    assert row["seeds"] == "2"
+    assert float(row["**speed**"]) == round(420 / (20 + 100 * max(tried)), 2)
+    assert float(row["speed, interpolated"]) == pytest.approx(420 / (20 + 100 * needed), abs=0.02)
+
+
+def test_a_repeated_command_goes_on_where_it_stopped(stored: Stored, tmp_path: Path) -> None:
+    run = replace(HEAT, system=GOSSAMER)
+    make(stored, [HEAT, run], lambda run: result_of(run, 1.2, step_s=1))
+    again = Stored(tmp_path / "runs.jsonl")
+    made = make(again, runs_of(again, run, [0]), lambda run: result_of(run, 1.2, step_s=1))
+    assert made == [replace(run, epochs=1.25)]
+
+
+@pytest.mark.parametrize("needed", [9, math.nan])
+def test_a_run_that_misses_the_target_has_no_speed(stored: Stored, needed: float) -> None:
+    runs = runs_of(stored, replace(HEAT, system=TORCHFT), [0])
+    made = make(stored, runs, lambda run: result_of(run, needed, step_s=3))
+    assert max(run.epochs for run in made) == 1.5  # the first that is slower than one machine
+    assert last_row(stored)["**speed**"].startswith("not reached")
+
+
+@pytest.mark.parametrize("likes_held_peak", [True, False])
+def test_a_rival_is_tuned_for_time_on_steady_hosts(stored: Stored, likes_held_peak: bool) -> None:
+    def outcome(run: Run) -> Result:
+        needed = {2: 1.7, 4: 1.2}[run.size] + 0.2 * (run.holds_peak != likes_held_peak)
+        return result_of(run, needed, step_s={2: 1, 4: 1.2}[run.size])
+
+    heat = replace(HEAT, condition=DISTURBED)
+    made = make(stored, runs_of(stored, replace(heat, system=POWER_SGD), [0]), outcome)
+    assert [run.epochs for run in made if run.condition == DISTURBED] == [1.25, 1]
+    settings = "rank 4, held peak" if likes_held_peak else "rank 4"
+    assert last_row(stored, heat)["settings"] == settings
+
+
+def test_ddp_gets_the_better_schedule_of_one_machine(stored: Stored) -> None:
+    for run in replace(HEAT, holds_peak=True), replace(HEAT, system=DDP, condition=DISTURBED):
+        make(stored, runs_of(stored, run, [0]), lambda run: result_of(run, 99, step_s=50))
+    row = last_row(stored, replace(HEAT, condition=DISTURBED))
+    assert row["settings"] == "held peak"
+    assert row["seconds"] == str(20 + 75 * 50 + 2 * 10)  # with two restarts
+    assert [row[3] for row in rows_of(stored, HEAT)] == ["", "held peak"]
+
+
+def test_a_link_that_does_not_fit_the_machine_is_named() -> None:
+    assert link_line(HEAT, result_of(HEAT, 1, step_s=4)).endswith("takes 40 steps of a host.")
+    assert link_line(HEAT, result_of(HEAT, 1, step_s=8)).endswith("as with --mbit 5.")
+
+
+def test_the_start_and_the_end_are_those_of_all_hosts() -> None:
+    def marks(begun_s: float, *steps_s: float) -> list[Result]:
+        return [{"kind": "begun", "at_s": begun_s}, *({"kind": "step", "at_s": s} for s in steps_s)]
+
+    restarted = marks(112, 125) + marks(126, 127)
+    times = times_of([restarted, marks(110, 130)], began_s=100, ended_s=135)
+    expected = {"seconds": 35, "start_s": 10, "end_s": 5, "steps": 2, "step_s": 1, "starts": [2, 1]}
+    assert times == expected
+
+
+def test_a_divided_step_has_one_micro_batch_and_the_optimizer() -> None:
+    marks = [{"at_s": at_s, "accumulated_s": 3} for at_s in (0, 9, 13.5, 18)]
+    assert divided_step_s(marks) == 1.5
+
+
+def test_our_share_is_all_but_the_loop_and_the_logins() -> None:
+    threads = [
+        ("python train.py minilm 2 0", "main", 70),
+        ("python train.py minilm 2 0", "network", 8),
+        ("/env/bin/python3.11 -P -m gossamer start site.json -- python train.py", "main", 4),
+        ("/env/bin/python -m gossamer syncer", "main", 8),
+        ("sshd: root@notty", "main", 6),
+        ("rsync --server", "main", 4),
+    ]
+    seconds = {(process_kind(line.split()), name): cpu_s for line, name, cpu_s in threads}
+    assert ("gossamer start", "main") in seconds
+    assert own_share(seconds) == 0.2
