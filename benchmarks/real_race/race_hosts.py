@@ -8,7 +8,7 @@ import shlex
 import signal
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -87,10 +87,10 @@ class RaceHosts:
             share.look()
         for host, progress in list(kills.items()):
             marks = self.marks(host)
-            if marks and marks[-1]["progress"] >= progress:
-                with suppress(ProcessLookupError):  # it has failed with another host
-                    os.kill(marks[-1]["pid"], signal.SIGKILL)
-                    del kills[host]
+            is_due = marks and marks[-1]["progress"] >= progress
+            if is_due and marks[-1]["pid"] in self.shares[host].pids():
+                os.kill(marks[-1]["pid"], signal.SIGKILL)
+                del kills[host]
         last_step_s = max(path.stat().st_mtime for path in self.ssh.root.glob("steps-*"))
         if time.time() > last_step_s + SILENCE_S:
             raise RunFailed(f"no host has taken a step for {SILENCE_S} s: see {self.ssh.root}")

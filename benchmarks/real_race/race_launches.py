@@ -51,13 +51,14 @@ def _planned_s(run: Run, alone: Result) -> float:
         f"--parameters={alone['parameters']}",
         f"--steps={round(run.epochs * alone['steps'])}",
         f"--step-time={alone['step_s']}s",
+        f"--divided-step-time={max(alone['divided_step_s'], alone['step_s'] / HOSTS)}s",
         f"--hosts={HOSTS}",
         f"--link={run.mbit:g}Mbit/s,latency={1000 * LATENCY_S:g}ms",
     ]
     if run.job == "lora":
         words[:1] = ["--parameters=82M", "--lora=16"]
     printed = subprocess.check_output([*_GOSSAMER, "plan", *words, "--json"])
-    return round(json.loads(printed)["time_s"], 1)
+    return round(json.loads(printed)["total_s"], 1)
 
 
 @dataclass(frozen=True)

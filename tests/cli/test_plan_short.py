@@ -29,7 +29,7 @@ def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_the_answer_is_short_and_ends_with_the_launch(gossamer: Any) -> None:
     *lines, advice, command = gossamer(*HEADLINE).out.splitlines()
-    assert len(lines) <= 9 and lines[0].startswith("One machine takes 20.0 min.")
+    assert len(lines) <= 11 and lines[0].startswith("One machine takes 20.0 min.")
     assert "multiply your epochs by 1.4, and run" in advice
     words = shlex.split(command)
     assert words[:4] == ["gossamer", "launch", "--hosts", "a,b,c,root@d:22"]
@@ -40,6 +40,23 @@ def test_a_slow_disk_lengthens_the_end(gossamer: Any) -> None:
     fast, slow = (gossamer(*HEADLINE, "--json", *more).json for more in ([], ["--disk=250MB/s"]))
     assert slow["time_s"] - fast["time_s"] == pytest.approx(128 - 32, abs=5)
     assert "a data rate expected" in gossamer(*HEADLINE, "--disk=250").err
+
+
+def test_a_part_of_a_step_does_not_shrink(gossamer: Any) -> None:
+    job = (*JOB, "--parameters=100M", "--hosts=4", "--link=400Gbit/s", "--json")
+    plan = gossamer(*job, "--divided-step-time=1.75s").json  # 1 s, and 3 s for a whole batch
+    assert plan["alone_s"] == pytest.approx(300 * 4)
+    assert plan["ddp_s"] == pytest.approx(300 * 1.75)
+    assert plan["time_s"] == pytest.approx(300 * 1.75, rel=0.03)
+    for impossible in "0.9s", "4s":
+        assert "from 1 s to just under" in gossamer(*job, f"--divided-step-time={impossible}").err
+
+
+def test_the_start_and_the_download_are_counted(gossamer: Any) -> None:
+    plan = gossamer(*HEADLINE, "--json").json
+    assert plan["download_s"] == pytest.approx(32 * 8, rel=0.01)  # 32 GB at 1 Gbit/s
+    assert plan["total_s"] == pytest.approx(plan["start_s"] + plan["time_s"] + plan["download_s"])
+    assert "30.0 s for the start, and 4.3 min to fetch" in gossamer(*HEADLINE).out
 
 
 def test_the_advice_names_each_kind_if_the_factors_differ(gossamer: Any, monkeypatch) -> None:

@@ -18,6 +18,7 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
+from safetensors.torch import save_model
 from torch import distributed
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
@@ -26,6 +27,7 @@ from transformers import Trainer, TrainerCallback
 
 HOLD = 2  # Gossamer's factor on a falling learning rate, for four sites that divide the batch
 CHECKPOINTS = 10  # in a run of DDP that expects failures
+_WHOLE = "whole"  # a file in each checkpoint that was written to its end
 _train = Trainer.train
 _create_scheduler = Trainer.create_scheduler
 
@@ -79,8 +81,18 @@ class _Compression(TrainerCallback):
         model.register_comm_hook(power_sgd, powerSGD_hook)
 
 
+class _WeightsOnEachHost(TrainerCallback):
+    """Completes the checkpoints, in which only the first host gets the weights."""
+
+    def on_save(self, args: Any, state: Any, control: Any, model: Any, **_: Any) -> None:
+        folder = Path(args.output_dir, f"checkpoint-{state.global_step}")
+        if args.process_index > 0:
+            save_model(model, str(folder / "model.safetensors"))
+        (folder / _WHOLE).touch()
+
+
 def _last_common_checkpoint(folder: Path) -> str | None:
-    whole = folder.glob("checkpoint-*/trainer_state.json")  # which a Trainer writes last
+    whole = folder.glob(f"checkpoint-*/{_WHOLE}")
     steps = [int(path.parent.name.removeprefix("checkpoint-")) for path in whole]
     step = torch.tensor(max(steps, default=0))
     distributed.all_reduce(step, distributed.ReduceOp.MIN)
@@ -96,6 +108,7 @@ def _train_with_ddp(trainer: Trainer, settings: Settings) -> Any:
         arguments.save_steps = 1 / CHECKPOINTS
         arguments.save_on_each_node = True
         arguments.save_total_limit = 2
+        trainer.add_callback(_WeightsOnEachHost())
         checkpoint = _last_common_checkpoint(Path(arguments.output_dir))
     # All hosts have the same first weights, which DDP would send over the slow links.
     options = {"init_sync": False, "broadcast_buffers": False, "find_unused_parameters": True}

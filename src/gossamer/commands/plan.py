@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from gossamer.report.sweep_plot import Sweep
 
 # The command's parameters, by their names in Python.
-_OF_SHORT_PLAN = ("steps", "step_time", "hosts", "gpus")
+_OF_SHORT_PLAN = ("steps", "step_time", "divided_step_time", "hosts", "gpus")
 _OF_BOTH_PLANS = ("parameters", "lora", "fine_tuning", "links", "disk", "json")
 _SHORT_EXAMPLE = "--parameters 8B --steps 300 --step-time 4s --hosts gpu1,gpu2 --link 1Gbit/s"
 
@@ -58,6 +58,14 @@ StepTimeOption = Annotated[
     typer.Option(
         metavar="TIME",
         help="Time of such a step with its accumulation, such as 4s, 4.00s/it or 2.50it/s.",
+    ),
+]
+DividedStepTimeOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TIME",
+        help="Time of a step on one host's part of the batch; default: --step-time divided by "
+        "the number of hosts, which is too hopeful for a small batch.",
     ),
 ]
 HostsOption = Annotated[
@@ -180,6 +188,7 @@ def plan(
     fine_tuning: KindOption = None,
     steps: StepsOption = None,
     step_time: StepTimeOption = None,
+    divided_step_time: DividedStepTimeOption = None,
     hosts: HostsOption = None,
     gpus: GpusOption = None,
     links: LinkOption = None,
@@ -226,7 +235,15 @@ def plan(
         from gossamer.commands.plan_short import answer_shortly
 
         assert steps is not None and step_time is not None and hosts is not None
-        answer_shortly(given, steps=steps, step_time=step_time, hosts=hosts, gpus=gpus, json=json)
+        answer_shortly(
+            given,
+            steps=steps,
+            step_time=step_time,
+            divided_step_time=divided_step_time,
+            hosts=hosts,
+            gpus=gpus,
+            json=json,
+        )
         return
     given |= _set_values(sites=[_site(text) for text in sites or []] or None, relay=relay)
     given |= _set_values(tokens=tokens, inner_steps=inner_steps)

@@ -15,7 +15,7 @@ from gossamer.commands.plan_answer import fewer_sites_line
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host_list import Host, parse_hosts
 from gossamer.measure.epoch_factor import why_unknown
-from gossamer.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
+from gossamer.plan.by_steps import START_S, SameLoss, ShortPlan, question_by_steps, short_plan
 from gossamer.plan.data_parallel import PowerSgd
 from gossamer.plan.evidence import is_long
 from gossamer.plan.network_costs import causes_in
@@ -46,12 +46,13 @@ def answer_shortly(
     *,
     steps: int,
     step_time: str,
+    divided_step_time: str | None,
     hosts: str,
     gpus: int | None,
     json: bool,
 ) -> None:
     """Print the short plan for the model and links in `values`. Raises `ConfigError`."""
-    step_s = _parse_step_time(step_time)
+    step_s = _parse_step_time("--step-time", step_time)
     if hosts.isdecimal():
         _check_count(int(hosts))
         hosts = f"gpu[1-{int(hosts)}]"
@@ -59,7 +60,12 @@ def answer_shortly(
     _check_count(len(parsed))
     gpus = gpus or _common_slots(parsed)
     names = [host.name for host in parsed]
-    question = question_by_steps(values, steps=steps, step_s=step_s, hosts=names, gpus=gpus)
+    divided_s = None
+    if divided_step_time is not None:
+        divided_s = _parse_divided_step_time(divided_step_time, step_s, len(names))
+    question = question_by_steps(
+        values, steps=steps, step_s=step_s, hosts=names, gpus=gpus, divided_step_s=divided_s
+    )
     plan = short_plan(question)
     command = _launch_command(hosts, gpus)
     if json:
@@ -69,15 +75,25 @@ def answer_shortly(
         typer.echo(printable(line))
 
 
-def _parse_step_time(text: str) -> float:
+def _parse_step_time(option: str, text: str) -> float:
     """Return the seconds of "4s", or of a progress bar's "4.00s/it" or "2.50it/s"."""
     duration = text.removesuffix("/it")
     is_rate = text.endswith("it/s")
-    with prefixed("--step-time", ValueError), units_needed():
+    with prefixed(option, ValueError), units_needed():
         value = parse_count(text.removesuffix("it/s")) if is_rate else parse_duration(duration)
     if value <= 0:
-        raise ConfigError(f"--step-time: a time above 0 expected, such as 4s; got {text!r}")
+        raise ConfigError(f"{option}: a time above 0 expected, such as 4s; got {text!r}")
     return 1 / value if is_rate else value
+
+
+def _parse_divided_step_time(text: str, step_s: float, num_hosts: int) -> float:
+    seconds = _parse_step_time("--divided-step-time", text)
+    if not step_s / num_hosts <= seconds < step_s:
+        raise ConfigError(
+            f"--divided-step-time: a step on 1/{num_hosts} of the batch takes from "
+            f"{step_s / num_hosts:g} s to just under --step-time, {step_s:g} s; got {text!r}"
+        )
+    return seconds
 
 
 def _common_slots(hosts: Sequence[Host]) -> int:
@@ -127,6 +143,10 @@ def _lines(question: Question, plan: ShortPlan) -> list[str]:
         lines.append(f"  {_TORCHFT}")
     if "distance" not in causes_in(question):
         lines.append(_NO_LATENCY)
+    lines.append(
+        f"On other hosts, add at least {format_duration(START_S)} for the start, and "
+        f"{format_duration(plan.download_s)} to fetch the model over such a link."
+    )
     return [*lines, _evidence_line(question, plan), _start_line(question, plan)]
 
 
@@ -183,7 +203,7 @@ def _evidence_line(question: Question, plan: ShortPlan) -> str:
     source = "simulated runs of tiny models"
     if is_long(question.num_steps):
         source = "published pretraining runs"
-    return f"The factors are rough: they come from {source}. Times leave out the start."
+    return f"The factors are rough: they come from {source}."
 
 
 def _break_even_line(plan: ShortPlan) -> str:
@@ -217,6 +237,9 @@ def _as_json(plan: ShortPlan) -> dict[str, Any]:
         "time_s": plan.run.time_s,
         "disk_bytes": plan.run.site_disk.disk,
         "least_disk_bytes": plan.run.site_disk.least_disk,
+        "start_s": START_S,
+        "download_s": plan.download_s,
+        "total_s": plan.total_s,
         "merge_pattern": pattern and asdict(pattern),
         "same_loss": [
             {

@@ -540,7 +540,9 @@ def alone(question: Question, site: PlannedSite) -> Alone:
     if question.step_time is not None:  # measured, where the GPUs' table would be a guess
         index = question.sites.index(site)
         step_tokens = question.step_tokens * question.shares()[index]
-        time_s = question.tokens / step_tokens * question.step_times()[index]
+        batch_s = question.step_times()[index] - question.step_overhead
+        time_s = question.tokens / step_tokens * batch_s
+    time_s += question.num_steps * question.step_overhead
     time_s *= 1 + question.time_lost(site)
     memory = gpu_bytes(replica_bytes(question, build_method("data_parallel", {})))
     fits = memory <= site.total_memory

@@ -228,6 +228,12 @@ class Question(Settings):
         description="time of an inner step at the fastest site, on its share of `step_tokens`; if "
         "unset: computed from its GPUs",
     )
+    step_overhead: Duration = Field(
+        0.0,
+        ge=0,
+        description="time that each inner step takes in addition, whatever its batch, such as the "
+        "optimizer's",
+    )
     payload_dtype: PayloadDtype = Field(
         "bf16", description="number format of the data that is sent; if unset: searched"
     )
@@ -442,7 +448,7 @@ class Question(Settings):
         """Return the seconds of an inner step at each site."""
         fastest = self.step_time or self._computed_step_time()
         speeds = self._step_speeds()
-        return [fastest * max(speeds) / speed for speed in speeds]
+        return [fastest * max(speeds) / speed + self.step_overhead for speed in speeds]
 
     def _step_speeds(self) -> list[float]:
         """Return the speeds that equal shares of the tokens would need for these step times."""
