@@ -56,7 +56,7 @@ def test_the_start_and_the_download_are_counted(gossamer: Any) -> None:
     plan = gossamer(*HEADLINE, "--json").json
     assert plan["download_s"] == pytest.approx(32 * 8, rel=0.01)  # 32 GB at 1 Gbit/s
     assert plan["total_s"] == pytest.approx(plan["start_s"] + plan["time_s"] + plan["download_s"])
-    assert "30.0 s for the start, and 4.3 min to fetch" in gossamer(*HEADLINE).out
+    assert "30 s for the start, and 4.3 min to fetch" in gossamer(*HEADLINE).out
 
 
 def test_the_advice_names_each_kind_if_the_factors_differ(gossamer: Any, monkeypatch) -> None:
