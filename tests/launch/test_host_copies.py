@@ -210,7 +210,7 @@ def test_equal_tensors_come_home_once_in_any_file(
             assert (home / name / file).read_bytes() == (code / file).read_bytes()
     model_bytes = 4 * 8 << 16
     assert wire.stat().st_size == pytest.approx(model_bytes, rel=0.05)
-    assert download.num_bytes == pytest.approx(model_bytes, rel=0.05)
+    assert bill.read(home).download_bytes == pytest.approx(model_bytes, rel=0.05)
 
     again = Download()
     again.fetch(nodes[1], "code", home / "site-0", sorted(files_below(first)))

@@ -107,4 +107,4 @@ def test_the_bill_has_setups_and_moves_but_no_time_after_an_end(
     with_moves = (200, 3 * 150 + 2 * 50, 3)
     assert bill.read(tmp_path)[:2] == ((215, 3 * 165 + 2 * 50, 3), with_moves)
     bill.add_download(tmp_path, sites=2, time_s=30, num_bytes=1000)
-    assert bill.read(tmp_path)[:2] == ((245, 3 * 165 + 2 * 80, 3), with_moves)
+    assert bill.read(tmp_path) == ((245, 3 * 165 + 2 * 80, 3), with_moves, 30, 1000)

@@ -735,7 +735,7 @@ def test_a_run_outlives_its_launcher_and_its_model_comes_back(hosts: SshHosts) -
     go.touch()
     output = hosts.gossamer("launch", "--resume", out.name).output()
     assert "gossamer-runs" not in output  # the hosts' own advice would mislead here
-    assert output.count("sites alone") == output.count("with setup and start") == 1
+    assert output.count("sites alone") == output.count("with setup, start and download") == 1
 
     weight = load_file(out / "model/model.safetensors")["weight"].item()
     assert weight == pytest.approx(5 + 2, abs=0.01)  # the first site's, from after its loop

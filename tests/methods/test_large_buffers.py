@@ -18,7 +18,7 @@ from harnesses.decoupled_runs import FAST, QUIET
 from harnesses.listeners import Warnings
 
 CHUNK = 1 << 16
-NUM_CHUNKS = 8
+NUM_CHUNKS = 4
 BYTES_PER_S = 62_500  # for each of two learners, on the syncer's link
 SLOW = Network(bandwidth="1Mbit/s", latency="1ms")
 H = 16
@@ -89,8 +89,8 @@ def test_merges_go_on_while_the_chunks_take_turns_on_a_slow_link() -> None:
     assert max(after - before for before, after in pairwise(task.merged_at)) <= 2 * H
     assert sorted(task.averaged_at) == list(range(NUM_CHUNKS))
     num_sent = sum(map(len, task.averaged_at.values()))
-    assert 4 * CHUNK * num_sent <= rounds * H * STEP_S * BYTES_PER_S / 4
-    assert any("2.1 MB of the model's buffers change" in line for line in warnings.said)
+    assert 4 * CHUNK * num_sent <= rounds * H * STEP_S * BYTES_PER_S / 7
+    assert any("1.05 MB of the model's buffers change" in line for line in warnings.said)
 
 
 def test_a_fast_link_carries_all_chunks_in_each_round() -> None:

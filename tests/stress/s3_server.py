@@ -4,7 +4,7 @@
 
 The server and the run have a network namespace of their own, with only loopback. Three sites train
 with the default method. The resumed model must have every example, fit the data, and be the same
-at all sites and at the coordinator. Most of the examples from before the loss must not be trained
+at all sites and in the bucket. Most of the examples from before the loss must not be trained
 again. The exit status is 1 if a check fails; the logs are then kept.
 """
 
@@ -105,6 +105,12 @@ def machines(root: Path) -> Iterator[list[subprocess.Popen[bytes]]]:
         yield processes
 
 
+def gossamer(*words: str) -> None:
+    command = [sys.executable, "-m", "gossamer", *words]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"{words[0]}: {done.stderr}"
+
+
 def trained(root: Path) -> list[str]:
     """Return the examples of all steps so far."""
     return [word for path in root.glob("seen-*") for word in path.read_text().split()]
@@ -115,8 +121,7 @@ def check(root: Path) -> str:
     (root / "train.py").write_text(TRAIN)
     options = [f"--workers={len(SITES)}", "--coordinator=127.0.0.1:7700", f"--out={root}/files"]
     options += [f"--bucket=s3://{BUCKET}/run", "--set=cluster.checkpoint_every=1"]
-    prepare = [sys.executable, "-m", "gossamer", "prepare", *options]
-    subprocess.run(prepare, check=True, stdout=subprocess.DEVNULL)
+    gossamer("prepare", *options)
     with machines(root) as processes:
         far = EXAMPLES * 3 // 4
         wait_until(lambda: len(trained(root)) >= far, running=processes, timeout_s=PATIENCE_S)
@@ -128,7 +133,8 @@ def check(root: Path) -> str:
     with machines(root) as processes:
         codes = [process.wait(PATIENCE_S) for process in processes]
     assert not any(codes), f"the exit codes are {codes}"
-    model = root / "coordinator/run/model"
+    model = root / "model"
+    gossamer("export", f"s3://{BUCKET}/run", f"--out={model}")
     assert examples_in(model) == EXAMPLES, f"the model has {examples_in(model)} examples"
     assert loss_of(model) < 2, f"the model's loss is {loss_of(model):.3g}"
     weights = load_file(model / "model.safetensors")
@@ -151,6 +157,7 @@ def main() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     os.environ.update(VARIABLES)
     root = Path(tempfile.mkdtemp(prefix="s3-server-"))
+    os.chdir(root)
     try:
         with server(root):
             print(check(root))

@@ -27,7 +27,9 @@ class Verdict(BaseModel):
         alone_least_s, alone_most_s: the range of that time; see `measure.alone`. Since 0.10.0.
         alone_unknown: why that range is too wide for one figure. Since 0.11.0.
         alone_share: the share of the examples that the program would train in that time.
-        total_s, total_machine_hours: with the setup and the start, if a launcher has counted them.
+        total_s, total_machine_hours: with the setup, the start and the download of the results, if
+            a launcher has counted them.
+        download_s, download_bytes: of that download. Since 0.11.0.
         bytes_sent: by all sites and syncers.
         is_extrapolated: a lost host had the earlier figures. The bytes count from its loss, and
             goodput and the time alone follow from the speeds since then.
@@ -50,6 +52,8 @@ class Verdict(BaseModel):
     alone_share: float
     total_s: float | None = None
     total_machine_hours: float | None = None
+    download_s: float = 0.0
+    download_bytes: int = 0
     bytes_sent: int
     cause: Kind | None
     cost: str | None
@@ -63,7 +67,7 @@ class Verdict(BaseModel):
         """Return the verdict as lines of the form "subject: text"."""
         lines = [self._work_line(), self._time_line()]
         if self.total_s is not None and self.total_machine_hours is not None:
-            lines.append(f"with setup and start: {_bill(self.total_s, self.total_machine_hours)}")
+            lines.append(self._total_line(_bill(self.total_s, self.total_machine_hours)))
         if self.sites > 1:
             lines.append(f"gain: {self._gain()}")
         lines.append(f"largest cost: {self.cost or self._without_cost()}")
@@ -103,6 +107,12 @@ class Verdict(BaseModel):
         if pays and self.total_s is not None:
             text += f"; by the whole time, {alone.gain(self.total_s)}"
         return text if alone.is_known else f"{text}; not exact{self._why_unknown()}"
+
+    def _total_line(self, total: str) -> str:
+        if not self.download_bytes:
+            return f"with setup and start: {total}"
+        download = f"{format_bytes(self.download_bytes)} in {format_duration(self.download_s)}"
+        return f"with setup, start and download: {total}; downloaded: {download}"
 
     def _why_unknown(self) -> str:
         return f", as {self.alone_unknown}" if self.alone_unknown else ""
@@ -190,6 +200,8 @@ def verdict_of(run: RunCosts) -> Verdict | None:
         alone_unknown=None if alone.is_known else alone.why_unknown,
         total_s=run.bill.total.time_s if run.bill else None,
         total_machine_hours=run.bill.total.machine_s / 3600 if run.bill else None,
+        download_s=run.bill.download_s if run.bill else 0.0,
+        download_bytes=run.bill.download_bytes if run.bill else 0,
         alone_share=1 / work.surplus,
         bytes_sent=round(sum(tally.bytes_sent for tally in (*tallies, *run.syncers))),
         cause=cause.kind if cause else None,

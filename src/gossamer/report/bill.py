@@ -80,6 +80,8 @@ def read(folder: Path) -> Bill | None:
     return Bill(
         Span(on_hosts.time_s + download_s, on_hosts.machine_s + machine_s, on_hosts.sites),
         with_moves=_sum(entries, "running", "moving") if has_moved else None,
+        download_s=download_s,
+        download_bytes=sum(each.num_bytes for each in stored.downloads),
     )
 
 

@@ -35,7 +35,9 @@ from gossamer.utils.run_files import (
     DELIVERED,
     EMA_STEPS,
     FINAL,
+    NEEDS,
     PROGRAM_MODEL,
+    RESERVED,
     UPDATE_LOG,
 )
 
@@ -44,9 +46,12 @@ _CHECKPOINT = re.compile(
 )
 _RESULT = re.compile(rf"run/worker-\d+/({'|'.join(map(re.escape, RESULTS))})")
 _DELIVERED = f"run/{DELIVERED}"
-_UNNEEDED = re.compile(
-    rf"run/.*/({re.escape(UPDATE_LOG)}|abandoned-[^/]*|\.reserved|\.[^/]*\.(partial|replaced))"
-    rf"|run/.*\.needs[^/]*|{re.escape(holdings.MARK)}.*|{BEST}"
+_OF_ONE_HOST = "|".join(map(re.escape, (UPDATE_LOG, RESERVED, NEEDS)))
+_UNNEEDED = (
+    re.compile(rf"run/(.*/)?({_OF_ONE_HOST})"),
+    re.compile(r"run/.*/(abandoned-[^/]*|\.[^/]*\.(partial|replaced))"),
+    re.compile(rf"{re.escape(holdings.MARK)}.*"),
+    re.compile(BEST),  # see `best_round`
 )
 
 
@@ -256,7 +261,7 @@ class Replacements:
 
     def _records(self, files: NodeFiles) -> list[str]:
         """Choose all that is no checkpoint; of final models only one that no other host has."""
-        left = [_CHECKPOINT, _UNNEEDED]
+        left = [_CHECKPOINT, *_UNNEEDED]
         if self._has_result:
             left.append(_RESULT)
         if self._has_all_sites:

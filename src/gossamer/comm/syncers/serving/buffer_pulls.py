@@ -15,9 +15,10 @@ from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.messages import BufferPull, ChangedBuffers, read, send
 from gossamer.utils.units import format_bytes, format_duration
 
-_LINK_SHARE = 1 / 5
+# A round's chunks leave together, and small payloads can make a link seem twice as fast as it is.
+_LINK_SHARE = 1 / 10
 _UNMEASURED_BYTES_PER_S = 125_000  # the first chunk then measures the link
-_QUIET_S = 10.0  # for all changed chunks on the slowest link
+_QUIET_S = 5.0  # for all changed chunks on the slowest link
 
 
 class BufferPulls:
@@ -83,7 +84,7 @@ class BufferPulls:
             self._ctx.warn_once(
                 "large buffers",
                 f"{format_bytes(num_bytes)} of the model's buffers change, and need "
-                f"{format_duration(transfer_s)} on the slowest link. They get a fifth of it, so "
+                f"{format_duration(transfer_s)} on the slowest link. They get a tenth of it, so "
                 f"they are averaged only every {format_duration(transfer_s / _LINK_SHARE)}, and "
                 f"the run's end waits for them. If they hold an EMA, keep it outside the model, "
                 f"and give it to `gm.join` as `ema=`",
