@@ -17,8 +17,8 @@ from gossamer.sim.simulate import simulate
 from harnesses.decoupled_runs import FAST, QUIET
 from harnesses.listeners import Warnings
 
-CHUNK = 1 << 16
-NUM_CHUNKS = 4
+CHUNK = 1 << 15
+NUM_CHUNKS = 8
 BYTES_PER_S = 62_500  # for each of two learners, on the syncer's link
 SLOW = Network(bandwidth="1Mbit/s", latency="1ms")
 H = 16
@@ -84,7 +84,7 @@ def trained(network: Network, rounds: int, **settings: Any) -> tuple[Shadowed, A
 
 @pytest.mark.extended
 def test_merges_go_on_while_the_chunks_take_turns_on_a_slow_link() -> None:
-    rounds = 44
+    rounds = 48
     task, _, warnings = trained(SLOW, rounds)
     assert max(after - before for before, after in pairwise(task.merged_at)) <= 2 * H
     assert sorted(task.averaged_at) == list(range(NUM_CHUNKS))

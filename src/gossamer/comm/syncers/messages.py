@@ -328,12 +328,12 @@ class MergedBuffers(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class ChangedBuffers(Message):
-    """A learner's word, at its local `step`, that large chunks of its buffers have changed."""
+    """A learner's word, at its local `step`, that chunks of its large buffers have changed."""
 
     kind = "changed_buffers"
     round_ms: int  # the duration of its rounds
     bytes_per_s: int  # from that syncer; 0: unknown
-    chunk_bytes: tuple[int, ...] = ()  # 0 for a chunk that is small or unchanged
+    chunk_bytes: tuple[int, ...] = ()  # 0 for a chunk that is unchanged, or needs no pull
 
 
 class BufferPull(Message):

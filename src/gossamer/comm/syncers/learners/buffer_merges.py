@@ -5,7 +5,7 @@ their mean, or for integers their maximum, and keeps nothing. The answer replace
 values as soon as it arrives. Adding the local change since sending, as for parameters, would keep
 codebooks apart, and could make a variance negative.
 
-A large chunk is sent only after the syncer has pulled it (`serving.buffer_pulls`).
+A chunk of large buffers is sent only after the syncer has pulled it (`serving.buffer_pulls`).
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from gossamer.training.turn import BufferWrite
 from gossamer.utils.tensors import is_finite
 
 _SENT = "buffers."  # in `residuals`: a chunk as it was sent
-_CHUNK_VALUES = 1 << 16
+_CHUNK_VALUES = 1 << 15  # merges wait behind a chunk, on its way there and back
+_UNASKED_CHUNK_VALUES = 1 << 16  # in a run without pulls
 _CHUNKS_MAX = 64
 _ROUNDS_AWAITED = 4  # after which an answer counts as lost
 _KEPT_RATIO = 3  # steps to train before sending again, for each step that an answer has overwritten
@@ -50,11 +51,16 @@ class LearnerBuffers:
     def __init__(
         self, ctx: LetterContext, state: LearnerState, round_steps: int, *, awaits_pulls: bool
     ) -> None:
-        self._awaits_pulls = awaits_pulls
         self._round_steps = round_steps
         self._ctx = ctx
         self._state = state
-        self._chunks = _chunks_of(ctx.replica.buffers, ctx.replica.counters)
+        self._chunk_values = _CHUNK_VALUES if awaits_pulls else _UNASKED_CHUNK_VALUES
+        self._chunks: list[Tensor] = []
+        self._needs_pull: list[bool] = []
+        for vector in (ctx.replica.buffers, ctx.replica.counters):
+            chunks = _chunks_of([vector], self._chunk_values)
+            self._chunks += chunks
+            self._needs_pull += [awaits_pulls and vector.nbytes > CONTROL_BYTES_MAX] * len(chunks)
         if not ctx.continues:
             state.buffers_sent = {}
             for index in range(len(self._chunks)):
@@ -69,7 +75,7 @@ class LearnerBuffers:
             known.update(counts=0, step=-1, next=0)
 
     async def send(self, step_s: float) -> None:
-        """At a round's start, send the syncer the changed chunks that are small or pulled."""
+        """At a round's start, send the syncer the changed chunks, as far as they may go."""
         ctx = self._ctx
         state = self._state
         step = self._state.step
@@ -80,7 +86,7 @@ class LearnerBuffers:
             known = state.buffers_sent.setdefault(str(index), first)
             if digest == known["mark"]:
                 continue
-            needs_pull = self._awaits_pulls and chunk.nbytes > CONTROL_BYTES_MAX
+            needs_pull = self._needs_pull[index]
             if needs_pull:
                 large_bytes[index] = chunk.nbytes
             if step < known["next"]:
@@ -115,7 +121,7 @@ class LearnerBuffers:
         ctx = self._ctx
         state = self._state
         write = await ctx.compute(BufferWrite.blank, ctx.replica.buffers, ctx.replica.counters)
-        targets = _chunks_of(*write)
+        targets = _chunks_of(write, self._chunk_values)
         for mean in read_all(ctx, MergedBuffers):
             index = mean.part
             known = state.buffers_sent.get(str(mean.part))
@@ -129,12 +135,12 @@ class LearnerBuffers:
         return write
 
 
-def _chunks_of(*vectors: Tensor) -> list[Tensor]:
+def _chunks_of(vectors: Sequence[Tensor], values_min: int) -> list[Tensor]:
     return [
         chunk
         for vector in vectors
         if vector.numel() and not vector.is_meta
-        for chunk in torch.split(vector, max(_CHUNK_VALUES, -(-len(vector) // _CHUNKS_MAX)))
+        for chunk in torch.split(vector, max(values_min, -(-len(vector) // _CHUNKS_MAX)))
     ]
 
 

@@ -1,7 +1,7 @@
 """A syncer's pulls of large buffers, which leave most of a slow link to the merges.
 
 Buffers travel uncompressed, so an EMA in buffers is as large as twenty dense merges. Learners
-therefore only name their large chunks that have changed, once in a round. The syncer pulls as many
+therefore only name the chunks that have changed, once in a round. The syncer pulls as many
 in turn as fit into a share of the slowest link. It pulls a chunk from all learners at once, so
 their values are of one age.
 """
@@ -59,16 +59,19 @@ class BufferPulls:
             self._warn_if_slow(sum(sizes), bytes_per_s)
         round_s = max(message.round_ms for message in changes) / 1000
         room_bytes = round(_LINK_SHARE * round_s * (bytes_per_s or _UNMEASURED_BYTES_PER_S))
-        excess_bytes = self._excess_bytes - room_bytes
+        free_bytes = room_bytes - self._excess_bytes
         changed = [index for index, size in enumerate(sizes) if size]
-        for index in sorted(changed, key=lambda index: index < self._next_chunk):
-            if excess_bytes > 0:
+        in_turn = sorted(changed, key=lambda index: index < self._next_chunk)
+        for position, index in enumerate(in_turn):
+            # Only the first may exceed the room, or a chunk that is larger would never go.
+            needed_bytes = sizes[index] if position else 1
+            if free_bytes < needed_bytes:
                 break
             for message in changes:
                 send(self._ctx, message.sender, BufferPull(step=message.step, part=index))
-            excess_bytes += sizes[index]
+            free_bytes -= sizes[index]
             self._next_chunk = index + 1
-        self._excess_bytes = max(0, excess_bytes)
+        self._excess_bytes = max(0, -free_bytes)
 
     def _slowest_rate(self, changes: Sequence[ChangedBuffers]) -> int | None:
         """Return the lowest bandwidth to or from these learners; None if one's is unknown."""
