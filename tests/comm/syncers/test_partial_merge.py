@@ -173,6 +173,24 @@ def test_factors_still_carry_the_other_values(kind: str) -> None:
     assert (weights - start - change).square().sum() < 0.4 * change.square().sum()
 
 
+@pytest.mark.parametrize("kind", ["rows", "blocks"])
+def test_sites_with_different_frozen_weights_get_each_others_factors(kind: str) -> None:
+    groups = (torch.arange(SIDE)[:, None] % 4).expand(SIDE, SIDE)
+    if kind == "blocks":
+        half = torch.arange(SIDE) // (SIDE // 2)
+        groups = 2 * half[:, None] + half
+    only_first, only_second, both = (groups == group for group in range(3))
+    change = normal(SIDE, 2).outer(normal(SIDE, 3)) / 100
+    changes = [change * ~(own | both) for own in (only_first, only_second)]
+    for weights in after_merges(START, changes, [PartialFormat(32, 100, n) for n in range(4)]):
+        assert torch.equal(weights[both], START[both])
+        for frozen_at_one in only_first, only_second:
+            wanted = change[frozen_at_one] / 2
+            # The four slices alone would leave 96 %.
+            missing = (weights - START)[frozen_at_one] - wanted
+            assert missing.square().sum() < 0.5 * wanted.square().sum()
+
+
 def test_values_that_have_changed_once_need_no_mask() -> None:
     anchor = START.flatten()
     residuals: dict[str, Tensor] = {}
