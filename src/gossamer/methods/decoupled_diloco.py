@@ -152,6 +152,7 @@ class DecoupledDiLoCo(OuterMethod):
         *OuterMethod.since_later,
         "batch_divisor",
         "merge_every",
+        "merge_momentum",
         "merge_norm",
         "syncers_at",
         "syncers_divide",
@@ -164,6 +165,15 @@ class DecoupledDiLoCo(OuterMethod):
         description='"round": every `inner_steps` steps; "auto": as often as suits the run\'s '
         "length, the link and the cost of a merge, and with a momentum that suits that interval; "
         "with an `outer_momentum` above 0 or the paper's rule, that is once in a round too",
+    )
+    merge_momentum: Annotated[float | None, Scope.CHANGEABLE] = Field(
+        None,
+        ge=0,
+        lt=1,
+        description='with merge_every = "auto": the outer momentum of merges that are many steps '
+        "apart, as on slow links; unlike `outer_momentum`, it leaves the merges' interval and size "
+        "as they are; 0: plain averages, without a lower learning rate; if unset: by the run's "
+        "length",
     )
     fragments: int | None = Field(
         None,
@@ -372,6 +382,22 @@ class DecoupledDiLoCo(OuterMethod):
             if value > most:
                 raise ConfigError(f"method.{name}: at most {most}, {what}; got {value}")
         self.check_syncer_sites(num_workers)
+        self._check_merge_momentum(num_workers)
+
+    def _check_merge_momentum(self, num_workers: int) -> None:
+        if self.merge_momentum is None:
+            return
+        if not self._tuning.has_interval_rule:
+            raise ConfigError(
+                f"method.merge_momentum: a run that began with release {self.release} keeps its "
+                f"outer step; leave the setting out"
+            )
+        has_momentum = self.outer == "fixed" and self.outer_momentum
+        if has_momentum or not self._may_merge_often(num_workers):
+            raise ConfigError(
+                'method.merge_momentum: needs frequent merges (merge_every = "auto"), but with '
+                "these settings merges come once in a round; give outer_momentum instead"
+            )
 
     def identity(self) -> dict[str, Any]:
         return with_fragments_marked(super().identity())
@@ -458,6 +484,8 @@ class DecoupledDiLoCo(OuterMethod):
             share_of_long_run=ctx.num_rounds / tuning.merges_per_run,
             is_divided=batch_divisor > 1 and self.scales_steps,
         )
+        if self.merge_momentum is not None:
+            rule = replace(rule, momentum=self.merge_momentum)
         return replace(rule, rate=self.outer_learning_rate).tuned(tuning, batch_divisor)
 
     @property

@@ -22,6 +22,9 @@ def without_replaced_outer(table: Mapping[str, Any], given: Mapping[str, Any]) -
         parts += [f"{name} has the method's default" for name in names if name not in given]
     if "merge_every" in replaced:
         parts.append('with the given settings, merges come once in a round (merge_every = "round")')
+        is_decoupled = "codec_down" in table
+        if is_decoupled and "outer_momentum" in given:
+            parts.append("merge_momentum would change only the momentum")
     if parts:
         notify_once("auto_outer", "; ".join(parts), severity="info")
     return {name: value for name, value in table.items() if name not in replaced}
