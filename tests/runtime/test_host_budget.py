@@ -41,7 +41,7 @@ def test_a_host_keeps_what_fits_beside_a_trainer_and_says_so() -> None:
     assert (budget.worker_log_share, budget.syncer_log_share) == (0.5, 1.0)
     assert not budget.copies_in_memory and fit(needs, 32, memory=38).copies_in_memory
     line = budget_line(needs, budget, 32, "out") or ""
-    assert "no checkpoints, 2 of 5 checkpoints of the syncer, a shorter update log" in line
+    assert "no checkpoints of the worker, 2 of 5 checkpoints of the syncer, a shorter" in line
     assert "training waits" in line
 
 

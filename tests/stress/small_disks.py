@@ -165,7 +165,7 @@ def small(root: Path) -> None:
         wait(lambda: False)
         output = launcher.output()
         assert steps() > before, f"{REBOOTED} has not returned before the run's end"
-        assert "Traceback" not in output and "the disk is full" not in output, output
+        assert "Traceback" not in output and "error: " not in output, output
         results = [json.loads((root / f"result-{name}").read_text()) for name in NAMES]
         first = results[0]
         assert first["loss"] < 0.1, first["loss"]  # predicting zeros gives 1

@@ -4,7 +4,7 @@ Each process has `Needs`, and those of the processes that share a disk add up. `
 away in this order:
 
 1. the result, and a Trainer's own checkpoints. A run that lacks room for these is refused;
-2. the model that a program saves after its loop;
+2. the model that a program saves after its loop, and the run's records;
 3. a checkpoint of the syncer, one of the worker, and a second one of the syncer;
 4. the syncer's update log, which serves all sites, and the worker's; or a part of them;
 5. further checkpoints.
@@ -29,6 +29,9 @@ CANDIDATES_MAX = 32
 SMALL_FILES_BYTES = 1 << 20
 """The room for a model's configuration and the summary, which counts as a part of the result."""
 
+RECORDS_BYTES = 4 << 20
+"""A worker's `Needs.records`. Longer ones take the room of obsolete checkpoints."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Needs:
@@ -38,6 +41,7 @@ class Needs:
         result: a worker's files with the final model.
         program: the most that a Trainer's own checkpoints take at once.
         final_save: the model that the program or the launcher is likely to save at the end.
+        records: journals, tapes and logs of text, and the small files of a Trainer.
         worker_checkpoint, syncer_checkpoint: one of each worker, and one of each syncer.
         checkpoints: how many of these the run's settings ask for; see `checkpoints_wanted`.
         worker_log, syncer_log: the update logs at their full length.
@@ -48,6 +52,7 @@ class Needs:
     result: int = 0
     program: int = 0
     final_save: int = 0
+    records: int = 0
     worker_checkpoint: int = 0
     syncer_checkpoint: int = 0
     checkpoints: int = 0
@@ -74,7 +79,7 @@ class Needs:
     @property
     def disk(self) -> int:
         """The disk space with which the run keeps all that its settings ask for."""
-        return self.least_disk + self.final_save + self.checkpoints_disk + self.log
+        return self.least_disk + self.final_save + self.records + self.checkpoints_disk + self.log
 
 
 def total(needs: Iterable[Needs]) -> Needs:
@@ -151,7 +156,7 @@ def fit(needs: Needs, disk: float, memory: float | None = None) -> Budget:
         disk: the bytes that are free, and those that the run's files take already.
         memory: the bytes that are free; None: unknown.
     """
-    spare = max(0.0, disk - needs.least_disk - needs.final_save)
+    spare = max(0.0, disk - needs.least_disk - needs.final_save - needs.records)
 
     def take(size: int) -> int:
         """Set one checkpoint's room aside, and return 1; 0 if it does not fit."""
@@ -215,7 +220,7 @@ def cuts(needs: Needs, budget: Budget) -> list[str]:
     """Return in words what a budget keeps less of on the disk than the settings ask for."""
     found = []
     for owner, size, count in (
-        ("", needs.worker_checkpoint, budget.worker_checkpoints),
+        (" of the worker", needs.worker_checkpoint, budget.worker_checkpoints),
         (" of the syncer", needs.syncer_checkpoint, budget.syncer_checkpoints),
     ):
         if size and count < needs.checkpoints:

@@ -22,6 +22,7 @@ Stored runs have these names, so a change needs a migration.
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Final
 
@@ -54,6 +55,16 @@ SYNCER_PREFIX = "syncer-"
 ROUND_PREFIX = "round-"
 WORKER_GLOB = f"{WORKER_PREFIX}*"
 SYNCER_GLOB = f"{SYNCER_PREFIX}*"
+
+
+def folders_here(run: Path) -> list[Path]:
+    """Return a run's folder, and its others on this machine.
+
+    On a host of `launch --hosts` each node has its own, below the folder that a variable names.
+    """
+    host = os.environ.get("GOSSAMER_HOST_RUN")
+    nodes = sorted(Path(host).glob("*/run")) if host else []
+    return [run, *(folder for folder in nodes if folder.resolve() != run.resolve())]
 
 
 def worker_name(worker: int) -> str:

@@ -92,7 +92,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.utils.cores import use_share_of_cores
 from gossamer.utils.gc_tuning import light_collector
-from gossamer.utils.run_files import worker_folder
+from gossamer.utils.run_files import folders_here, worker_folder
 
 Events = Callable[[str, dict[str, Any]], None]
 _log = logging.getLogger(__name__)
@@ -577,13 +577,13 @@ class Process(Participant):
         return process_home.folder
 
     def _folders_beside(self, run: Path) -> list[Path]:
-        """Return for a syncer the folders that the workers on its machine would have in `run`."""
+        """Return for a syncer the folders that the workers on its machine would have."""
         if self.role != "syncer":
             return []
         view = self._newest_view()
         local = view.on_machine_of(self.peer_id)
-        workers = (peer.worker for peer in view.peers if peer.role == "worker")
-        return [worker_folder(run, worker) for worker in workers if worker in local]
+        workers = [p.worker for p in view.peers if p.role == "worker" and p.worker in local]
+        return [worker_folder(folder, worker) for folder in folders_here(run) for worker in workers]
 
     def _new_journal(self, root: Path, **more: int) -> Journal:
         job = self.job

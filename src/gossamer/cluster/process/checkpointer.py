@@ -116,7 +116,7 @@ class Checkpointer:
                 is_last = self.saver.saved_round == index
         elif not is_first:
             await self._pass_unsaved(ctx, state)
-        if self._folder.disk is not None and not is_first:  # its syncer's needs are known by now
+        if self._folder.disk is not None:
             self._folder.disk.plan(self.member().view(), ctx.num_rounds, self.every)
         return is_last
 

@@ -107,10 +107,11 @@ class DiskKeeper:
             self._emit("disk", {"message": f"this run needs up to {need}"})
 
     def _has_shrunk(self) -> bool:
-        """Return whether the budget is news: the first, or one that has lost its last place."""
+        """Return whether the budget is news: the first, or one that leaves the worker less."""
         if self._told is None:
             return True
-        return self._told.worker_checkpoints > 0 == self.room.budget.worker_checkpoints
+        told = min(self._told.worker_checkpoints, self.room.needs.checkpoints)
+        return self.room.budget.worker_checkpoints < told
 
     def admit(self, snapshot: Snapshot) -> None:
         """Make room for a checkpoint. Raises `OSError` if there is none.

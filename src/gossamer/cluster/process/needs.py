@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from gossamer.cluster.job import Work
 from gossamer.comm.syncers.storage.update_log import MEMORY_SHARE
-from gossamer.runtime.host_budget import SMALL_FILES_BYTES, Needs, log_bytes
+from gossamer.runtime.host_budget import RECORDS_BYTES, SMALL_FILES_BYTES, Needs, log_bytes
 from gossamer.runtime.memory import moments_per_value, worker_state_bytes
 from gossamer.sharding import ShardedTensor
 from gossamer.training.replica import Replica
@@ -80,6 +80,7 @@ def worker_needs(
         result=result,
         program=own_checkpoints,
         final_save=final_save,
+        records=RECORDS_BYTES,
         worker_checkpoint=checkpoint,
         worker_log=log_bytes(weights) if has_log else 0,
         memory=memory if is_on_host else 0,

@@ -22,10 +22,7 @@ from pydantic import BaseModel
 from gossamer.errors import ConfigError
 from gossamer.runtime.host_budget import Budget, Needs, budget_line, fit, refusal, total
 from gossamer.runtime.memory import free_host_bytes
-from gossamer.utils.run_files import NEEDS, RESERVED
-
-HOST_RUN_VARIABLE = "GOSSAMER_HOST_RUN"
-"""A folder whose subfolders NAME/run/ belong to one run, as on a host of `launch --hosts`."""
+from gossamer.utils.run_files import NEEDS, RESERVED, folders_here
 
 
 class RoomClaim(BaseModel, frozen=True):
@@ -125,30 +122,20 @@ class DiskRoom:
 
     def _add_up(self) -> None:
         claims = self._claims()
-        trainers = _trainers(claims)
-        needs = []
-        for claim in claims.values():
-            part = claim.needs
-            if claim is not self._claim:  # whose state is allocated, or about to be
-                part = replace(part, memory=0)
-            if claim.machine != self._claim.machine:
-                part = replace(part, memory_copy=0)
-            if claim.program_folder and not any(claim is counted for counted in trainers):
-                part = replace(part, program=0, final_save=0)
-            needs.append(part)
-        self._host = total(needs)
+        self._host = total(claim.needs for claim in claims.values())
         free = self.free_bytes()
         self._disk = max(self._disk, free)
         if self._disk < self._host.disk:  # else there is no need to walk through the folders
-            held = bytes_in(claims) + sum(map(_held_by_program, trainers))
+            held = bytes_in(claims) + sum(map(_held_by_program, claims.values()))
             free = min(free, self.free_bytes())  # files may have come or gone meanwhile
             self._disk = max(self._disk, free + held)
 
     def _claims(self) -> dict[Path, RoomClaim]:
-        """Return the claims of the run's processes on this disk, by their folders."""
-        paths = list(self.root.parent.glob(f"*/{NEEDS}"))
-        if host_run := os.environ.get(HOST_RUN_VARIABLE):
-            paths += Path(host_run).glob(f"*/run/*/{NEEDS}")
+        """Return the claims of the run's processes on this disk, by their folders.
+
+        Needs that several have in common count once, and memory only where it is this machine's.
+        """
+        paths = [path for run in folders_here(self.root.parent) for path in run.glob(f"*/{NEEDS}")]
         device = _device(self.root)
         found = {}
         for path in paths:
@@ -157,7 +144,16 @@ class DiskRoom:
                 is_own = path.parent.resolve() == self.root.resolve()
                 if claim.run_id == self._claim.run_id and _device(path) == device and not is_own:
                     found[path.parent.resolve()] = claim
-        return found | {self.root: self._claim}
+        claims = {self.root: self._claim}
+        for root, claim in found.items():
+            needs = replace(claim.needs, memory=0)  # its state is allocated, or about to be
+            if claim.machine != self._claim.machine:
+                needs = replace(needs, memory_copy=0)
+            folders = {other.program_folder for other in claims.values()} - {None}
+            if claim.program_folder in folders:  # Trainers take turns in one folder
+                needs = replace(needs, program=0, final_save=0)
+            claims[root] = claim.model_copy(update={"needs": needs})
+        return claims
 
     # ----------------------------------------------------------------------------------- free space
 
@@ -170,12 +166,13 @@ class DiskRoom:
         return 1 << 62
 
     def owed_bytes(self) -> int:
-        """Return the free bytes that results and Trainers' checkpoints are yet to take."""
-        claims = self._claims()
-        owed = sum(claim.needs.program - _held_by_program(claim) for claim in _trainers(claims))
-        for root, claim in claims.items():
+        """Return the free bytes that the results and the programs' own files are yet to take."""
+        owed = 0
+        for root, claim in self._claims().items():
+            owed += claim.needs.program - _held_by_program(claim)
             if claim.awaits_result:
-                owed += max(0, claim.needs.result - bytes_in([root / RESERVED]))
+                unreserved = max(0, claim.needs.result - bytes_in([root / RESERVED]))
+                owed += unreserved + claim.needs.final_save
         return owed
 
     def reserve(self) -> None:
@@ -218,12 +215,6 @@ class DiskRoom:
             self._is_closed = True
 
 
-def _trainers(claims: dict[Path, RoomClaim]) -> list[RoomClaim]:
-    """Return a claim for each Trainer's folder, in which sites take turns."""
-    by_folder = {claim.program_folder: claim for claim in claims.values()}
-    return [claim for folder, claim in by_folder.items() if folder is not None]
-
-
 def bytes_in(paths: Iterable[Path]) -> int:
     """Return the bytes of these files and folders; those with several names count once."""
     sizes = {}
@@ -238,7 +229,7 @@ def bytes_in(paths: Iterable[Path]) -> int:
 
 def _held_by_program(claim: RoomClaim) -> int:
     """Return the part of `Needs.program` that is on the disk already."""
-    if claim.program_folder is None:
+    if claim.program_folder is None or not claim.needs.program:
         return 0
     saved = [*claim.program_folder.glob("checkpoint-*"), *claim.program_folder.glob("*.ckpt")]
     saved += claim.program_folder.glob("worker-*/checkpoint-*")

@@ -37,7 +37,7 @@ from gossamer.comm.transfers import Observer, Transfers
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import channel_initializer, notify
 from gossamer.utils.checkpoint_folders import STATE, complete, read_sealed, remove, seal
-from gossamer.utils.run_files import PROGRAM_MODEL, TEMPLATE, WORKER_GLOB, worker_name
+from gossamer.utils.run_files import PROGRAM_MODEL, TEMPLATE, WORKER_GLOB, folders_here, worker_name
 from gossamer.utils.units import format_bytes
 
 T = TypeVar("T")
@@ -51,7 +51,7 @@ _CONTENT = re.compile(
 )
 _BLOCKS_AHEAD = 16
 _LABEL_BYTES_MAX = 64 << 20  # a label is read into memory
-_SPARE_BYTES = 64 << 20  # of the disk, for the coordinator's store
+_SPARE_BYTES = 4 << 20  # of the disk, for the coordinator's store
 
 
 class Mirror(ABC):
@@ -262,7 +262,8 @@ class SiteMirror(Mirror):
         _, _, inner = name.partition("/")
         if self.nearby is None or not inner.startswith(f"{PROGRAM_MODEL}/"):
             return
-        for path in (worker / inner for worker in sorted(self.nearby.glob(WORKER_GLOB))):
+        workers = [path for run in folders_here(self.nearby) for path in run.glob(WORKER_GLOB)]
+        for path in (worker / inner for worker in sorted(workers)):
             with suppress(OSError), path.open("rb") as file:
                 if path.stat().st_size == size:
                     self._by_digest[hashlib.file_digest(file, "sha256").hexdigest()] = path
