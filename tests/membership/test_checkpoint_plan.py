@@ -54,6 +54,7 @@ class Sites:
     ("given", "times", "every"),
     [
         (None, {}, 10),
+        (None, {"save_s": 1.0}, 5),
         (None, {"is_large": False}, 1),
         (None, {"upload_s": 100.0}, 20),
         (None, {"upload_s": 1920.0}, 20),

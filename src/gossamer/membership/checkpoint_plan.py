@@ -16,6 +16,7 @@ from gossamer.membership.settings import AUTO, CHECKPOINTS_KEPT, Interval
 from gossamer.utils.units import format_duration, parse_duration
 
 SAVING_SHARE = 0.02  # of a run's time
+INTERVAL_LEAST_S = 300.0  # for a large model; all sites seldom fail at once, and without a signal
 UPLOAD_SHARE = 0.1  # of a site's uplink
 SMALL_MODEL_BYTES = 64 * 2**20  # of trained parameters; a smaller model is saved in each round
 UNMEASURED_ROUNDS = 50  # between a large model's checkpoints, until the first one is timed
@@ -32,7 +33,9 @@ def rounds_between(given: Interval | None, *, save_s: float, round_s: float, is_
     round_s = max(round_s, _ROUND_MIN_S)
     if given not in (None, AUTO):
         return max(1, round(parse_duration(given) / round_s))
-    return max(1, math.ceil(save_s / SAVING_SHARE / round_s)) if is_large else 1
+    if not is_large:
+        return 1
+    return math.ceil(max(save_s / SAVING_SHARE, INTERVAL_LEAST_S) / round_s)
 
 
 def first_plan(

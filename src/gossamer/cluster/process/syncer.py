@@ -45,6 +45,7 @@ from gossamer.cluster.process.syncer_saving import MergeSaver
 from gossamer.cluster.progress_lines import ProgressPoint, position_of
 from gossamer.cluster.storage.checkpoint import (
     REMAINDER_STEM,
+    SMALL_BYTES,
     Remainder,
     Snapshot,
     SyncerCheckpoints,
@@ -115,7 +116,7 @@ class SyncerProcess(Process):
     _remainder: NewestRemainder
     _at_url: SyncerCopies | None = None
     _has_entered = False
-    _has_checkpoint = False
+    _saves_next_merge = False  # so that a restart finds a checkpoint
     _merges = 0  # the number of its last merge
     _is_unsaved = False  # its last merge was sent without being saved
     _is_ending = False  # its method is to end after the merge under way
@@ -493,7 +494,8 @@ class SyncerProcess(Process):
             self._checkpoints.forget()
             self._checkpoints.remainder = None
         self._note_needs(state)
-        if entry.start != "checkpoint" and not self._pending:
+        saves_at_once = self._saves_first_weights(state)
+        if saves_at_once and entry.start != "checkpoint" and not self._pending:
             await self._saver.save(state, 0)  # so that a restart finds a checkpoint
         await self._in_thread("loading a merge", self._load_remainder)  # after a rollback
         kept = self._checkpoints.remainder
@@ -502,7 +504,7 @@ class SyncerProcess(Process):
             saved = Metadata(step=0, payload=kept.content, version=kept.round)
         self._remainder = NewestRemainder(self._transport, saved, is_lost=entry.start == "learners")
         self._merges = max(self._checkpoints.labels(), default=0)
-        self._has_checkpoint = not self._pending
+        self._saves_next_merge = saves_at_once and bool(self._pending)
         self._is_unsaved = not (self._pending or self._checkpoints.labels())
         self._is_ending = False
         self._last_event_round = -1
@@ -611,6 +613,15 @@ class SyncerProcess(Process):
         is_asked = 1 in (self._newest_view().checkpoints.given, *intervals)
         return not state.recovers_merges or (is_asked and not self._merges_often)
 
+    def _saves_first_weights(self, state: MethodState) -> bool:
+        """Return whether a new syncer saves at once, which holds up its merges.
+
+        A large one waits for a round that the workers save. Until then they have its weights.
+        """
+        layout = self._replica.layout
+        is_small = layout.numel * layout.dtype.itemsize < SMALL_BYTES
+        return is_small or self._saves_each_merge(state)
+
     @property
     def _merges_often(self) -> bool:
         return self.job.method.merges_often(self.job.training.workers)
@@ -630,8 +641,8 @@ class SyncerProcess(Process):
         if self._pending:
             self._rounds.take_due()  # these rounds get no checkpoint
             self._is_unsaved = True
-        elif self._saves_each_merge(state) or not self._has_checkpoint:
-            self._has_checkpoint = True
+        elif self._saves_each_merge(state) or self._saves_next_merge:
+            self._saves_next_merge = False
             if not self._is_unsaved:  # keep the previous merge: it has less of the next round
                 await self._saver.keep(self._rounds.take_due())
             self._is_unsaved = not await self._saver.save(state, number)
