@@ -277,9 +277,11 @@ def _merge_folders(folders: Sequence[Path], out: Path, *, may_link: bool) -> Non
     """Copy the model that programs have saved. Earlier releases saved each worker's own weights."""
     first = folders[0]
 
-    def copy(source: str, target: str) -> object:
-        is_linked = may_link and source.endswith(_WEIGHT_FILES)
-        return link_or_copy(source, target) if is_linked else shutil.copy2(source, target)
+    def copy(source: str, target: str) -> None:
+        if may_link and source.endswith(_WEIGHT_FILES):
+            link_or_copy(source, target)
+        else:
+            shutil.copy2(source, target)
 
     with written_atomically(out) as temporary:
         shutil.copytree(first, temporary, copy_function=copy, dirs_exist_ok=True)

@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from statistics import median_low
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from gossamer.cluster.process.last_checkpoint import LACKS_LAST
 from gossamer.cluster.process.trainer import ProcessProgress
@@ -37,8 +37,18 @@ NOTICEABLE_S = 1.0  # shorter waits for the disk, in all, are not worth a warnin
 HOLDING_SHARE = 0.01  # of the time, at most, for copies that only SIGTERM needs
 _COPYING = "copying its state for a checkpoint"
 _SAVING = "saving a checkpoint"
-_TRAINS_ON = "this worker trains on, and tries again at its next checkpoint"
 _POLL_S = 0.1
+
+
+class _Consequence(NamedTuple):
+    """What a failed checkpoint means for the user."""
+
+    text: str
+    severity: Level
+
+
+_TRAINS_ON = _Consequence("this worker trains on, and tries again at its next checkpoint", "error")
+_ENDS = _Consequence(LACKS_LAST, "warning")
 
 
 class InThread(Protocol):
@@ -102,9 +112,11 @@ class Saver:
 
     async def save_last(self, take: Callable[[], Snapshot]) -> None:
         """Write the checkpoint of the run's end as `save` does."""
-        await self._save_directly(take, LACKS_LAST)
+        await self._save_directly(take, _ENDS)
 
-    async def _save_directly(self, take: Callable[[], Snapshot], if_failed: str | None) -> None:
+    async def _save_directly(
+        self, take: Callable[[], Snapshot], if_failed: _Consequence | None
+    ) -> None:
         await self.close()
         self._began_s = time.monotonic()
         snapshot = await self._in_thread(_SAVING, take)
@@ -133,7 +145,7 @@ class Saver:
             return
         self._began_s = time.monotonic()
         self.writing_round = self.last.number
-        writing = asyncio.create_task(self._write(self.last, LACKS_LAST), name="saving")
+        writing = asyncio.create_task(self._write(self.last, _ENDS), name="saving")
         self.last = None
         with suppress(GossamerError):  # a rank has ended, which is why the ending has failed
             await uninterrupted(writing)
@@ -209,7 +221,7 @@ class Saver:
                 )
         await self.finish()
 
-    async def _write(self, copy: Snapshot, if_failed: str) -> None:
+    async def _write(self, copy: Snapshot, if_failed: _Consequence) -> None:
         writing = asyncio.to_thread(self._progress.run, _SAVING, self._checkpoints.write, copy)
         try:
             await self._written(writing, copy.number, if_failed)
@@ -250,12 +262,12 @@ class Saver:
         self._copies.release()
 
     async def _written(
-        self, writing: Awaitable[object], number: int, if_failed: str | None
+        self, writing: Awaitable[object], number: int, if_failed: _Consequence | None
     ) -> None:
         """Await a checkpoint write, and record its success or report its failure.
 
         Args:
-            if_failed: the consequence of a failure, for the user; None: the caller tells of it.
+            if_failed: None if the caller tells the user.
         """
         try:
             await writing
@@ -264,8 +276,8 @@ class Saver:
                 return
             self.failure = str(error)
             if if_failed is not None:
-                severity: Level = "warning" if if_failed == LACKS_LAST else "error"
-                notify("checkpoint_failed", f"{error}; {if_failed}", severity=severity)
+                text = f"{error}; {if_failed.text}"
+                notify("checkpoint_failed", text, severity=if_failed.severity)
             return
         self.saved_round = number
         self._costs_s.append(time.monotonic() - self._began_s)

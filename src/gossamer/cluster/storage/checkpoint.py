@@ -900,7 +900,7 @@ def _read_parts(
     Args:
         num_values: of each vector in the files; None: all.
     """
-    others = {}
+    others: dict[str, Tensor] = {}
     missing = sum(len(vector) if num_values is None else num_values for vector in vectors.values())
     for file in files:
         pieces = _pieces_in(file)

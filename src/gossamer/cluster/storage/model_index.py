@@ -44,7 +44,7 @@ class ModelIndex(NamedTuple):
                     return file.path.relative_to(model).as_posix(), saved
             return None
 
-        parameters = {}
+        parameters: dict[str, Place] = {}
         for slot in replica.layout.slots:
             values = replica.parameters[slot.offset : slot.end]
             place = place_of((slot.name, *slot.aliases), values, may_cast=True)
