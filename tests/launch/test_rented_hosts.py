@@ -37,7 +37,7 @@ target = SCALE * mean(pathlib.Path(sys.argv[1], "rows").read_text().split())
 model = torch.nn.Linear(1, 1, bias=False)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 with gm.join(model=model, optimizer=optimizer) as run:
-    print("has joined")
+    print(f"site{run.worker} has joined")  # equal lines would be shown once
     while not os.path.exists(sys.argv[2]):
         time.sleep(0.05)
     while not run.over:
