@@ -113,7 +113,7 @@ def test_sharded_bf16_weights_keep_their_bounds_and_their_best_state(
     run = f"--method={method}:inner_steps=4", "--workers=2", "--restarts=0", "--out=run"
     outcome = gossamer("launch", *run, "--", *torchrun, "train.py", *words)
     assert outcome.code == 0, outcome.err
-    assert "after its loop" in outcome.err.splitlines()[-1]
+    assert "after its loop" in outcome.err.partition("the trained model is in")[2]
     assert "cannot be repeated" not in outcome.err
     best, (_, model) = load_file("best.safetensors"), exported(gossamer, "run")
     assert all(torch.equal(model[name], best[name]) for name in ("weight", "bias"))

@@ -152,6 +152,21 @@ def test_sites_whose_loss_turns_nan_end_with_their_best_checkpoint(tmp_path, not
     assert saved(tmp_path) == pytest.approx(best_of(*models))
 
 
+def test_a_site_whose_loss_alone_turns_nan_fails_and_the_other_trains_on(tmp_path):
+    def fit(run, model, out, **options):
+        if model is sound:
+            return hugging_face(run, model, out, **options)
+        with pytest.raises(RunFailed, match="while other sites train on"):
+            hugging_face(run, model, out, **options)
+        raise Crash
+
+    sound, faulty = Model(), Model(lambda step: math.nan if step > 6 else 1.0)
+    with pytest.raises(Crash):
+        train_sites(fit, [sound, faulty], tmp_path)
+    assert sound.steps > 40  # its own half, and what the other has left
+    assert saved(tmp_path) == pytest.approx(best_of(sound))
+
+
 def test_one_bad_batch_is_skipped(tmp_path):
     model = Model(lambda step: math.inf if step == 12 else 1.0)
     with noticed("step_skipped"):

@@ -109,8 +109,8 @@ class LightningCallback:
                 part.data.keep_equal_batches(loader)
             return _prepared_with_accumulation(part, trainer, loader, obstacle)
 
-        def with_optimizers(*given: Any, **named: Any) -> None:
-            setup_optimizers(part, *given, **named)
+        def with_optimizers(set_up: Callable[[Any], None], trainer: Any) -> None:
+            setup_optimizers(part, set_up, trainer)
             part.note_trainable(pl_module)
 
         source = trainer.fit_loop._data_source
