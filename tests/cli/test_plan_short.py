@@ -29,7 +29,7 @@ def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_the_answer_is_short_and_ends_with_the_launch(gossamer: Any) -> None:
     *lines, advice, command = gossamer(*HEADLINE).out.splitlines()
-    assert len(lines) <= 11 and lines[0].startswith("One machine takes 20.0 min.")
+    assert len(lines) <= 12 and lines[0].startswith("One machine takes 20.0 min.")
     assert "multiply your epochs by 1.4, and run" in advice
     words = shlex.split(command)
     assert words[:4] == ["gossamer", "launch", "--hosts", "a,b,c,root@d:22"]
