@@ -10,6 +10,8 @@ filled   Two sites and their coordinator share a disk, which is filled at a rand
          seeds again and again. The run ends with its model, or does so when it is resumed with
          room. No program sees an exception of a checkpoint, and nothing is restarted.
 stopped  The same disk is filled, and Ctrl-C follows. No traceback is printed, and the run resumes.
+killed   That disk has room for the syncer's checkpoints, but not for the workers'. All processes
+         are killed, and the run resumes from the syncer's state.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ from pathlib import Path
 
 import torch
 from safetensors.torch import load_file
+
+from gossamer.utils.checkpoint_folders import is_locked
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from harnesses import warm_python
@@ -241,7 +245,7 @@ class LocalRun:
         how = "it has ended with its model"
         if code:
             how = f"exit code {code}, and then it has resumed"
-            self._filler.unlink()
+            self._filler.unlink(missing_ok=True)
             self.launch(resumes=True).output()
         weight = load_file(self._out / "model/model.safetensors")["weight"]
         assert torch.allclose(weight, torch.ones(WIDTH, WIDTH), atol=0.2), weight
@@ -271,8 +275,22 @@ def stopped(root: Path) -> None:
         print(f"stopped: {run.finish(launcher, keeps_filling=True)}")
 
 
+def killed(root: Path) -> None:
+    with mounted(root / "disk", 60 * WIDTH * WIDTH) as disk:
+        run = LocalRun(root, disk)
+        launcher = run.launch()
+        run.await_step(launcher, LOOP_STEPS * 5 // 6)
+        launcher.process.kill()
+        assert "no checkpoints of the worker" in launcher.output(-signal.SIGKILL)
+        wait_until(lambda: not any(map(is_locked, disk.glob("run/*-0*"))))
+        (root / "step-0").unlink()
+        run.finish(launcher, keeps_filling=False)
+    assert not (root / "step-0").exists(), "the run has begun again"
+    print("killed: it has resumed from the syncer's state")
+
+
 def main() -> None:
-    whole = {"small": small, "tiny": tiny, "stopped": stopped}
+    whole = {"small": small, "tiny": tiny, "stopped": stopped, "killed": killed}
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("scenarios", nargs="*", default=[*whole, "filled"])
     parser.add_argument("--seeds", default="0-9", help="of `filled`, as FIRST-LAST")

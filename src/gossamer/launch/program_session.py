@@ -168,9 +168,10 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
         )
     check_changes(old, new, has_syncers=method.num_syncers > 0, is_finished=is_finished)
     start = first_round(folder, asked.workers, asked.rounds or ENDLESS, method.num_syncers)
+    start = start or _start_without_checkpoints(folder)
     if start is None:
         raise ConfigError(
-            f"the run in {str(folder)!r} has no checkpoint: its programs finished no round, or "
+            f"the run in {str(folder)!r} has no checkpoint: its programs never began, or "
             f"gave another folder to `gossamer.join`; launch them again in a new folder"
         )
     run_id, rounds_done = start
@@ -187,6 +188,22 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     common_round = None if method.num_syncers else rounds_done
     offsets = step_offsets(folder, asked.workers, new, common_round)
     return ProgramPlan(asked, folder, run_id, offsets, rounds_done, earlier, stored)
+
+
+def _start_without_checkpoints(folder: Path) -> tuple[str, int] | None:
+    """Return the run's id and round 0 if its workers began here, as on a disk without room for any.
+
+    The run then resumes from its syncers' state, or else begins again.
+    """
+    from gossamer.cluster.storage.checkpoint import OWNER
+
+    for path in sorted(folder.glob(f"{WORKER_GLOB}/{OWNER}")):
+        run_id, _, _ = path.read_text("utf-8").partition(" ")
+        if run_id:
+            text = "no worker has a checkpoint: the syncers' state is used, or the run begins again"
+            notify("starts_anew", text)
+            return run_id, 0
+    return None
 
 
 def _with_values_of(asked: LaunchedProgram, stored: Mapping[str, Any]) -> LaunchedProgram:
