@@ -269,9 +269,9 @@ class SimWorker(Worker):
             self._ctx.continues = True
             return state
         self._boundaries.before_write(self.peer_id)
-        state = await super()._enter()
+        entered = await super()._enter()
         self._has_moments = True
-        return state
+        return entered
 
     async def _take_donation(self, entry: Entry) -> MethodState | None:
         borrows = entry.donor in self._run.syncers
