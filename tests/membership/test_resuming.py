@@ -17,6 +17,7 @@ from gossamer.membership.lineage import series_of
 from gossamer.membership.persistence import begun, dump, load
 from gossamer.membership.protocol import (
     JoinRequest,
+    LeaveRequest,
     Report,
     Rollback,
     RollbackRequest,
@@ -213,3 +214,11 @@ def test_a_lost_syncer_is_needed_unless_it_is_a_copy(beside: Any) -> None:
     run.remove(3, "crash", "preempted", 0)
     assert bool(decide(run, RollbackRequest(to_round=None), 1).possible) == bool(beside)
     assert returns(run, 0, 30) == (30 if beside else None)
+
+
+def test_a_run_does_not_wait_for_a_checkpoint_that_was_found_damaged() -> None:
+    run = preempted()
+    assert returns(run, 0, 4, 30) == 30
+    who: dict[str, Any] = {"worker": 0, "run_id": RUN, "incarnation": run.seats[0].incarnation}
+    run.leave(LeaveRequest(cause="out_of_sync", reason="", kept=series_of({4: {}}), **who), 0)
+    assert returns(run, 0, 4) == 4

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 from gossamer.cluster.coordinator import collector
 from gossamer.cluster.coordinator.collector import MODELS, ModelCollector, SiteHello, models_channel
@@ -92,6 +92,19 @@ def test_weights_arrive_once_despite_pruning_a_cut_and_bad_names(
         assert list(found) == ["parameters"] and torch.equal(found["parameters"], WEIGHTS)
     assert set(reads) == {0} and len(reads) > 3
     assert not list(folder.rglob("out"))
+
+
+@pytest.mark.parametrize("is_equal", [True, False])
+def test_a_model_that_this_machine_has_is_linked(is_equal: bool) -> None:
+    for root in map(Path, ("site-0", "site-1", "worker-001")):
+        (root / "model").mkdir(parents=True)
+        (root / "summary.json").write_text('{"rounds_completed": 9}')
+        weights = WEIGHTS if is_equal or root.name != "worker-001" else -WEIGHTS
+        save_file({"weight": weights}, root / "model/model.safetensors")
+    asyncio.run(deliver([]))
+    delivered = Path("delivered/worker-000/model/model.safetensors")
+    assert torch.equal(load_file(delivered)["weight"], WEIGHTS)
+    assert delivered.samefile("worker-001/model/model.safetensors") == is_equal
 
 
 def test_status_shows_the_delivery(monkeypatch: pytest.MonkeyPatch, gossamer: Any) -> None:

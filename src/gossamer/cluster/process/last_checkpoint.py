@@ -88,6 +88,8 @@ class LastCheckpoint:
             self._loop_has_ended.wait(_HEAD_START_S)
             if not self._leaves_room(copy):
                 self._is_awaited.wait()
+            if not self.root.is_dir():  # the program has removed it, and wants none of it back
+                return
             try:
                 write(copy)
             except (OSError, GossamerError) as error:
