@@ -98,7 +98,9 @@ def test_routine_lines_go_to_the_logs_unless_verbose(tmp_path: Path, *, verbose:
     assert console.count("trained: 120 of 120 planned examples") == 1
     if not verbose:
         assert method in (tmp_path / "run/log.txt").read_text()
-        assert len([line for line in console.splitlines() if " · step " not in line]) <= 14
+        lines, _, code = console.partition("load it in Python:")
+        assert len([line for line in lines.splitlines() if " · step " not in line]) <= 14
+        assert code.rstrip().endswith('load_model(model, "run/model/model.safetensors")')
 
 
 UNSAVED = """
