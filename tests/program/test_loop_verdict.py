@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import torch
+import torch._dynamo
 from torch.utils.data import DataLoader
 
 import gossamer as gm
+from gossamer.cluster.process import step_timer
 from gossamer.measure.verdict import Verdict
 from gossamer.report.followed import read_runs
 from gossamer.report.page import Page
@@ -95,3 +98,47 @@ def test_a_dataset_of_whole_batches_is_counted_in_batches(tmp_path: Path) -> Non
 def test_an_early_end_keeps_the_plan(tmp_path: Path) -> None:
     verdict, seen = train(tmp_path, end_at=2)
     assert (verdict.trained, verdict.planned) == (seen, 2 * EXAMPLES)
+
+
+class NotesSizes(torch.nn.Linear):
+    def __init__(self, note: Callable[[int], None]) -> None:
+        super().__init__(1, 1)
+        self.note = note
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        self.note(len(inputs))
+        return super().forward(inputs)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("accumulate", "sizes"), [(2, {BATCH}), (1, {BATCH // 2, BATCH})])
+def test_a_divided_batch_is_timed_without_further_examples(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, accumulate: int, sizes: set[int]
+) -> None:
+    for name, value in (("TRIAL_RUN_LEAST_S", 0), ("TRIAL_SHARE", 1), ("_UNEXPLAINED_MAX", 1)):
+        monkeypatch.setattr(step_timer, name, value)
+    monkeypatch.setitem(torch._dynamo.utils.counters["stats"], "unique_graphs", 0)
+    passes: set[int] = set()
+
+    def loop(worker: int) -> list[float]:
+        model = NotesSizes(passes.add)
+        seen = []
+        with gm.join(address, model=model, worker=worker, folder=tmp_path) as run:
+            assert run.accumulation(accumulate) == 1
+            loader = run.prepare(DataLoader(torch.arange(160.0).view(-1, 1), BATCH))
+            for examples in (examples for _ in run.epochs(1) for examples in loader):
+                seen += examples.flatten().tolist()
+                run.step(model(examples).mean())
+        assert model.weight.grad is None
+        return seen
+
+    with (
+        coordinator(tmp_path, METHOD, workers=2, rounds=None, global_batch="keep") as address,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        first, second = threads.map(loop, range(2))
+    (record,) = whole_runs(read_runs([tmp_path])[0])
+    verdict = Verdict(**record.row["verdict"])
+    assert sorted(first + second) == list(range(160)) and passes == sizes
+    assert verdict.alone_least_s == verdict.alone_most_s
+    assert verdict.answer() in Page("run", [record])._heading()

@@ -287,6 +287,10 @@ class _WriteGuard(TorchDispatchMode):  # type: ignore[no-untyped-call]  # torch 
         self._live_bytes = 0
         self._own: set[int] = set()  # ids of the storages that the block has made
 
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # nothing is compiled here, and PyTorch would take seconds to import Dynamo
+
     def __torch_dispatch__(
         self, function: Any, types: Any, positional: Any = (), named: Any = None
     ) -> Any:
