@@ -81,7 +81,8 @@ class Fetcher:
                         tasks.start(self._update_all(weights, parts, peer, transfer))
                         for peer, parts in by_peer.items()
                     ]
-                if all(were_near.result() for were_near in passes):
+                is_near = all(were_short.result() for were_short in passes)
+                if is_near and not self.ctx.rules.eases_catch_up:
                     return
                 previous_bytes = num_bytes
                 num_bytes = await self.missed_bytes(weights, fragments, peers)
@@ -109,11 +110,19 @@ class Fetcher:
     ) -> bool:
         """Fetch a peer's fragments one after the other; return whether all replies were short."""
         were_short = True
-        for part in parts:
+        for index, part in enumerate(parts):
             received_bytes, was_short = await self._update(weights, part, peer)
             transfer.advance(received_bytes)
             were_short &= was_short
+            if received_bytes >= weights.num_bytes(part) and self.ctx.rules.eases_catch_up:
+                await self._keep_up(weights, parts[:index], peer)
         return were_short
+
+    async def _keep_up(self, weights: GlobalWeights, parts: Sequence[Fragment], peer: int) -> None:
+        """Fetch the updates that have come during a snapshot, before the peer has to drop them."""
+        for part in parts:
+            if 0 < await self._size(weights, part, peer) < weights.num_bytes(part):
+                await self._update(weights, part, peer)
 
     async def _update(self, weights: GlobalWeights, part: Fragment, peer: int) -> tuple[int, bool]:
         """Fetch one fragment; return the reply's bytes, and whether it `is_short`."""

@@ -46,8 +46,9 @@ class Rules:
         awaits_busy_links: a merge waits longer for a learner whose link has a long queue.
         estimates_whole_batch: see `StepPlan`; not every method's settings name their release.
         logs_updates: a process gets only the updates that it has missed, while merges go on.
-        asks_neighbour_first: a syncer with older weights also gets the newer from the worker on its
-            machine, as one without any does.
+        eases_catch_up: a syncer with older weights also gets the newer from the worker on its
+            machine; on full links it holds merges back for a joiner; and a joiner keeps its
+            fragments up to date while it fetches the others.
         ranks: the processes of this site, which share the work of a merge.
         size_scale: the size of the model that a simulation is timed as, over the trained one's.
         plain_bf16: that model's weights have no fp32 copy on the GPU, so merges copy more.
@@ -79,7 +80,7 @@ class Rules:
     awaits_busy_links: bool = True
     estimates_whole_batch: bool = True
     logs_updates: bool = True
-    asks_neighbour_first: bool = True
+    eases_catch_up: bool = True
     ranks: int = 1
     size_scale: float = 1.0
     plain_bf16: bool = False

@@ -77,6 +77,7 @@ class MemberRecord:
     network: str = ""  # likewise
 
     retires_at_s: float | None = None
+    has_stalled: bool = False  # on the syncers' state, since it last ran; see `blame_donor`
     attached: bool = False  # its watch stream is open
     ever_attached: bool = False
     settling: bool = False  # has not reported since the coordinator restarted
@@ -377,6 +378,28 @@ def has_nothing_to_add(
         return False
     running = [record for record in workers_of(records) if record.phase == "running"]
     return all(record.rounds_completed >= plan.num_rounds for record in running)
+
+
+def blame_donor(
+    records: Sequence[MemberRecord], joiner: MemberRecord, now_s: float, plan: RunSpec
+) -> None:
+    """Note whose fault it is that a joiner's lease has run out.
+
+    A joiner that refuses the syncers copies a donor's whole state. So they are blamed only for its
+    second stall, and for none during which the joiner or a syncer was silent.
+    """
+    if joiner.donor is None:
+        return
+    if records[joiner.donor].role != "syncer":
+        joiner.refused_donor = joiner.donor
+        return
+    syncers = [record for record in records if record.role == "syncer" and record.alive]
+    lately_s = now_s - plan.deadline_s / 2
+    if joiner.last_report_s < lately_s or not all(map(_is_at_hand, syncers)):
+        return
+    if joiner.has_stalled:
+        joiner.refused_donor = joiner.donor
+    joiner.has_stalled = True
 
 
 def choose_lender(

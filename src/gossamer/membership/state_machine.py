@@ -76,6 +76,7 @@ from gossamer.membership.records import (
     Suspicion,
     allow_to_follow,
     awaits_syncer,
+    blame_donor,
     check_result,
     check_vacant,
     choose_donor,
@@ -269,6 +270,7 @@ class Membership:
         fresh.attempts = record.attempts
         fresh.last_progress_s = now_s
         fresh.refused_donor = record.refused_donor
+        fresh.has_stalled = record.has_stalled
         fresh.unreached = record.unreached  # until it reports its own
         fresh.never_saved = record.never_saved
         fresh.has_stepped = record.has_stepped
@@ -512,8 +514,7 @@ class Membership:
         for record in self.seats:
             reason = overdue(record, now_s, self.plan, self._pace_of(record))
             if reason is not None and has_contact and not is_irreplaceable(self.seats, record):
-                if record.phase == "joining" and record.entry is not None:
-                    record.refused_donor = record.entry.donor
+                blame_donor(self.seats, record, now_s, self.plan)
                 _, cause, reason = of_overdue(self.seats, record, reason, now_s, self.plan)
                 self._lose(record, cause, reason, now_s)
             elif reason is not None:
@@ -685,6 +686,7 @@ class Membership:
         if record.phase == "joining" and entry is not None and round_started >= entry.round:
             record.phase = "running"
             record.refused_donor = None
+            record.has_stalled = False
             self._events.append(("joined", entry.model_dump(mode="json")))
             self.revision += 1
 

@@ -63,7 +63,7 @@ _UNTIL_0_9_0: dict[str, Any] = {
     "logs_updates": False,
 }
 _UNTIL_0_10_0: dict[str, Any] = {
-    "asks_neighbour_first": False,
+    "eases_catch_up": False,
 }
 
 

@@ -76,7 +76,7 @@ class Tuning:
     moves_fragments: bool = True  # among syncers at the sites
     logs_updates: bool = True  # in simulations; a joiner then gets no large EMA
     paces_log: bool = True  # in simulations: the log gets a share of the disk's time
-    asks_neighbour_first: bool = True  # in simulations; see `Rules`
+    eases_catch_up: bool = True  # in simulations; see `Rules`
 
 
 # Each record is the next release's, with the values that this one had.
@@ -86,7 +86,7 @@ _0_10_0 = replace(
     models_disk_time=False,
     pulls_buffers=False,
     paces_log=False,
-    asks_neighbour_first=False,
+    eases_catch_up=False,
 )
 _0_9_0 = replace(
     _0_10_0,

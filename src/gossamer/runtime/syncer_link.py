@@ -47,6 +47,10 @@ _DEADLINES_AWAITED = 5  # after the last round no remainder comes any more
 _TAKING = "taking the syncers' state"
 
 
+class _NotReady(Exception):
+    """The syncers answer, but have not got the run's state in time."""
+
+
 def syncers_of(ctx: WorkerContext, method: Method, nearest: int | None = None) -> list[int]:
     """Return the syncer from which a learner fetches each fragment; of copies, the `nearest`."""
     syncers = (nearest or in_charge(ctx, ctx.worker),) if ctx.spec.beside else ctx.owners()
@@ -187,14 +191,19 @@ class SyncerLink:
     ) -> tuple[MethodState, Loan] | None:
         """Return a joiner's state from running syncers, and its origin; None if they have none."""
         may_wait = self._has_log(ctx)
+        may_repeat = may_wait  # after one silence, which may have been this site's own link
         while True:
             try:
                 first = await self._await_syncers(ctx, entry, syncer) if may_wait else None
                 if first is None or first.version < entry.round:
                     first = await self._remainder_of_round(ctx, entry, syncer)
                 return await self._fetch_current(ctx, entry, syncer, first)
-            except TimedOut:
+            except _NotReady:
                 return None
+            except TimedOut:
+                if not may_repeat:
+                    return None
+                may_repeat = False
             except PeerLost:
                 if not may_wait:
                     return None
@@ -253,7 +262,7 @@ class SyncerLink:
                 if await self._have_weights_of(ctx, fetcher, remainder):
                     return remainder
             if ctx.now() > began_s + _DEADLINES_AWAITED * ctx.deadline:
-                raise TimedOut("the syncers have not got the run's state")
+                raise _NotReady
             if ctx.now() > began_s + QUIET_S:
                 text = f"worker {ctx.worker} waits until the syncer has the run's state"
                 ctx.warn_once("awaits syncer", f"{text}, at the end of this round")

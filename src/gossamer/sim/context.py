@@ -63,7 +63,7 @@ def new_context(
         trains_on_cpu=bool(run.timing.trains_on_cpu),
         plain_bf16=bool(run.timing.plain_bf16),
         logs_updates=tuning.logs_updates,
-        asks_neighbour_first=tuning.asks_neighbour_first,
+        eases_catch_up=tuning.eases_catch_up,
     )
     if ctx.rules.logs_updates and run.method.logs_updates(run.num_workers):
         ctx.fetching_workers = run.joiners

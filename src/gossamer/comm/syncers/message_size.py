@@ -63,6 +63,7 @@ class _Measured:
         formats: that of each fragment's newest pull, if it is partial.
         last_seen: the time of a dense merge on each learner's link, and the global step, when it
             last took part.
+        can_shrink: smaller messages and `Postpone` have sufficed for the learners that lag.
     """
 
     has_merged: bool = False
@@ -71,6 +72,7 @@ class _Measured:
     swept: dict[str, float] = field(default_factory=dict)
     formats: dict[str, list[int]] = field(default_factory=dict)
     last_seen: dict[str, list[float]] = field(default_factory=dict)
+    can_shrink: bool = True
 
 
 class MessageSizes:
@@ -102,6 +104,11 @@ class MessageSizes:
         self.dense_next = set[int]()
         self._measured = _Measured(**deepcopy(saved.get("sizes", {})))
         self.relearning = Relearning(**saved.get("relearning", {}))
+
+    @property
+    def can_shrink(self) -> bool:
+        """True unless even the smallest messages leave a learner too little room to catch up."""
+        return self._measured.can_shrink
 
     def set_share(self, numel: int) -> None:
         """Note that this syncer's fragments now have so many values."""
@@ -163,10 +170,13 @@ class MessageSizes:
         if not (policy.needs_dense(part.index) or part.index in self.dense_next):
             form = self._fitting(part, policy, max(dense_s, lagging_s))
         self.dense_next.discard(part.index)
+        measured.can_shrink = True
         if lagging_s:  # no answer comes over that link, which would set the pace
             usual_s = target_s(policy.wanted_interval(), policy.fastest_step_s(), self._tuning)
-            seconds = min(size_of(tiles_in(part), form) * lagging_s, _PACED_INTERVALS_MAX * usual_s)
-            policy.handle(Postpone(part.index, seconds))
+            needed_s = size_of(tiles_in(part), form) * lagging_s
+            longest_s = _PACED_INTERVALS_MAX * usual_s
+            measured.can_shrink = needed_s <= longest_s
+            policy.handle(Postpone(part.index, min(needed_s, longest_s)))
         if form is not None:
             index = round(measured.swept.get(key, 0) * form.num_slices) % form.num_slices
             form = form._replace(slice_index=index)

@@ -114,9 +114,14 @@ class OverlappedPulls:
             # A learner with an older version asks again when its update has come.
             if last.part in in_charge and last.version >= shards.version(fragments[last.part]):
                 policy.handle(last)
-        for action in policy.handle(merge_policy.Tick(in_charge)):
+        for action in policy.handle(merge_policy.Tick(in_charge, self._has_joiner())):
             assert isinstance(action, OpenPull)
             self._open(action)
+
+    def _has_joiner(self) -> bool:
+        """Return whether a learner fetches updates, and smaller messages cannot make room."""
+        can_shrink = self.sizes is not None and self.sizes.can_shrink
+        return self.ctx.rules.eases_catch_up and not can_shrink and bool(self.ctx.fetching())
 
     def _open(self, action: OpenPull) -> None:
         part = self.fragments[action.fragment]

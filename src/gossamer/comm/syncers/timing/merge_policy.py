@@ -17,6 +17,8 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
 - A learner that is too slow for that is a straggler. No merge waits for it until it has answered
   within a round. It gets ever fewer updates, as each would replace the one that is still under way.
 - A learner that has missed updates is not awaited either, while it catches up (`catch_up`).
+- On full links a joiner would never gain on the updates. So pulls are held back while it fetches,
+  for up to three usual intervals, and never until a merge is overdue.
 - When a cut link is back, no merge waits for the messages that it has lost.
 - With data weights the quorum is all learners, so no learner that reports is a straggler.
 - A learner that ends asks for a last merge, which makes a fragment due at once. That merge is a
@@ -52,6 +54,9 @@ _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
 _CUT_S = 5.0  # without reports; transfers outlast a shorter outage
 STRAGGLER_MISSES = 2  # missed merges in a row; a single miss may be a lost message
+_FULL_INTERVALS = 1.5  # wanted ones; a longer interval shows that the links set the pace
+_HELD_INTERVALS = 3  # usual ones
+_HELD_SHARE = 0.85  # of the steps after which a merge is overdue
 _UPDATE_EVERY_MAX = 16  # a straggler is included at least once in this many merges
 _STORED_KEYS = {  # of the fields of `_Exchange` that a checkpoint has under another name
     "age_at_half": "half_took",
@@ -81,6 +86,7 @@ class Tick(NamedTuple):
     """Event: all received reports and requests are handled, so the global step may advance."""
 
     fragments: Container[int]  # that this syncer is in charge of
+    has_joiner: bool = False  # that fetches, while messages cannot shrink to leave it room
 
 
 class AnswersSeen(NamedTuple):
@@ -233,6 +239,9 @@ class _Exchange:
         answered: when the newest pull was sent that any learner has answered.
         was_special: the previous merge was overdue, or a learner's last.
         not_before: see `Postpone`.
+        interval: the steps between its last two pulls.
+        usual_interval: the last `interval` in which it was not held back for a joiner.
+        is_held: it has been held back since its last pull.
     """
 
     pulled: int | None = None
@@ -250,6 +259,9 @@ class _Exchange:
     answered: int = 0
     was_special: bool = False
     not_before: int = 0
+    interval: int = 0
+    usual_interval: int = 0
+    is_held: bool = False
 
     def missed(self, learner: int) -> int:
         return self.misses.get(str(learner), 0)
@@ -336,10 +348,10 @@ class MergePolicy:
                 return self._on_report(event)
             case LastMergeRequest(part=p):
                 self._on_last_request(p)
-            case Tick(fragments):
+            case Tick(fragments, has_joiner):
                 self._advance(fragments)
                 if self._reached and not self._awaits_first_reports():
-                    return self._open_due(fragments)
+                    return self._open_due(fragments, has_joiner)
             case AnswersSeen():
                 return self._close_if_complete(event)
             case AnswersRead():
@@ -516,21 +528,42 @@ class MergePolicy:
                 self._early_until = self._now + self._round_steps + self._jitter()
         return self._now <= self._early_until and len(self._reached) < len(self._connected)
 
-    def _ready_fragments(self) -> Iterator[int]:
+    def _leaves_room(self, exchange: _Exchange) -> bool:
+        """Return whether a fragment's pull should wait, as a joiner needs the links."""
+        fast_interval = _FULL_INTERVALS * self.wanted_interval() + _JITTER_STEPS
+        if exchange.usual_interval <= fast_interval or exchange.is_last:
+            return False
+        overdue_steps = overdue_after(usual_steps=exchange.interval, round_steps=self._round_steps)
+        held_steps = min(_HELD_INTERVALS * exchange.usual_interval, _HELD_SHARE * overdue_steps)
+        return self._now - exchange.answered < min(held_steps, APART_STEPS // 2)
+
+    def _note_interval(self, exchange: _Exchange) -> None:
+        if exchange.answered:
+            exchange.interval = self._now - exchange.answered
+        if not exchange.is_held:
+            exchange.usual_interval = exchange.interval
+        exchange.is_held = False
+
+    def _ready_fragments(self, has_joiner: bool) -> Iterator[int]:
         """Yield the fragments that are due and may be pulled, the longest due first."""
         for p in list(self._due):
             exchange = self._exchanges[p]
             is_postponed = self._now < exchange.not_before and not exchange.is_last
-            if exchange.pulled is None and not is_postponed:
+            if exchange.pulled is not None or is_postponed:
+                continue
+            if has_joiner and self._leaves_room(exchange):
+                exchange.is_held = True
+            else:
                 yield p
 
-    def _open_due(self, fragments: Container[int]) -> list[OpenPull]:
+    def _open_due(self, fragments: Container[int], has_joiner: bool) -> list[OpenPull]:
         pulls = []
-        for p in self._ready_fragments():
+        for p in self._ready_fragments(has_joiner):
             if not self._has_room_for(p, fragments):
                 break
             self._due.remove(p)
             exchange = self._exchanges[p]
+            self._note_interval(exchange)
             exchange.pulled = self._now
             exchange.answers = 0
             exchange.age_at_half = None

@@ -45,7 +45,7 @@ class Restorer:
         ahead = max(answers, key=self._suitability)
         request = RestoreRequest(step=ahead.step, fragment=part.index)
         is_lost = int(self.weights.versions[part.index]) == LOST
-        asks_neighbour = is_lost or self.ctx.rules.asks_neighbour_first
+        asks_neighbour = is_lost or self.ctx.rules.eases_catch_up
         neighbours = self._neighbours() if asks_neighbour else []
         if neighbours:
             neighbour = ahead.sender if ahead.sender in neighbours else neighbours[0]
