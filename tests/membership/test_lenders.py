@@ -102,3 +102,37 @@ def test_a_rule_that_counts_on_its_workers_keeps_them(given: dict[str, Any]) -> 
     old, new = ({"method": method, "train": {"workers": count}} for count in (2, 3))
     with pytest.raises(ConfigError, match="leave out --workers"):
         check_changes(old, new, has_syncers=True, is_finished=False)
+
+
+def donors_after_stalls(*, is_heard: bool) -> list[int | None]:
+    """Let a joiner's lease run out again and again; return its donor at each return."""
+    run = without_worker_1(4, 4)
+    donors = []
+    now_s = 0.0
+    for progress in range(2, 6):
+        request = JoinRequest(
+            worker=1, role="worker", address="localhost:1", nonce=uuid.uuid4().hex, run_id=RUN,
+            configuration="{}", fingerprint=RUN, saving=Saving(borrows=True), checkpoint_rounds=(),
+        )  # fmt: skip
+        run.join(request, now_s)
+        who: dict[str, Any] = {"worker": 1, "run_id": RUN, "incarnation": run.seats[1].incarnation}
+        idle: dict[str, Any] = {"round_started": -1, "rounds_completed": 0}
+        run.attach(WatchRequest(**idle, **who), now_s)
+        run.report(Report(progress=0, **idle, **who), now_s)
+        donors.append(source(run)[0])
+        if donors[-1] != SYNCER:
+            break
+        now_s += 1.1 * run.plan.deadline_s
+        others: dict[str, Any] = {"run_id": RUN, "incarnation": 1, "progress": progress}
+        run.report(Report(worker=0, round_started=4, rounds_completed=4, **others), now_s)
+        run.report(Report(worker=SYNCER, round_started=4, rounds_completed=1, **others), now_s)
+        if is_heard:
+            run.report(Report(progress=0, **idle, **who), now_s)
+        run.tick(now_s)
+        assert run.seats[1].phase == "lost"
+    return donors
+
+
+def test_the_syncers_are_blamed_for_a_second_stall_but_not_for_the_joiners_silence() -> None:
+    assert donors_after_stalls(is_heard=False) == [SYNCER] * 4
+    assert donors_after_stalls(is_heard=True) == [SYNCER, SYNCER, 0]

@@ -24,6 +24,7 @@ from gossamer.sim.update_store import SimUpdateStore
 from gossamer.tasks.toy import TinyMLP
 from harnesses.decoupled_runs import QUIET, total
 from harnesses.log_cases import checking_bits, run_log_case
+from harnesses.spread_cases import delayed_owners, spread_case
 from harnesses.stops import assert_same, interrupted
 from harnesses.tiers import by_tier
 from harnesses.written_commands import ROOT
@@ -179,6 +180,53 @@ def test_constant_buffers_stay_out_of_the_mean_that_leaves_a_stale_site_out() ->
     assert total(result, OVERWRITTEN_STEPS) > 0
     assert result.ledger.by_kind()[TABLE] < 100_000
     assert (result.averaged["constant"] == torch.tensor(0.1)).all()
+
+
+@pytest.mark.parametrize("cut_s", [19, 45])
+def test_a_cut_during_the_catching_up_makes_no_site_copy_a_donor(cut_s: float) -> None:
+    network = gm.Network(bandwidth=LINK_BYTES_PER_S, deadline=20)
+    cut = Outage(worker=1, start=93, duration=cut_s)
+    result = run(RESTART, outages=(cut,), network=network, rounds=10, training=gm.Training())
+    assert result.workers == (0, 1)
+    assert "join" not in result.ledger.by_kind()
+
+
+def test_a_full_disk_at_the_syncer_costs_one_snapshot_of_each_fragment(monkeypatch) -> None:
+    monkeypatch.setattr(SimUpdateStore, "accepts", lambda store, entry: False)
+    result = run(
+        CrashAt(worker=1, start=40, return_after=20),
+        method=gm.build_method("recommended", {"fragments": 6, "syncers_at": "sites"}),
+        network=gm.Network(bandwidth=10 * LINK_BYTES_PER_S),
+        training=gm.Training(),
+        rounds=8,
+    )
+    assert result.workers == (0, 1)
+    assert total(result, FETCHED_SNAPSHOTS) == 6
+
+
+def test_a_site_catches_up_on_links_that_dense_merges_fill() -> None:
+    """Each link carries a merge in 42 steps, and the steps alone take 75 s."""
+    settings = {"fragments": 6, "syncers": 3, "syncers_at": "sites"}
+    result = run(
+        CrashAt(worker=1, start=34, return_after=8),
+        method=gm.build_method("recommended", settings),
+        task=TinyMLP(512, 512, 512),
+        numerics="none",
+        workers=3,
+        rounds=17,
+        training=gm.Training(tokens=3 * 500 * 16),
+        timing=gm.Timing(step_time=0.15),
+        network=gm.Network(bandwidth="0.2Mbit/s", deadline=120),
+    )
+    assert total(result, OVERWRITTEN_STEPS) == 0
+    assert result.summary["time_s"] < 75 + 8 + 3 * 42 * 0.15
+
+
+def test_spread_syncers_lose_no_token_while_their_tables_disagree() -> None:
+    for seed in range(by_tier(1)):
+        with delayed_owners(seed) as outdated, checking_bits():
+            assert spread_case(seed).run() is not None
+        assert outdated
 
 
 def test_a_resumed_simulation_has_its_logs(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
@@ -293,3 +294,29 @@ def test_an_outdated_answer_does_not_count_as_caught_up(
     assert report(former, H + int(HELD_STEPS_MAX) + 1)
     closes = former.handle(AnswersSeen(0, [], arrived=[0]))
     assert [close.missing for close in closes] == missing
+
+
+def intervals_with_joiner(policy: MergePolicy, merge_steps: int, wanted: int) -> list[int]:
+    """Return the steps between pulls; a joiner fetches from the fourth to the seventh."""
+    pulled: list[int] = []
+    step = 0
+    while len(pulled) < 8:
+        step += 1
+        for m in range(2):
+            policy.handle(Report(sender=m, step=step, step_ns=10**9, interval=wanted, progress=0))
+        if pulled and step == pulled[-1] + merge_steps:
+            policy.handle(AnswersSeen(0, [], arrived=[0, 1]))
+            policy.handle(AnswersRead(0, {0: merge_steps, 1: merge_steps}, []))
+        pulled += [pull.step for pull in policy.handle(Tick([0], 4 <= len(pulled) < 7))]
+    return [after - before for before, after in pairwise(pulled)]
+
+
+def test_full_links_are_left_to_a_joiner_but_no_merge_gets_overdue(policy: MergePolicy) -> None:
+    intervals = intervals_with_joiner(policy, merge_steps=30, wanted=3)
+    assert intervals[:3] == [30] * 3
+    assert all(before < after < 2 * before for before, after in pairwise(intervals[2:5]))
+    assert intervals[5:] == [90, 30]
+
+
+def test_a_joiner_delays_no_merge_on_links_with_room(policy: MergePolicy) -> None:
+    assert intervals_with_joiner(policy, merge_steps=2, wanted=5) == [5] * 7
