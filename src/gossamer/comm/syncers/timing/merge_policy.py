@@ -544,25 +544,24 @@ class MergePolicy:
             exchange.usual_interval = exchange.interval
         exchange.is_held = False
 
-    def _ready_fragments(self, has_joiner: bool) -> Iterator[int]:
+    def _ready_fragments(self) -> Iterator[int]:
         """Yield the fragments that are due and may be pulled, the longest due first."""
         for p in list(self._due):
             exchange = self._exchanges[p]
             is_postponed = self._now < exchange.not_before and not exchange.is_last
-            if exchange.pulled is not None or is_postponed:
-                continue
-            if has_joiner and self._leaves_room(exchange):
-                exchange.is_held = True
-            else:
+            if exchange.pulled is None and not is_postponed:
                 yield p
 
     def _open_due(self, fragments: Container[int], has_joiner: bool) -> list[OpenPull]:
         pulls = []
-        for p in self._ready_fragments(has_joiner):
+        for p in self._ready_fragments():
+            exchange = self._exchanges[p]
+            if has_joiner and self._leaves_room(exchange):
+                exchange.is_held = True
+                continue
             if not self._has_room_for(p, fragments):
                 break
             self._due.remove(p)
-            exchange = self._exchanges[p]
             self._note_interval(exchange)
             exchange.pulled = self._now
             exchange.answers = 0
