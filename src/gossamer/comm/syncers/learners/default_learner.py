@@ -675,7 +675,9 @@ class DefaultLearner(Learner):
         is_precise = is_special and deserves_precision(
             steps, usual_steps=usual, wanted_steps=self._interval, run_steps=ctx.num_rounds * period
         )
-        if is_precise and is_last and self.rule.tuning.limits_last_wait:
+        # On a full link, an overdue merge with more bits would make the next one overdue too.
+        weighs_wait = self.rule.tuning.limits_last_wait if is_last else ctx.rules.eases_catch_up
+        if is_precise and weighs_wait:
             usual_width, precise_width = ctx.encoding.answer_widths()
             is_precise = is_worth_waiting(
                 steps,
