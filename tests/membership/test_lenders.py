@@ -123,6 +123,7 @@ def donors_after_stalls(*, is_heard: bool) -> list[int | None]:
         if donors[-1] != SYNCER:
             break
         now_s = run.seats[1].due_s(run.plan) + 1
+        run.heard_until(now_s)
         others: dict[str, Any] = {"run_id": RUN, "incarnation": 1, "progress": progress}
         run.report(Report(worker=0, round_started=4, rounds_completed=4, **others), now_s)
         run.report(Report(worker=SYNCER, round_started=4, rounds_completed=1, **others), now_s)

@@ -312,10 +312,10 @@ def intervals_with_joiner(policy: MergePolicy, merge_steps: int, wanted: int) ->
 
 
 def test_full_links_are_left_to_a_joiner_but_no_merge_gets_overdue(policy: MergePolicy) -> None:
-    intervals = intervals_with_joiner(policy, merge_steps=30, wanted=3)
-    assert intervals[:3] == [30] * 3
+    intervals = intervals_with_joiner(policy, merge_steps=H, wanted=3)
+    assert intervals[:3] == [H] * 3
     assert all(before < after < 2 * before for before, after in pairwise(intervals[2:5]))
-    assert intervals[5:] == [90, 30]
+    assert intervals[5:] == [3 * H, H]
 
 
 def test_a_joiner_delays_no_merge_on_links_with_room(policy: MergePolicy) -> None:

@@ -18,7 +18,7 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
   within a round. It gets ever fewer updates, as each would replace the one that is still under way.
 - A learner that has missed updates is not awaited either, while it catches up (`catch_up`).
 - On full links a joiner would never gain on the updates. So pulls are held back while it fetches,
-  for up to three usual intervals, and never until a merge is overdue.
+  for up to three usual intervals or rounds, and not until a merge is overdue.
 - When a cut link is back, no merge waits for the messages that it has lost.
 - With data weights the quorum is all learners, so no learner that reports is a straggler.
 - A learner that ends asks for a last merge, which makes a fragment due at once. That merge is a
@@ -40,6 +40,7 @@ from gossamer.comm.syncers.timing.catch_up import CatchUp
 from gossamer.comm.syncers.timing.reports import Joined, Left
 from gossamer.merging.last_merge import overdue_after
 from gossamer.merging.outer_step import MergeKind, Occasion
+from gossamer.mixing.anchored_average import ROUNDS_KEPT_MAX
 from gossamer.mixing.merge import APART_STEPS
 from gossamer.mixing.schedule import Schedule
 
@@ -535,7 +536,9 @@ class MergePolicy:
             return False
         overdue_steps = overdue_after(usual_steps=exchange.interval, round_steps=self._round_steps)
         held_steps = min(_HELD_INTERVALS * exchange.usual_interval, _HELD_SHARE * overdue_steps)
-        return self._now - exchange.answered < min(held_steps, APART_STEPS // 2)
+        # The joiner may miss this merge, which must not make its first steps too old.
+        kept_steps = (ROUNDS_KEPT_MAX - 1) * self._round_steps
+        return self._now - exchange.answered < min(held_steps, kept_steps)
 
     def _note_interval(self, exchange: _Exchange) -> None:
         if exchange.answered:
