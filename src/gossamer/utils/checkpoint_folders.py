@@ -142,8 +142,10 @@ def file_checksums(folder: Path) -> dict[str, int]:
     """Return the checksums that `seal` has written, by file name. Raises `Damaged`."""
     try:
         return dict(json.loads((folder / STATE).read_bytes()).get("files", {}))
-    except (OSError, ValueError) as error:
+    except OSError as error:
         raise Damaged(f"{folder / STATE} cannot be read: {error}") from None
+    except (AttributeError, TypeError, ValueError):
+        raise Damaged(f"{folder / STATE} is damaged: its checksum is wrong or missing") from None
 
 
 def check_file(path: Path, expected: int) -> None:
