@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ import pytest
 from gossamer.cluster import outcome
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.launch.programs import SiteProgram
-from gossamer.launch.supervisor import Child
+from gossamer.launch.supervisor import Child, Supervisor, start_here
 
 FULL = Path("/dev/full")
 
@@ -29,6 +30,22 @@ def test_output_and_last_words_need_no_log(tmp_path: Path) -> None:
         return await child.wait(), child.last_words()
 
     assert (asyncio.run(run()), lines) == ((7, "two"), ["one", "two"])
+
+
+def test_a_program_that_ends_for_its_full_disk_is_not_restarted(tmp_path: Path) -> None:
+    script = "from gossamer.cluster import outcome; outcome.supervise_program(); "
+    script += f"open({str(FULL)!r}, 'wb', buffering=0).write(b'x')"
+    program = SiteProgram((sys.executable, "-c", script), tmp_path, WorkerEnvironment(), FULL)
+    kinds: list[str] = []
+
+    async def run() -> None:
+        starter = partial(start_here, lambda _: program)
+        await Supervisor(
+            starter, [0], restarts=3, emit=lambda _, kind, __: kinds.append(kind)
+        ).run()
+
+    asyncio.run(run())
+    assert [kind for kind in kinds if kind != "says"] == ["started", "given_up"]
 
 
 def test_a_cleared_outcome_keeps_its_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -171,7 +171,7 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     start = start or _start_without_checkpoints(folder)
     if start is None:
         raise ConfigError(
-            f"the run in {str(folder)!r} has no checkpoint: its programs never began, or "
+            f"the run in {str(folder)!r} has no checkpoint: its programs saved none whole, or "
             f"gave another folder to `gossamer.join`; launch them again in a new folder"
         )
     run_id, rounds_done = start
@@ -197,6 +197,8 @@ def _start_without_checkpoints(folder: Path) -> tuple[str, int] | None:
     """
     from gossamer.cluster.storage.checkpoint import OWNER
 
+    if any(map(complete, folder.glob(WORKER_GLOB))):  # damaged ones, which a new start would remove
+        return None
     for path in sorted(folder.glob(f"{WORKER_GLOB}/{OWNER}")):
         run_id, _, _ = path.read_text("utf-8").partition(" ")
         if run_id:
