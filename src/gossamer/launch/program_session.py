@@ -168,6 +168,11 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
         )
     check_changes(old, new, has_syncers=method.num_syncers > 0, is_finished=is_finished)
     start = first_round(folder, asked.workers, asked.rounds or ENDLESS, method.num_syncers)
+    if start is None and (folder / SUMMARY).is_file():
+        raise ConfigError(
+            f"the run in {str(folder)!r} has finished, and has no checkpoint to train on from; "
+            f"its model stays as it is. Launch the programs again in a new folder"
+        )
     start = start or _start_without_checkpoints(folder)
     if start is None:
         raise ConfigError(
