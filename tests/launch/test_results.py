@@ -51,6 +51,14 @@ def test_a_full_disk_keeps_the_earlier_model_and_says_so(tmp_path: Path, notices
     assert notices.texts("model_outdated")
 
 
+def test_an_ended_run_keeps_no_room_for_a_killed_worker(tmp_path: Path) -> None:
+    put(tmp_path, {"worker-001/.reserved": "room"})
+    write_results(tmp_path, {}, exporting("so far"))
+    assert (tmp_path / "worker-001/.reserved").exists()
+    write_results(tmp_path, {"rounds": 1}, exporting("final"))
+    assert not (tmp_path / "worker-001/.reserved").exists()
+
+
 def test_a_checkpoint_is_the_model_of_a_stopped_run_only(tmp_path: Path) -> None:
     checkpoint = "worker-000/round-000002"
     shutil.copytree(FINISHED / checkpoint, tmp_path / checkpoint)

@@ -244,7 +244,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if not compares:
             tokenizer = getattr(collator, "tokenizer", None)
         length = self._wanted or (state.max_steps, None)
-        files = None if run.is_alone else hugging_face_files(args, state)
+        callbacks = trainer.callback_handler.callbacks
+        files = None if run.is_alone else hugging_face_files(args, state, callbacks)
         with part.all_trainable(optimizer):
             run.use(trainer.deepspeed or model, optimizer=optimizer, scheduler=lr_scheduler)
             part.start(*length, tokenizer=tokenizer, compares=compares, files=files)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.process.needs import TrainerFiles
 
 
-def hugging_face_files(args: Any, state: Any) -> TrainerFiles:
-    """Return the checkpoints of a Hugging Face Trainer that is about to train."""
+def hugging_face_files(args: Any, state: Any, callbacks: Iterable[object]) -> TrainerFiles:
+    """Return the checkpoints of a Hugging Face Trainer that is about to train.
+
+    With early stopping its length is only a limit, so only the saves until the first stop count.
+    """
     saves = 0
     if args.save_strategy == "steps" and state.save_steps > 0:  # it also saves its last step
         saves = math.ceil((state.max_steps - state.global_step) / state.save_steps)
@@ -18,6 +22,9 @@ def hugging_face_files(args: Any, state: Any) -> TrainerFiles:
         saves = math.ceil(state.num_train_epochs - (state.epoch or 0))
     elif args.save_strategy == "best":
         saves = 1
+    for callback in callbacks:
+        if isinstance(patience := getattr(callback, "early_stopping_patience", None), int):
+            saves = min(saves, patience + 1)
     kept = min(saves, args.save_total_limit or saves)
     most = min(saves, kept + 1)  # it removes the oldest after it has written another
     return TrainerFiles(
@@ -43,4 +50,5 @@ def lightning_files(trainer: Any) -> TrainerFiles | None:
         kept,
         has_moments=not saving.save_weights_only,
         keeps_best=saving.monitor is not None,
+        has_stored_best=saving.monitor not in (None, "step", "epoch"),
     )

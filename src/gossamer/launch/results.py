@@ -11,6 +11,7 @@ and then the launcher exits with code 3.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,7 @@ from gossamer.report.page import Page
 from gossamer.report.records import whole_runs
 from gossamer.report.run_folder import RunFolder
 from gossamer.utils.files import write_atomically
-from gossamer.utils.run_files import MODEL, REPORT
+from gossamer.utils.run_files import MODEL, REPORT, RESERVED, WORKER_GLOB
 from gossamer.utils.shell import gossamer_command
 
 Export = Callable[[Path], str | None]
@@ -53,6 +54,8 @@ def write_results(
         needs_model: always replace `model/`, and raise if that fails. Otherwise a failure is only
             a warning, as the workers' folders here have the model too.
     """
+    if summary:
+        _free_reserves(folder)
     model = note = None
     if export is not None:
         try:
@@ -87,6 +90,13 @@ def export_newest(
             f"all sites answer, or take those: {gossamer_command('export', source)}"
         )
     return export_selected(selection, out, recipe, may_link=True).note
+
+
+def _free_reserves(folder: Path) -> None:
+    """Remove the files with which killed workers still hold room for a model of an ended run."""
+    for path in folder.glob(f"{WORKER_GLOB}/{RESERVED}"):
+        with suppress(OSError):
+            path.unlink()
 
 
 def _check_replaceable(folder: Path) -> None:

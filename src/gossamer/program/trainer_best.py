@@ -16,9 +16,10 @@ from gossamer.errors import CheckpointError
 from gossamer.notices import notify
 from gossamer.program.site_run import SiteRun
 from gossamer.training.layout import plain_name
+from gossamer.utils.run_files import TRAINER_BEST_PREFIX
 from gossamer.utils.stored_tensors import StoredTensors
 
-TRAINER_BEST = "trainer-best-1.safetensors"  # in a worker's folder; the number is its version
+TRAINER_BEST = f"{TRAINER_BEST_PREFIX}1.safetensors"  # in a worker's folder; 1 is its version
 _RECORD = ".record"  # no tensor of a module has this name
 
 

@@ -41,7 +41,7 @@ class Needs:
         result: a worker's files with the final model.
         program: the most that a Trainer's own checkpoints take at once.
         final_save: the model that the program or the launcher is likely to save at the end.
-        records: journals, tapes and logs of text, and the small files of a Trainer.
+        records: journals, tapes and logs of text, a Trainer's small files, and its best weights.
         worker_checkpoint, syncer_checkpoint: one of each worker, and one of each syncer.
         checkpoints: how many of these the run's settings ask for; see `checkpoints_wanted`.
         worker_log, syncer_log: the update logs at their full length.

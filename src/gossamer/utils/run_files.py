@@ -43,6 +43,7 @@ REVISED = "revised"  # the key in the summary of a worker that has both
 BEST: Final = "best"
 BEST_RECORD = "best.json"
 BEST_SIMULATED = "best.safetensors"
+TRAINER_BEST_PREFIX = "trainer-best-"  # see `gossamer.program.trainer_best`
 UPDATE_LOG = ".updates-1"
 NEEDS = ".needs.json"  # this and the next: see `gossamer.cluster.storage.disk_room`
 RESERVED = ".reserved"

@@ -102,6 +102,7 @@ def test_damage_is_found_by_the_load_and_stays_left_out(
     with pytest.raises(Damaged, match=r"round-000002/worker\.safetensors is damaged"):
         checkpoints.load(2, *trained(1))
     assert len(notices.texts("checkpoint_damaged")) == 1
+    assert checkpoints.read_damage == [folder]
     assert checkpoints.damaged() == {2} and checkpoints.offer().numbers == (1,)
 
 

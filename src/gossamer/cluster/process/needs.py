@@ -21,6 +21,7 @@ class TrainerFiles(NamedTuple):
         kept: the number that stay at the end.
         has_moments: they have the optimizer's state too.
         keeps_best: the run then writes the best model beside its other one.
+        has_stored_best: the worker keeps the best trained weights in a file; see `StoredBest`.
     """
 
     folder: Path
@@ -28,6 +29,7 @@ class TrainerFiles(NamedTuple):
     kept: int
     has_moments: bool
     keeps_best: bool = False
+    has_stored_best: bool = False
 
 
 class ProgramSizes(NamedTuple):
@@ -65,12 +67,15 @@ def worker_needs(
         result += weights
     own_checkpoints = 0
     final_save = program.model
+    records = RECORDS_BYTES
     if program.trainer is not None:
         own_checkpoints = program.trainer.most * program.trainer_checkpoint
         if program.trainer.most > program.trainer.kept:  # which leaves that room
             final_save = 0
         if program.trainer.keeps_best:
             final_save += program.model
+        if program.trainer.has_stored_best:  # the new file is written before the old one goes
+            records += 2 * weights
     has_log = job.method.logs_updates(job.training.workers)
     memory = state.held + (round(MEMORY_SHARE * weights) if has_log else 0)
     # A site's ranks may be on several machines; `HostCopies` asks each of them.
@@ -80,7 +85,7 @@ def worker_needs(
         result=result,
         program=own_checkpoints,
         final_save=final_save,
-        records=RECORDS_BYTES,
+        records=records,
         worker_checkpoint=checkpoint,
         worker_log=log_bytes(weights) if has_log else 0,
         memory=memory if is_on_host else 0,

@@ -725,10 +725,10 @@ class WorkerProcess(Process, Worker):
         return is_first_step or progress.busy_with() is not None
 
     async def _begin(self) -> MethodState:
-        if self._saved is not None and self._saved.checkpoints.has_read_damage:
-            raise CheckpointError(
-                "the run begins anew, and this process has read a damaged checkpoint into its "
-                "model; start it again"
+        if self._saved is not None and (damaged := self._saved.checkpoints.read_damage):
+            raise CheckpointError(  # the next process would offer and read them again
+                f"the run begins anew, and this process has read a damaged checkpoint into its "
+                f"model; repair or remove {', '.join(map(str, damaged))}, and start it again"
             )
         has_one_start = self._newest_view().has_one_start  # in the view that all begin with
         if self.progress.began_s is not None or self._took_donation:

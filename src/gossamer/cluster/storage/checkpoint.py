@@ -298,9 +298,9 @@ class Checkpoints:
         return self._documents[number] is not None
 
     @property
-    def has_read_damage(self) -> bool:
-        """True if damaged values may have been read into a model."""
-        return bool(self._suspects)
+    def read_damage(self) -> list[Path]:
+        """The checkpoints from which damaged values may have been read into a model."""
+        return [self._folder(number) for number in sorted(self._suspects)]
 
     def _leave_out(self, number: int, error: CheckpointError) -> None:
         self._documents[number] = None

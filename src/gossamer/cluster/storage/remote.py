@@ -41,7 +41,7 @@ from gossamer.utils.checkpoint_folders import (
     seal,
 )
 from gossamer.utils.metrics_file import METRICS
-from gossamer.utils.run_files import BEST_RECORD, SUMMARY
+from gossamer.utils.run_files import BEST_RECORD, SUMMARY, TRAINER_BEST_PREFIX
 from gossamer.utils.urls import COPIED_TO, HIDDEN, split_query, without_secrets
 
 LAST_PAUSES_S = (2.0, 10.0)  # before further attempts at the last copy, which has the results
@@ -377,7 +377,8 @@ class UrlCopy:
     def _other_files(self) -> Iterator[Path]:
         """Yield the files that are not part of a checkpoint."""
         # Checkpoints and hidden folders are not entered, as they vanish at any time.
-        skipped = (self._stem, SyncerCheckpoints.stem, "abandoned-", ".", BEST_RECORD)
+        vanishing = (self._stem, SyncerCheckpoints.stem, "abandoned-", ".")
+        skipped = (*vanishing, BEST_RECORD, TRAINER_BEST_PREFIX)  # the last is never fetched
         tops = (top for top in self._folder.glob("*") if not top.name.startswith(skipped))
         for path in sorted(path for top in tops for path in (top, *top.rglob("*"))):
             parts = path.relative_to(self._folder).parts
