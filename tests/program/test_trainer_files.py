@@ -27,6 +27,7 @@ def test_epochs_that_early_stopping_may_spare_refuse_no_run(
         output_dir="out",
         save_only_model=False,
         load_best_model_at_end=True,
+        metric_for_best_model="loss",
     )
     state = SimpleNamespace(num_train_epochs=100, epoch=None)
     stopping = [] if patience is None else [SimpleNamespace(early_stopping_patience=patience)]

@@ -33,6 +33,7 @@ def hugging_face_files(args: Any, state: Any, callbacks: Iterable[object]) -> Tr
         kept,
         has_moments=not args.save_only_model,
         keeps_best=args.load_best_model_at_end or args.save_strategy == "best",
+        takes_turns=args.metric_for_best_model is None,  # see `OutputFolder`
     )
 
 

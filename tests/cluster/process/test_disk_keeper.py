@@ -39,7 +39,9 @@ class Disk:
         filler.write_bytes(bytes(self._usage(self.root).free))
         return filler
 
-    def worker(self, index: int = 0, *, program: int = 0) -> tuple[WorkerCheckpoints, DiskKeeper]:
+    def worker(
+        self, index: int = 0, *, program: int = 0, takes_turns: bool = True
+    ) -> tuple[WorkerCheckpoints, DiskKeeper]:
         """Start a worker with a result of one unit, and checkpoints of four."""
         checkpoints = WorkerCheckpoints(self.root / f"worker-{index:03d}", RUN)
         checkpoints.numbers()
@@ -47,7 +49,7 @@ class Disk:
         needs = Needs(
             result=UNIT, program=program * UNIT, worker_checkpoint=4 * UNIT, checkpoints=6
         )
-        room.expect(needs, self.root / "out" if program else None)
+        room.expect(needs, self.root / "out" if program else None, takes_turns=takes_turns)
         keeper = DiskKeeper(room, checkpoints)
         checkpoints.admit = keeper.admit
         keeper.begin(may_refuse=True)
@@ -106,6 +108,19 @@ def test_a_resume_counts_what_the_run_and_its_trainer_hold(disk: Disk) -> None:
     keeper.room.close()
     checkpoints, keeper = disk.worker(program=3)
     assert (keeper.allowed, checkpoints.numbers()) == (2, (2, 3))
+
+
+@pytest.mark.parametrize(("takes_turns", "owed"), [(True, 0), (False, 2)])
+def test_trainers_with_a_best_checkpoint_each_need_their_own_in_one_folder(
+    disk: Disk, takes_turns: bool, owed: int
+) -> None:
+    disk.units = 100
+    keepers = [disk.worker(index, program=3, takes_turns=takes_turns)[1] for index in range(2)]
+    for name in ("checkpoint-10", "worker-001/checkpoint-10"):
+        (disk.root / "out" / name).mkdir(parents=True)
+        (disk.root / "out" / name / "weights").write_bytes(bytes(2 * UNIT))
+    unreserved = 2 * UNIT - bytes_in(keeper.room.root / RESERVED for keeper in keepers)
+    assert [keeper.room.owed_bytes() for keeper in keepers] == [owed * UNIT + unreserved] * 2
 
 
 def test_a_stop_may_exceed_the_budget_until_the_trainer_needs_the_room(disk: Disk) -> None:

@@ -22,6 +22,7 @@ class TrainerFiles(NamedTuple):
         has_moments: they have the optimizer's state too.
         keeps_best: the run then writes the best model beside its other one.
         has_stored_best: the worker keeps the best trained weights in a file; see `StoredBest`.
+        takes_turns: sites that share the folder save each checkpoint only once.
     """
 
     folder: Path
@@ -30,6 +31,7 @@ class TrainerFiles(NamedTuple):
     has_moments: bool
     keeps_best: bool = False
     has_stored_best: bool = False
+    takes_turns: bool = True
 
 
 class ProgramSizes(NamedTuple):

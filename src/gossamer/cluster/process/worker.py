@@ -399,7 +399,11 @@ class WorkerProcess(Process, Worker):
         assert folder.keeper is not None and folder.disk is not None
         sizes = self._program.sizes
         needs = worker_needs(self.job, self._replica, sizes, is_large=self._is_large)
-        folder.disk.room.expect(needs, sizes.trainer.folder if sizes and sizes.trainer else None)
+        if sizes is None or sizes.trainer is None:
+            folder.disk.room.expect(needs)
+        else:
+            files = sizes.trainer
+            folder.disk.room.expect(needs, files.folder, takes_turns=files.takes_turns)
         self._saved = SavedStates(home, checkpoints, folder.keeper, folder.copies)
         self.results = Results(root, folder.copies)
         upload = self._checkpointer.upload

@@ -12,6 +12,7 @@ import os
 import shutil
 import socket
 import threading
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -24,18 +25,22 @@ from gossamer.runtime.host_budget import Budget, Needs, budget_line, fit, refusa
 from gossamer.runtime.memory import free_host_bytes
 from gossamer.utils.run_files import NEEDS, RESERVED, folders_here
 
+_TRAINER_FILES = ("checkpoint-*", "worker-*/checkpoint-*", "*.ckpt")
+
 
 class RoomClaim(BaseModel, frozen=True):
     """The content of a process's file `NEEDS`.
 
     Args:
         program_folder: has a Trainer's own checkpoints, if these are on the same disk.
+        takes_turns: Trainers that share this folder save each checkpoint only once.
         awaits_result: it is a worker that has yet to write its result.
     """
 
     run_id: str
     needs: Needs = Needs()
     program_folder: Path | None = None
+    takes_turns: bool = True
     awaits_result: bool = False
     machine: str = socket.gethostname()
 
@@ -70,13 +75,15 @@ class DiskRoom:
         """True if a worker has its folder on this disk."""
         return self._host.result > 0
 
-    def expect(self, needs: Needs, program_folder: Path | None = None) -> None:
+    def expect(
+        self, needs: Needs, program_folder: Path | None = None, *, takes_turns: bool = True
+    ) -> None:
         """Take these needs as this process's own, without writing to the disk."""
         if program_folder is not None and _device(program_folder) != _device(self.root):
             needs = replace(needs, program=0, final_save=0)
             program_folder = None
         self._claim = self._claim.model_copy(
-            update={"needs": needs, "program_folder": program_folder}
+            update={"needs": needs, "program_folder": program_folder, "takes_turns": takes_turns}
         )
 
     def revise(self, needs: Needs) -> None:
@@ -126,7 +133,7 @@ class DiskRoom:
         free = self.free_bytes()
         self._disk = max(self._disk, free)
         if self._disk < self._host.disk:  # else there is no need to walk through the folders
-            held = bytes_in(claims) + sum(map(_held_by_program, claims.values()))
+            held = bytes_in(claims) + _held_by_programs(claims.values())
             free = min(free, self.free_bytes())  # files may have come or gone meanwhile
             self._disk = max(self._disk, free + held)
 
@@ -150,7 +157,7 @@ class DiskRoom:
             if claim.machine != self._claim.machine:
                 needs = replace(needs, memory_copy=0)
             folders = {other.program_folder for other in claims.values()} - {None}
-            if claim.program_folder in folders:  # Trainers take turns in one folder
+            if claim.takes_turns and claim.program_folder in folders:
                 needs = replace(needs, program=0, final_save=0)
             claims[root] = claim.model_copy(update={"needs": needs})
         return claims
@@ -167,9 +174,10 @@ class DiskRoom:
 
     def owed_bytes(self) -> int:
         """Return the free bytes that the results and the programs' own files are yet to take."""
-        owed = 0
-        for root, claim in self._claims().items():
-            owed += claim.needs.program - _held_by_program(claim)
+        claims = self._claims()
+        owed = -_held_by_programs(claims.values())
+        for root, claim in claims.items():
+            owed += claim.needs.program
             if claim.awaits_result:
                 unreserved = max(0, claim.needs.result - bytes_in([root / RESERVED]))
                 owed += unreserved + claim.needs.final_save
@@ -227,13 +235,17 @@ def bytes_in(paths: Iterable[Path]) -> int:
     return sum(sizes.values())
 
 
-def _held_by_program(claim: RoomClaim) -> int:
-    """Return the part of `Needs.program` that is on the disk already."""
-    if claim.program_folder is None or not claim.needs.program:
-        return 0
-    saved = [*claim.program_folder.glob("checkpoint-*"), *claim.program_folder.glob("*.ckpt")]
-    saved += claim.program_folder.glob("worker-*/checkpoint-*")
-    return min(claim.needs.program, bytes_in(saved))
+def _held_by_programs(claims: Iterable[RoomClaim]) -> int:
+    """Return the part of their `Needs.program` that is on the disk already."""
+    needed = Counter[Path]()
+    for claim in claims:
+        if claim.program_folder is not None and claim.needs.program:
+            needed[claim.program_folder] += claim.needs.program
+    held = 0
+    for folder, most in needed.items():
+        saved = (path for pattern in _TRAINER_FILES for path in folder.glob(pattern))
+        held += min(most, bytes_in(saved))
+    return held
 
 
 def _existing(path: Path) -> Path:
