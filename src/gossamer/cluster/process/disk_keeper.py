@@ -104,7 +104,8 @@ class DiskKeeper:
         elif line is None and keeps_more and not self._has_told_need:
             self._has_told_need = True
             need = f"{format_bytes(self.room.host_bytes)} in {self.room.root.parent}"
-            self._emit("disk", {"message": f"this run needs up to {need}"})
+            kept = f"the newest {view.keep_checkpoints} checkpoints, older ones and any milestones"
+            self._emit("disk", {"message": f"this run needs up to {need}, with {kept}"})
 
     def _has_shrunk(self) -> bool:
         """Return whether the budget is news: the first, or one that leaves the worker less."""
