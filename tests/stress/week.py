@@ -156,7 +156,7 @@ def wild_update(week: Week) -> None:
     week.start_run(rate_factor=1.0)
     week.train_until(KILL_ROUND)
     week.wait("the alert of the wild update", lambda: "GossamerUpdateRejected" in week.fired())
-    week.check("checkpoints in site-0" in week.said("site-0-0"), "a site says what disk it needs")
+    week.check("this run needs up to" in week.said("site-0-0"), "a site says what disk it needs")
 
 
 def killed_site(week: Week) -> None:
