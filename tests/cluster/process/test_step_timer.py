@@ -14,6 +14,7 @@ import torch
 import torch._dynamo
 from torch import Tensor, nn
 from torch.nn.modules.module import _has_any_global_hook
+from torch.optim.optimizer import _global_optimizer_pre_hooks
 from torch.utils.checkpoint import checkpoint
 
 from gossamer.cluster.process import batch_trial, step_timer
@@ -82,13 +83,16 @@ def train(
         CLOCK.now_s += loading_s + outside_s
         model(torch.randn(BATCH, WIDTH)).square().mean().backward()
 
+    hooks = list(_global_optimizer_pre_hooks)
     for _ in range(12):
-        optimizer.zero_grad()
         if not has_closure:
             add_gradients()
         optimizer.step(add_gradients if has_closure else None)
+        optimizer.zero_grad()  # before the timer's turn, as in a Trainer
         timer.end_step()
         timer.begin_step()
+        assert list(_global_optimizer_pre_hooks) == hooks  # other threads may iterate over them
+    timer.close()
     assert not _has_any_global_hook()
     return timer.result
 
@@ -144,6 +148,52 @@ class HasGenerator(Model):
         return self.layers(inputs + torch.rand((), generator=self.generator))
 
 
+class HasHelpers(Model):
+    def __init__(self) -> None:
+        super().__init__()
+        self.annealing = SimpleNamespace(step=0)
+        self.statistics: dict[str, list[int]] = {"sizes": []}
+        self.counts = np.zeros(1)
+
+    def compute(self, inputs: Tensor) -> Tensor:
+        self.annealing.step += 1
+        self.statistics["sizes"].append(len(inputs))
+        self.counts += 1
+        shift = self.annealing.step + sum(self.statistics["sizes"]) + self.counts.item()
+        return self.layers(inputs) + shift / 100
+
+
+class SometimesChangesWeights(Model):
+    def compute(self, inputs: Tensor) -> Tensor:
+        if random.random() < 0.4:  # not in the draw that follows the timed steps
+            self.layers[0].weight.data.mul_(0.99)
+        return self.layers(inputs)
+
+
+class Recomputed(torch.autograd.Function):
+    """Checkpointing as reversible layers do it, with a `backward` of its own."""
+
+    @staticmethod
+    def forward(ctx: Any, layer: nn.Module, inputs: Tensor) -> Tensor:
+        ctx.layer, ctx.inputs = layer, inputs.detach().requires_grad_()
+        return layer(inputs)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[None, Tensor]:
+        with torch.enable_grad():
+            ctx.layer(ctx.inputs).backward(gradient)
+        return None, ctx.inputs.grad
+
+
+class CallsBackward(Model):
+    def __init__(self) -> None:
+        super().__init__()
+        self.last = nn.Linear(WIDTH, WIDTH)
+
+    def compute(self, inputs: Tensor) -> Tensor:
+        return Recomputed.apply(self.last, self.layers(inputs))
+
+
 class NeedsItsBatch(Model):
     def compute(self, inputs: Tensor) -> Tensor:
         return self.layers(inputs.view(BATCH, WIDTH))
@@ -155,6 +205,9 @@ class NeedsItsBatch(Model):
         (Stateful, ""),
         (ChangesWeights, "change its state"),
         (HasGenerator, "change its state"),
+        (HasHelpers, ""),
+        (SometimesChangesWeights, ""),
+        (CallsBackward, "calls `backward` itself"),
         (NeedsItsBatch, "has raised RuntimeError"),
     ],
 )
@@ -186,6 +239,29 @@ def test_no_whole_batch_is_tried_that_is_costly_or_unsafe(
 ) -> None:
     assert reason in train(Model(), enlargement=16, **changes).why_unknown
     assert CLOCK.sizes == {BATCH}
+
+
+def test_indices_that_a_model_shifts_in_place_are_not_shifted_again() -> None:
+    class Shifting(nn.Embedding):
+        def forward(self, ids: Tensor) -> Tensor:
+            return super().forward(ids.add_(5))
+
+    model, ids, cpu = Shifting(6, 1), torch.zeros(BATCH, dtype=torch.int64), torch.device("cpu")
+    model(ids)
+    call = batch_trial.ModuleCall(model, ((ids,), {}), None)
+    with pytest.raises(batch_trial.NotTimed, match="change its state"):
+        batch_trial.BatchTrial(model, [call], cpu, lambda: 10**9).times(BATCH, 2 * BATCH, 1)
+
+
+def test_a_large_table_is_not_copied() -> None:
+    class WithTable(Model):
+        def compute(self, inputs: Tensor) -> Tensor:
+            assert self.table is table
+            return self.layers(inputs)
+
+    model = WithTable()
+    model.table = table = torch.zeros(()).expand(10**8)
+    assert train(model, enlargement=2).site_s
 
 
 def test_a_compiled_program_is_not_compiled_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,7 +3,7 @@
 The module calls of a real step are recorded, and repeated with their examples copied up to the
 larger size. So no data is read. Gradients go to `autograd.grad` and not to the parameters. The
 modules get copies of their buffers and attributes, the program's hooks are not called, and the
-global random generators are restored.
+global random generators are restored. So each pass takes the same branches.
 
 A first pass of the usual size runs under `_WriteGuard`. It ends the trial before the model can
 change any older tensor, and finds the memory that a larger pass needs.
@@ -21,11 +21,12 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from statistics import median
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
 from torch.nn.modules import module as torch_modules
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -37,7 +38,9 @@ from gossamer.utils.streams import finish_queued
 from gossamer.utils.tensors import changed_arguments
 
 _MEMORY_MARGIN = 1.5  # for the backward pass's own tensors, and for fragmentation
+_COPIED_BYTES_MAX = 16 << 20  # of an attribute that is no buffer; a table may fill the memory
 _PLAIN_VALUES = (Tensor, bool, int, float, str, type(None))
+_CONTAINERS = (list, dict, set, deque)
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 _SIDE_EFFECTS = "the model's passes change its state"
 _NO_ROOM = "the program's batch may not fit into the free memory"
@@ -150,7 +153,7 @@ class BatchTrial:
     def times(self, examples: int, more_examples: int, repeats: int) -> PassTimes:
         """Time both sizes `repeats` times. Raises `NotTimed`."""
         try:
-            with _preserved_generators(self._device), torch.enable_grad():
+            with torch.enable_grad():
                 self._check(examples, more_examples / examples)
                 pairs = [(self._time(examples), self._time(more_examples)) for _ in range(repeats)]
         except NotTimed:
@@ -172,10 +175,18 @@ class BatchTrial:
         self._check_room(_MEMORY_MARGIN * state_bytes)
         guard = _WriteGuard()
         forward_bytes = 0
-        with guard, _scratch_state(self._model):
+        with (
+            _preserved_generators(self._device),
+            _refusing_gradients(self._trained),
+            guard,
+            _scratch_state(self._model),
+        ):
             copies_bytes = guard.peak_bytes
             for call in self._calls:
                 inputs = _with_examples(call, examples)
+                # The real call has changed these too. An index that is shifted a second time may
+                # be out of range, and a GPU does not recover from that.
+                guard.protect([own for own in each_tensor(inputs) if not own.is_floating_point()])
                 outputs = self._forward(call, inputs)
                 forward_bytes = forward_bytes or guard.peak_bytes - copies_bytes
                 self._backward(inputs, outputs)
@@ -190,7 +201,7 @@ class BatchTrial:
 
     def _time(self, examples: int) -> float:
         seconds = 0.0
-        with _scratch_state(self._model):
+        with _preserved_generators(self._device), _scratch_state(self._model):
             for call in self._calls:
                 inputs = _with_examples(call, examples)
                 finish_queued(self._device)
@@ -237,17 +248,54 @@ def _preserved_generators(device: torch.device) -> Iterator[None]:
 
 
 @contextmanager
+def _refusing_gradients(parameters: Sequence[Tensor]) -> Iterator[None]:
+    """Raise `NotTimed` before a `backward` within the block gives a parameter a gradient.
+
+    Reversible layers and some libraries' checkpointing make such calls. The gradient would reach
+    the next step, and the hooks of DDP or DeepSpeed on this rank alone.
+    """
+
+    def refuse(_: object) -> NoReturn:
+        raise NotTimed("the model calls `backward` itself")
+
+    accumulators = [get_gradient_edge(parameter).node for parameter in parameters]
+    with ExitStack() as stack:
+        for accumulator in accumulators:
+            stack.enter_context(accumulator.register_prehook(refuse))
+        yield
+
+
+@contextmanager
 def _scratch_state(model: nn.Module) -> Iterator[None]:
-    """Give a model's modules copies of their attributes, which are dropped after the block."""
+    """Give a model's modules and their records copies of their attributes, for the block."""
+    modules = list(model.modules())
+    records = [value for module in modules for value in vars(module).values() if _is_record(value)]
     with ExitStack() as stack:
         for parameter in model.parameters():
             stack.callback(_give_back, parameter, parameter.data)
-        for module in model.modules():
-            attributes = vars(module)
-            copies = {name: _scratch_copy(name, value) for name, value in attributes.items()}
-            stack.callback(object.__setattr__, module, "__dict__", attributes)
-            object.__setattr__(module, "__dict__", copies)
+        for owner in {id(owner): owner for owner in (*modules, *records)}.values():
+            attributes = vars(owner)
+            stack.callback(_restore, attributes, dict(attributes))
+            attributes |= {name: _scratch_copy(name, value) for name, value in attributes.items()}
         yield
+
+
+def _restore(attributes: dict[str, Any], earlier: dict[str, Any]) -> None:
+    for name in attributes.keys() - earlier.keys():
+        del attributes[name]
+    attributes |= earlier
+
+
+def _is_record(value: object) -> bool:
+    """Return whether an object only holds data, as a running mean or a schedule of a weight does.
+
+    Any other, such as a Trainer, may be in use in another thread.
+    """
+    attributes = None if isinstance(value, Tensor) else getattr(value, "__dict__", None)
+    if type(attributes) is not dict or not attributes:
+        return False
+    data = (*_PLAIN_VALUES, *_CONTAINERS, tuple, np.ndarray, np.generic)
+    return all(isinstance(attribute, data) for attribute in attributes.values())
 
 
 def _give_back(parameter: nn.Parameter, values: Tensor) -> None:
@@ -258,16 +306,32 @@ def _give_back(parameter: nn.Parameter, values: Tensor) -> None:
 
 def _scratch_copy(name: str, value: Any) -> Any:
     if name == "_buffers":
-        return {key: _scratch_copy("", buffer) for key, buffer in value.items()}
+        return {key: _copied_buffer(buffer) for key, buffer in value.items()}
     if name in _HOOKS:  # PyTorch's own compute weights, as for pruning
         return OrderedDict((key, hook) for key, hook in value.items() if _is_of_torch(hook))
     if isinstance(value, Tensor) and not value.requires_grad:
-        return value.clone()
-    if isinstance(value, list | dict | set | deque):
-        return copy.copy(value)
+        return value.clone() if value.numel() * value.itemsize <= _COPIED_BYTES_MAX else value
+    if type(value) is np.ndarray and value.nbytes <= _COPIED_BYTES_MAX:
+        return value.copy()
+    if isinstance(value, _CONTAINERS):
+        return _copied_containers(value)
     if isinstance(value, random.Random | np.random.Generator | np.random.RandomState):
         return copy.deepcopy(value)
     return value
+
+
+def _copied_buffer(buffer: Tensor | None) -> Tensor | None:
+    return buffer if buffer is None or buffer.requires_grad else buffer.clone()
+
+
+def _copied_containers(container: Any) -> Any:
+    """Return a copy of a container and of those within it, with the same other values."""
+    copied = copy.copy(container)
+    if not isinstance(container, set):
+        for key, part in container.items() if isinstance(container, dict) else enumerate(container):
+            if isinstance(part, _CONTAINERS):
+                copied[key] = _copied_containers(part)
+    return copied
 
 
 def _is_of_torch(hook: object) -> bool:
@@ -309,6 +373,10 @@ class _WriteGuard(TorchDispatchMode):  # type: ignore[no-untyped-call]  # torch 
             if key not in older and key not in self._own:
                 self._add(storage)
         return result
+
+    def protect(self, tensors: Sequence[Tensor]) -> None:
+        """Treat tensors that the block has made as older ones."""
+        self._own -= _storages_in(tensors).keys()
 
     def _add(self, storage: torch.UntypedStorage) -> None:
         self._own.add(id(storage))

@@ -58,6 +58,7 @@ class TimedTraining:
         num_steps: of this site, in the whole run.
         free_bytes: see `BatchTrial`.
         loading_s: returns the time that the loop has waited for batches so far.
+        marks_optimizer: the loop uses `StepTimer.optimizing`, so that no hooks are needed.
     """
 
     model: nn.Module
@@ -69,6 +70,7 @@ class TimedTraining:
     free_bytes: Callable[[], int | None]
     loading_s: Callable[[], float] = float
     announced: Announcer = lambda *_: nullcontext()
+    marks_optimizer: bool = False
 
 
 @dataclass
@@ -96,11 +98,16 @@ class StepTimer(StepWatcher):
         self._num_steps = 0
         self._steps: list[_Step] = []
         self._step: _Step | None = None  # the timed one under way
-        self._thread: int | None = None  # the loop's, once the hooks are set
+        self._thread: int | None = None  # the loop's, during the timed steps
         self._optimizer_depth = 0  # as one optimizer may wrap another
         self._calls: list[ModuleCall] = []
         self._recording = ExitStack()  # of the step under way
         self._hooks = ExitStack()
+        # The hooks stay until `close`. A change to them would make a compiled `step` compile again,
+        # and raise an error in any other thread whose optimizer is calling its hooks.
+        if self._training is not None and not self._training.marks_optimizer:
+            self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_optimizer))
+            self._hooks.enter_context(register_optimizer_step_post_hook(self._after_optimizer))
 
     def begin_step(self) -> None:
         """Note that the program's own work on a step begins; finish the measurement when due."""
@@ -115,7 +122,7 @@ class StepTimer(StepWatcher):
             self.result = self._measure(training)
         except NotTimed as reason:
             self.result = WholeStep(why_unknown=str(reason))
-        self.close()
+        self._stop()
 
     def end_step(self) -> None:
         """Note that the program has done a step."""
@@ -131,9 +138,13 @@ class StepTimer(StepWatcher):
 
     def close(self) -> None:
         """End the measurement, and remove all hooks."""
-        self._recording.close()
+        self._stop()
         self._hooks.close()
+
+    def _stop(self) -> None:
+        self._recording.close()
         self._training = None
+        self._thread = None
         self._step = None
         self._calls = []
 
@@ -154,9 +165,6 @@ class StepTimer(StepWatcher):
             recorder = CallRecorder(training.model, training.micro_batch, training.device)
             self._recording.callback(recorder.close)
             self._calls = recorder.calls
-        if self._thread is None:
-            self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_optimizer))
-            self._hooks.enter_context(register_optimizer_step_post_hook(self._after_optimizer))
         self._thread = threading.get_ident()
         self._optimizer_depth = 0
         self._step = _Step(self._mark(), training.loading_s())
@@ -249,5 +257,6 @@ def recipe_step_timer(engine: Engine, worker: int, announced: Announcer) -> Step
         num_steps=engine.total_steps,
         free_bytes=lambda: free_bytes(engine.device)[engine.device.type],
         announced=announced,
+        marks_optimizer=True,
     )
     return StepTimer(timed)
