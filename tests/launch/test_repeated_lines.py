@@ -101,6 +101,13 @@ def test_errors_and_lines_of_one_host_are_never_hidden(nodes: list[Node], capsys
     ]
 
 
+@pytest.mark.parametrize(
+    "trouble", ["Error loading shard", "failed to read shard", "Exception in worker"]
+)
+def test_a_trouble_is_not_hidden_by_one_with_other_numbers(nodes: list[Node], capsys, trouble: str):
+    assert len(shown(nodes, f"1 {trouble} 3\n2 {trouble} 17", capsys)) == 2
+
+
 def test_a_hosts_own_repeats_stay_and_verbose_shows_all(nodes: list[Node], capsys) -> None:
     output = "1 saving\n2 saving\n2 saving\n1 saving"
     assert shown(nodes, output, capsys) == ["a | saving"] * 2

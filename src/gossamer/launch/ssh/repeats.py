@@ -21,7 +21,9 @@ FORM_KEPT_S = 300.0  # for so long a site's line stands for the like lines of th
 _TEXTS_KEPT = 20_000
 
 _ERROR = re.compile(r"(?i:\berror:|\bfatal\b|\bcritical\b)|\w(Error|Exception)\b|\bERROR\b")
-_WARNING = re.compile(r"warning\b|\bWARN\b", re.IGNORECASE)
+_WARNING = re.compile(
+    r"warning\b|\bWARN\b|\bfail(ed|ure)\b|\bexception\b|^\W*error\b", re.IGNORECASE
+)
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d[ T])?\d\d:\d\d:\d\d([.,]\d+)?")
 _SYNCER = re.compile(r"^syncer \d+ \| ")
 _FOLDER = re.compile(r"(?<!\S)/\S*/(?=[^\s/]+\.py:\d)")  # of a source file
