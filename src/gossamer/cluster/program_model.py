@@ -28,7 +28,6 @@ from gossamer.cluster.storage.loading import OTHER_WEIGHTS, WEIGHTS, Loading
 from gossamer.cluster.storage.read_back import read_back
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.sharding import gathered
-from gossamer.training.trial_export import SAVING_ERRORS
 from gossamer.utils.stored_tensors import StoredTensors
 
 
@@ -141,7 +140,7 @@ def _rebuilt_shapes(model: Any) -> dict[str, torch.Size] | None:
                 rebuilt = kind(copy.deepcopy(model.config))
             else:
                 rebuilt = kind.from_config(model.config)
-    except (*SAVING_ERRORS, OSError):  # the configuration alone does not build it
+    except Exception:  # noqa: BLE001 - the configuration alone does not build it
         return None
     return {name: own.shape for name, own in rebuilt.named_parameters(remove_duplicate=False)}
 

@@ -6,6 +6,7 @@ So each stored tensor is traced to the one that it is a copy of: by its name, or
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from itertools import pairwise
@@ -40,6 +41,8 @@ def tensor_files(folder: Path) -> dict[str, StoredTensors]:
 def read_back(folder: Path, given: Mapping[str, Tensor], required: Collection[str]) -> ReadBack:
     """Compare a folder with the tensors that were `given` to its writer, one tensor at a time."""
     files = tensor_files(folder)
+    if not files and _has_room_for(folder, [given[name] for name in given if name in required]):
+        return ReadBack([], {})  # in a format that only unpickling could read, as of `torch.save`
     unfound = dict(given)
     untraced: list[tuple[str, str]] = []
     for path, file in files.items():
@@ -53,13 +56,14 @@ def read_back(folder: Path, given: Mapping[str, Tensor], required: Collection[st
     for name, tensor in unfound.items():
         if tensor.shape in shapes:
             by_values[_identity(gathered(tensor))].append(name)
+    unfound_shapes = {tensor.shape for tensor in unfound.values()}
     renamed: dict[str, dict[str, str]] = {}
     num_untraced = 0  # values
     for path, stored in untraced:
-        tensor = files[path][stored]
-        equals = by_values[_identity(tensor)]
+        shape, _ = files[path].form(stored)
+        equals = by_values[_identity(files[path][stored])] if shape in unfound_shapes else []
         if not equals:
-            num_untraced += tensor.numel()
+            num_untraced += math.prod(shape)
             continue
         name = max(equals, key=lambda name: (_likeness(name, stored), name in required))
         equals.remove(name)
@@ -68,6 +72,12 @@ def read_back(folder: Path, given: Mapping[str, Tensor], required: Collection[st
     is_rearranged = num_untraced == sum(tensor.numel() for tensor in unfound.values())
     missing = [] if is_rearranged else [name for name in unfound if name in required]
     return ReadBack(missing, renamed)
+
+
+def _has_room_for(folder: Path, tensors: Collection[Tensor]) -> bool:
+    """Return whether a folder's files are as large as the tensors."""
+    sizes = [path.stat().st_size for path in folder.rglob("*") if path.is_file()]
+    return sum(sizes) >= sum(tensor.nbytes for tensor in tensors)
 
 
 def _identity(tensor: Tensor) -> tuple[object, ...]:
