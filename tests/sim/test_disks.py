@@ -107,7 +107,8 @@ def test_a_site_returns_when_its_one_disk_has_read_the_moments_and_the_syncers_s
     reboot = [CrashAt(worker=peer, start=250, return_after=10) for peer in (2, 5)]
     result = default(*reboot, disk="200MB/s")
     least_s = (8 + 8 / 3) / 0.2
-    assert 260 + least_s <= back_s(result) <= 260 + 2 * least_s
+    fetching_s = 2 * WEIGHTS_GB / 0.125  # this disk is too slow for a log; updates share the link
+    assert 260 + least_s <= back_s(result) <= 260 + least_s + fetching_s
     assert total(result, LOG_BYTES) / 3 / result.summary["time_s"] < 0.1 * 0.2 * GB
 
     former = default(*reboot, disk="200MB/s", release="0.10.0")
