@@ -136,6 +136,29 @@ def test_a_stop_may_exceed_the_budget_until_the_trainer_needs_the_room(disk: Dis
         raise RuntimeError("as `torch.save` says it")
 
 
+@pytest.mark.parametrize(("program", "kept"), [(8, (1,)), (5, ())])
+def test_without_a_place_an_earlier_stop_goes_only_if_both_do_not_fit(
+    disk: Disk, program: int, kept: tuple[int, ...]
+) -> None:
+    disk.units = 1 + program
+    checkpoints, keeper = disk.worker(program=program)
+    assert not keeper.has_place()
+    checkpoints.write(snapshot(1))
+    keeper.admit(snapshot(2))
+    assert checkpoints.numbers() == kept
+
+
+def test_a_longer_run_needs_room_beside_its_former_model(disk: Disk) -> None:
+    model = disk.root / "worker-000/model"
+    model.mkdir(parents=True)
+    (model / "weights").write_bytes(bytes(UNIT))
+    disk.units = 1
+    with pytest.raises(ConfigError, match="needs at least 100 kB"):
+        disk.worker()
+    disk.units = 2
+    disk.worker()
+
+
 def test_only_an_error_on_a_full_disk_prevents_a_restart(disk: Disk) -> None:
     disk.units = 20
     _, keeper = disk.worker()

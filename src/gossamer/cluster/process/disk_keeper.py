@@ -135,8 +135,10 @@ class DiskKeeper:
                 has_no_place = count >= places
                 if old.is_obsolete:
                     must_go = has_no_place or lack > 0
-                else:
+                elif self.allowed:
                     must_go = has_no_place and lack <= size
+                else:
+                    must_go = has_no_place and 0 < lack <= size
                 if must_go and not old.is_milestone:
                     old.remove()
                     count -= 1

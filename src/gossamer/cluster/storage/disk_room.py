@@ -23,7 +23,7 @@ from pydantic import BaseModel
 from gossamer.errors import ConfigError
 from gossamer.runtime.host_budget import Budget, Needs, budget_line, fit, refusal, total
 from gossamer.runtime.memory import free_host_bytes
-from gossamer.utils.run_files import NEEDS, RESERVED, folders_here
+from gossamer.utils.run_files import NEEDS, PROGRAM_MODEL, RESERVED, folders_here
 
 _TRAINER_FILES = ("checkpoint-*", "worker-*/checkpoint-*", "*.ckpt")
 
@@ -134,6 +134,8 @@ class DiskRoom:
         self._disk = max(self._disk, free)
         if self._disk < self._host.disk:  # else there is no need to walk through the folders
             held = bytes_in(claims) + _held_by_programs(claims.values())
+            # The model of an earlier end stays until the new one is whole.
+            held -= bytes_in(root / PROGRAM_MODEL for root in claims)
             free = min(free, self.free_bytes())  # files may have come or gone meanwhile
             self._disk = max(self._disk, free + held)
 
