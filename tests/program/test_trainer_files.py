@@ -43,6 +43,22 @@ def test_the_best_weights_of_a_lightning_site_have_room_while_they_are_replaced(
             dirpath=Path(), save_top_k=1, save_last=None, save_weights_only=False, monitor=monitor
         )
         files = lightning_files(SimpleNamespace(checkpoint_callback=saving, max_epochs=3))
-        return worker_needs(job, replica, ProgramSizes(8, 16, 0, files), is_large=True).records
+        sizes = ProgramSizes(8, 16, 0, files)
+        return worker_needs(job, replica, sizes, may_overlap=True, defers_last=True).records
 
     assert records("val_loss") - records(None) == 2 * replica.parameters.nbytes
+
+
+@pytest.mark.parametrize("may_overlap", [False, True])
+def test_only_a_deferred_last_checkpoint_spares_the_second_copy_of_the_weights(
+    may_overlap: bool,
+) -> None:
+    job = Job(build_method("diloco", {"inner_steps": 2}), TinyMLP(), Training(workers=2))
+    _, (replica,) = job.build_engine().new_replicas(1)
+    direct, deferred = (
+        worker_needs(job, replica, ProgramSizes(8, 16), may_overlap=may_overlap, defers_last=defers)
+        for defers in (False, True)
+    )
+    assert direct.result - deferred.result == replica.parameters.nbytes
+    assert deferred.memory_copy == deferred.worker_checkpoint
+    assert bool(direct.memory_copy) == may_overlap

@@ -51,21 +51,27 @@ class ProgramSizes(NamedTuple):
 
 
 def worker_needs(
-    job: Work, replica: Replica, program: ProgramSizes | None, *, is_large: bool
+    job: Work,
+    replica: Replica,
+    program: ProgramSizes | None,
+    *,
+    may_overlap: bool,
+    defers_last: bool,
 ) -> Needs:
     """Return a worker's needs. Its first checkpoint then gives the true size of these.
 
     Args:
         program: None for a recipe.
-        is_large: it writes its checkpoints from a copy in memory, and its final weights once.
+        may_overlap, defers_last: those of its `Checkpointer`; each needs a copy in memory.
     """
     weights = replica.layout.numel * replica.layout.dtype.itemsize
     state = worker_state_bytes(replica.layout, job.method)
+    writes_weights_twice = program is not None and not defers_last  # also to `final.safetensors`
     if program is None:
         program = ProgramSizes(weights, moments_per_value(job.training) * weights)
     checkpoint = weights + program.moments + program.ema + state.saved
     result = program.model + 2 * program.ema + SMALL_FILES_BYTES
-    if not is_large:
+    if writes_weights_twice:
         result += weights
     own_checkpoints = 0
     final_save = program.model
@@ -83,6 +89,7 @@ def worker_needs(
     # A site's ranks may be on several machines; `HostCopies` asks each of them.
     is_here = not isinstance(replica.parameters, ShardedTensor)
     is_on_host = is_here and replica.parameters.device.type == "cpu"
+    makes_copy = may_overlap or defers_last
     return Needs(
         result=result,
         program=own_checkpoints,
@@ -91,5 +98,5 @@ def worker_needs(
         worker_checkpoint=checkpoint,
         worker_log=log_bytes(weights) if has_log else 0,
         memory=memory if is_on_host else 0,
-        memory_copy=checkpoint if is_here and is_large else 0,
+        memory_copy=checkpoint if is_here and makes_copy else 0,
     )

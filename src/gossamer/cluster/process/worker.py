@@ -398,7 +398,13 @@ class WorkerProcess(Process, Worker):
         folder.retain(checkpoints, self._client, self._emit)
         assert folder.keeper is not None and folder.disk is not None
         sizes = self._program.sizes
-        needs = worker_needs(self.job, self._replica, sizes, is_large=self._is_large)
+        needs = worker_needs(
+            self.job,
+            self._replica,
+            sizes,
+            may_overlap=self._checkpointer.may_overlap,
+            defers_last=self._checkpointer.defers_last,
+        )
         if sizes is None or sizes.trainer is None:
             folder.disk.room.expect(needs)
         else:
