@@ -48,7 +48,7 @@ def test_a_host_keeps_what_fits_beside_a_trainer_and_says_so() -> None:
 def test_only_a_host_without_room_for_the_least_is_refused() -> None:
     assert refusal(HOST, 4, None, "out") is None
     assert "at least 4 B" in (refusal(HOST, 3, None, "out") or "")
-    assert "Trainer" in (refusal(replace(HOST, program=12), 15, None, "out") or "")
+    assert "save_total_limit" in (refusal(replace(HOST, program=12), 15, None, "out") or "")
     assert "host memory" in (refusal(replace(HOST, memory=4), 99, 3, "out") or "")
 
 

@@ -208,7 +208,10 @@ def refusal(needs: Needs, disk: float, memory: float | None, folder: object) -> 
             f"({format_bytes(needs.result)} for the trained model, and "
             f"{format_bytes(needs.program)} for the Trainer's own checkpoints)"
         )
-        remedy += ", or let the Trainer keep fewer checkpoints"
+        remedy += (
+            ", or let the Trainer keep fewer checkpoints: without `save_total_limit` all that a "
+            "Hugging Face Trainer plans count, even if a callback stops it early"
+        )
     return (
         f"the disk of {folder} has {format_bytes(disk)} for this run, which needs at least "
         f"{format_bytes(needs.least_disk)} {purposes}, and {format_bytes(needs.disk)} with all "
