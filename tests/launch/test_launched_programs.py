@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import subprocess
 import sys
@@ -65,6 +66,32 @@ def test_programs_find_their_run_and_go_on_after_a_stop(
     assert len(list(Path("run").glob("worker-*/model/*.safetensors"))) == 2
     assert cli.run(["launch", "--resume", "run"]) == 2
     assert "has finished" in capsys.readouterr().err
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("warm_python")
+def test_a_resume_keeps_the_models_of_a_finished_run_that_lacks_checkpoints(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("go").touch()
+    assert cli.run(["launch", *ASKED, "--out=run", "--", "python", PROGRAM, "3"]) == 0
+    weights = Path("run/model/model.safetensors").read_bytes()
+    for lost in ("round-000006", "round-*"):
+        for checkpoint in list(Path("run").glob(f"worker-*/{lost}")):
+            shutil.rmtree(checkpoint)
+        shutil.rmtree("run/model")  # as after a kill during the last checkpoint
+        Path("run/summary.json").unlink()
+        assert cli.run(["launch", "--resume=run"]) == 0
+        assert json.loads(Path("run/summary.json").read_text())["rounds"] == 6
+        assert Path("run/model/model.safetensors").read_bytes() == weights
+    for _ in ("with the launcher's summary", "and without"):
+        assert cli.run(["launch", "--resume=run", "--rounds=9"]) == 2
+        assert "has no checkpoint to train on from" in capsys.readouterr().err
+        Path("run/summary.json").unlink(missing_ok=True)
+    assert not Path("again").exists()  # no program was started
+    assert Path("run/model/model.safetensors").read_bytes() == weights
+    assert len(list(Path("run").glob("worker-*/summary.json"))) == 2
 
 
 HEALTHY = """

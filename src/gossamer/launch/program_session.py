@@ -15,6 +15,7 @@ from pydantic import Field
 from gossamer.cluster.changes import check_changes
 from gossamer.cluster.coordinator.store import peek_state
 from gossamer.cluster.environment import WorkerEnvironment
+from gossamer.cluster.outcome import Outcome
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.cluster.settings import check_given_rounds
 from gossamer.cluster.storage.folder_settings import configurations_in
@@ -30,6 +31,8 @@ from gossamer.launch.resources import Needs, On, Resources, resources_of
 from gossamer.launch.results import RunResults, export_newest, write_results
 from gossamer.launch.rollback import set_results_aside
 from gossamer.launch.session import LAUNCH_LOG, Session, follow
+from gossamer.launch.summary import summary_of
+from gossamer.membership.persistence import stored_status
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
 from gossamer.migrations.defaults import kept_defaults
@@ -108,6 +111,7 @@ class ProgramPlan:
         first_round: the round that it resumes from.
         earlier: the summary of its former end, whose failure stands unless it trains on.
         stored: the state of its former coordinator, whose goodput continues.
+        ended: the status of a run that has its model, and lacks only the launcher's results.
     """
 
     asked: LaunchedProgram
@@ -117,6 +121,7 @@ class ProgramPlan:
     first_round: int = 0
     earlier: dict[str, Any] = field(default_factory=dict)
     stored: dict[str, Any] | None = None
+    ended: Status | None = None
 
 
 def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) -> ProgramPlan:
@@ -168,7 +173,11 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
         )
     check_changes(old, new, has_syncers=method.num_syncers > 0, is_finished=is_finished)
     start = first_round(folder, asked.workers, asked.rounds or ENDLESS, method.num_syncers)
-    if start is None and (folder / SUMMARY).is_file():
+    ended = _end_without_checkpoint(folder, 0 if start is None else start[1])
+    has_results = (folder / SUMMARY).is_file()
+    if ended is not None and not has_results and (asked.rounds or 0) <= (kept.rounds or 0):
+        return ProgramPlan(kept, folder, ended.run_id, ended=ended)
+    if start is None and (has_results or ended is not None):
         raise ConfigError(
             f"the run in {str(folder)!r} has finished, and has no checkpoint to train on from; "
             f"its model stays as it is. Launch the programs again in a new folder"
@@ -187,12 +196,30 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     stored = peek_state(folder / STORE)
     if stored is not None and asked.rounds is not None:
         check_given_rounds(stored, new, remedy="leave --rounds out")
+    if ended is not None:
+        text = f"the run's last checkpoint is missing, so it trains on from round {rounds_done}"
+        notify("lacks_last_checkpoint", text)
     clear(folder)
     (folder / SUMMARY).unlink(missing_ok=True)
     _write_settings(folder, asked)
     common_round = None if method.num_syncers else rounds_done
     offsets = step_offsets(folder, asked.workers, new, common_round)
     return ProgramPlan(asked, folder, run_id, offsets, rounds_done, earlier, stored)
+
+
+def _end_without_checkpoint(folder: Path, saved_round: int) -> Status | None:
+    """Return a run's status if its workers have finished, and their models are newer than that."""
+    stored = peek_state(folder / STORE)
+    if stored is None or stored["membership"]["phase"] != "ended":
+        return None
+    status = stored_status(stored)
+    if any(row.phase == "running" for row in _workers(status)):  # it may lack the best model
+        return None
+    for model in folder.glob(f"{WORKER_GLOB}/{PROGRAM_MODEL}"):
+        summary = read_summary(model.parent)
+        if summary.get("run_id") == status.run_id and summary["rounds_completed"] > saved_round:
+            return status
+    return None
 
 
 def _start_without_checkpoints(folder: Path) -> tuple[str, int] | None:
@@ -245,6 +272,8 @@ def run_program(
     recipe, _ = asked.resolved()
     lock = FolderLock(folder)
     try:
+        if plan.ended is not None:
+            return _complete(folder, plan.ended)
         return follow(
             f"{recipe.method.name}, {format_workers(asked.workers)}",
             folder,
@@ -264,6 +293,16 @@ def run_program(
         raise
     finally:
         lock.release()
+
+
+def _complete(folder: Path, status: Status) -> RunResults:
+    """Write the results of a run that was killed after its training."""
+    text = "the training had finished, so no program is started; only the results are written"
+    notify("already_finished", f"{text}. To train on, resume the run once more", severity="info")
+    results = write_results(folder, summary_of(folder, status), partial(export_newest, folder))
+    if status.failure:
+        raise Outcome("spoilt", status.failure).error()
+    return results
 
 
 def _discard(folder: Path) -> None:
