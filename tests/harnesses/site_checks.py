@@ -264,7 +264,10 @@ def a_site_that_leaves_while_it_saves_resumes_there(address: str) -> None:
 
 
 def a_last_checkpoint_outlasts_the_loops_of_all_ranks(address: str) -> None:
-    """It has the state from the loop's end, although the ranks have changed theirs since."""
+    """It has the state from the loop's end, although the ranks have changed theirs since.
+
+    The second rank does not see the disk, so its part crosses a group that the site has destroyed.
+    """
     folders = [tempfile.mkdtemp() if dist.get_rank() == 0 else ""]
     dist.broadcast_object_list(folders)
     root = Path(folders[0], "worker-000")
@@ -281,6 +284,7 @@ def a_last_checkpoint_outlasts_the_loops_of_all_ranks(address: str) -> None:
         patch.setattr("gossamer.cluster.process.worker.SMALL_BYTES", 0)
         patch.setattr("gossamer.cluster.storage.checkpoint.SMALL_BYTES", 0)
         patch.setattr("gossamer.cluster.storage.checkpoint.write_with_checksums", late)
+        patch.setattr("gossamer.cluster.storage.sharded_files._blind_ranks", lambda *_: [1])
         with join(address, model, optimizer=optimizer, folder=folders[0]) as run:
             while not run.over:
                 step(model, optimizer, seed=run.steps_completed)

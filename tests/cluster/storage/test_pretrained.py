@@ -1,0 +1,26 @@
+"""The search for a program's tensor in the folder of its saved models."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from gossamer.cluster.storage.pretrained import saved_tensor
+from gossamer.errors import CheckpointError
+from gossamer.utils.run_files import EMA_WEIGHTS
+
+
+@pytest.mark.parametrize("part", ["", "generator"])
+def test_a_tensor_is_the_models_and_never_its_emas(tmp_path: Path, part: str) -> None:
+    model = tmp_path / part
+    (model / EMA_WEIGHTS).mkdir(parents=True)
+    save_file({"weight": torch.ones(2)}, model / "model.safetensors")
+    averages = {"weight": torch.zeros(2), "bias": torch.zeros(2)}
+    save_file(averages, model / EMA_WEIGHTS / "model.safetensors")
+    prefix = f"{part}." if part else ""
+    assert saved_tensor(tmp_path, f"{prefix}weight").tolist() == [1, 1]
+    with pytest.raises(CheckpointError, match="has no tensor"):
+        saved_tensor(tmp_path, f"{prefix}bias")
