@@ -36,9 +36,10 @@ STEPS = 4
 METHOD = f"diloco:inner_steps={STEPS},outer_learning_rate=0.7,outer_momentum=0.9"
 PROGRAM = """
 import sys, time, torch, gossamer as gm
+from pathlib import Path
 from unittest.mock import Mock
 from gossamer.cluster.storage.model_files import ModelFiles
-way, ending = sys.argv[1:]
+way, ending, home = sys.argv[1:]
 options = {}
 if (way, ending) == ("program", "undelivered"):
     options["folder"] = "elsewhere"
@@ -58,6 +59,9 @@ with gm.join(model=model, optimizer=optimizer, **options) as run:
         loss.backward()
         optimizer.step()
         run.step(loss, num_samples=5)
+while way == "hosts" and not any(Path(home).glob("**/worker-*/model/model.safetensors")):
+    time.sleep(0.05)  # until the launcher has fetched the model beside this program
+assert way != "hosts" or not Path(home, "model").exists()
 if ending == "revised":
     model.weight.data.fill_(7 + run.worker)
 """
@@ -108,7 +112,7 @@ def commands(gossamer: Any, way: str, ending: str, hosts: Path) -> list[list[str
         diverges = ["--set=method.outer_learning_rate=50"] if ending == "failed" else []
         return [["launch", "r.toml", rounds, "--out=run", *diverges]]
     Path("train.py").write_text(PROGRAM)
-    program = ["--restarts=0", "--", sys.executable, "train.py", way, ending]
+    program = ["--restarts=0", "--", sys.executable, "train.py", way, ending, str(RUN.absolute())]
     run = [f"--method={METHOD}", rounds]
     if way == "program":
         return [["launch", *run, "--workers=2", "--out=run", *program]]

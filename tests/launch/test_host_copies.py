@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -15,10 +16,13 @@ import torch
 from safetensors.torch import save_file
 
 from gossamer.cluster.storage.best_record import BestRecord
+from gossamer.cluster.storage.revised_model import adopt_revised
+from gossamer.cluster.storage.selection import select_newest
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.download import Download, billed
 from gossamer.launch.ssh.host import code_copy
 from gossamer.launch.ssh.host_list import parse_hosts
+from gossamer.launch.ssh.models import fetch_model
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.replacement import Replacements
@@ -215,3 +219,56 @@ def test_equal_tensors_come_home_once_in_any_file(
     again = Download()
     again.fetch(nodes[1], "code", home / "site-0", sorted(files_below(first)))
     assert again.num_bytes == 0
+
+
+@pytest.mark.parametrize("is_revised", [False, True])
+@pytest.mark.parametrize("is_delivered", [False, True])
+def test_a_fetch_after_the_programs_end_completes_the_early_one(
+    run: Run, is_delivered: bool, is_revised: bool
+) -> None:
+    home = run.root / "home"
+    coordinator = run.folder("a", "coordinator")
+    stale = {"summary.json": '{"rounds_completed": 2}', "model/weights": "of an earlier end"}
+    for folder in (home, coordinator / "run"):
+        put(folder / "delivered/worker-000", stale)
+        os.utime(folder / "delivered/worker-000/summary.json", (0, 0))
+    put(coordinator, {"console.log": ""})
+    worker = coordinator / "run/delivered/worker-000" if is_delivered else run.worker("a")
+    put(worker, {"summary.json": '{"rounds_completed": 6}', "model/weights": "merged!"})
+    put(worker, {"model/index": "not in the revised model"})
+    nodes = run.nodes("a,b")
+    early = Download()
+    fetch_model(home, nodes, early, is_early=True)
+    copy = home / ("delivered" if is_delivered else "") / "worker-000/model"
+    assert (copy / "weights").read_text() == "merged!"
+    assert select_newest(home).rounds != 6
+
+    if is_revised:  # with the same size, and in the same second
+        put(worker, {".revised/weights": "revised"})
+        shutil.copystat(worker / "model/weights", worker / ".revised/weights")
+        adopt_revised(worker, worker / ".revised")
+    inode = (copy / "weights").stat().st_ino
+    fetch_model(home, nodes, Download())
+    selection = select_newest(home)
+    assert (selection.rounds, selection.is_revised, selection.paths) == (6, is_revised, {0: copy})
+    assert files_below(copy) == files_below(worker / "model")
+    assert (copy / "weights").read_text() == ("revised" if is_revised else "merged!")
+    assert is_revised or (copy / "weights").stat().st_ino == inode
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_download_is_billed_only_from_the_nodes_end(run: Run, has_ended: bool) -> None:
+    nodes = run.nodes("a,b")
+    ended_s = time.time() + (-1000 if has_ended else 1000)
+    for node in nodes:
+        folder = run.folder(node.host, node.name)
+        put(folder, {"exit": "0", "console.log": "log"})
+        for name in ("exit", "console.log"):
+            os.utime(folder / name, (ended_s, ended_s))
+    bill.begin(run.root, 2, began_s=0)
+    bill.enter(run.root, "running", 2)
+    with billed(run.root, nodes) as download:
+        download.fetch(nodes[1], ".", run.root / "home", ["console.log"])
+    bill.enter(run.root, "ended", 0)
+    assert bill.read(run.root).download_bytes == 3
+    assert (bill.read(run.root).download_s > 0) == has_ended

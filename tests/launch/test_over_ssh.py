@@ -295,6 +295,18 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_pauses")
+def test_the_model_is_fetched_while_a_finished_program_still_runs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(monitor, "AFTER_LOOP_S", 0)
+    site = ScriptedNode(0, "running")
+    site.outcome = "finished"
+    after_loop = Mock(side_effect=lambda: setattr(site, "now", "finished"))
+    Monitor([ScriptedNode(None, "finished"), site], after_loop=after_loop).run()
+    after_loop.assert_called_once()
+
+
+@pytest.mark.usefixtures("no_pauses")
 @pytest.mark.parametrize(
     ("phase", "members", "end"),
     [("running", [0], "finished"), ("ended", [], "finished"), ("gathering", [], "stopped")],

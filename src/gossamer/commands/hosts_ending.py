@@ -59,7 +59,7 @@ def follow(
         print_note(f"the run in {folder} goes on if this machine disconnects; Ctrl-C stops it")
 
     watch = HostWatch(folder, nodes)
-    monitor = Monitor(nodes, watch)
+    monitor = Monitor(nodes, watch, after_loop=partial(_fetch_early, folder, nodes))
     try:
         with closing(watch):
             change = monitor.run(begin)
@@ -84,6 +84,19 @@ def _reached(monitor: Monitor) -> list[Node]:
 
 def _how_to_continue(folder: Path) -> str:
     return f"continue with: {gossamer_command('launch', '--resume', folder)}"
+
+
+def _fetch_early(folder: Path, nodes: list[Node]) -> None:
+    """Fetch the model's files while the sites write their last checkpoints, and programs go on."""
+    from gossamer.launch.ssh.models import fetch_model  # only now, as it imports PyTorch
+
+    connected = [node for node in nodes if node.is_connected]
+    try:
+        with lock_run(folder), billed(folder, connected) as download:
+            fetch_model(folder, connected, download, is_early=True)
+    except (GossamerError, OSError) as error:
+        text = f"the model is fetched when the programs have ended: {error}"
+        notify("download_failed", text, severity="detail")
 
 
 def _fetch_finished(folder: Path, monitor: Monitor) -> None:

@@ -111,7 +111,8 @@ class Verdict(BaseModel):
     def _total_line(self, total: str) -> str:
         if not self.download_bytes:
             return f"with setup and start: {total}"
-        download = f"{format_bytes(self.download_bytes)} in {format_duration(self.download_s)}"
+        added = format_duration(self.download_s)
+        download = f"{format_bytes(self.download_bytes)}, which added {added}"
         return f"with setup, start and download: {total}; downloaded: {download}"
 
     def _why_unknown(self) -> str:

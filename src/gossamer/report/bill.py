@@ -58,7 +58,7 @@ def enter(folder: Path, phase: Phase, sites: int, ago_s: float = 0.0) -> None:
 
 
 def add_download(folder: Path, sites: int, time_s: float, num_bytes: int) -> None:
-    """Note that results were fetched after an end of the run."""
+    """Note that results were fetched; `time_s` is the part after an end of the run."""
     stored = _read(folder)
     if stored is not None:
         stored.downloads.append(_Download(sites=sites, time_s=time_s, num_bytes=num_bytes))

@@ -5,6 +5,7 @@ Such a model is *revised*. The summary says so, and the model from the loop's en
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
@@ -91,7 +92,20 @@ def adopt_revised(root: Path, revised: Path) -> None:
                 root / PROGRAM_MODEL, kept, copy_function=link_or_copy, dirs_exist_ok=True
             )
         write_summary(root, summary | {REVISED: True})
+    _date_after(revised, root / PROGRAM_MODEL)
     appear(revised, root / PROGRAM_MODEL)
+
+
+def _date_after(revised: Path, former: Path) -> None:
+    """Make each new file a second younger than the one that it replaces, at least.
+
+    A launcher may have fetched that one, and rsync tells files apart by their size and second.
+    """
+    for path in filter(Path.is_file, revised.rglob("*")):
+        replaced = former / path.relative_to(revised)
+        if replaced.is_file() and not replaced.samefile(path):
+            modified_s = max(path.stat().st_mtime, replaced.stat().st_mtime + 1)
+            os.utime(path, (modified_s, modified_s))
 
 
 def upload_results(home: Home) -> None:

@@ -15,7 +15,7 @@ from gossamer.errors import RunFailed
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import file_lists
 from gossamer.launch.ssh.host.file_lists import FileOutline
-from gossamer.launch.ssh.node import Node
+from gossamer.launch.ssh.node import Node, times_since_end_s
 from gossamer.notices import notify
 from gossamer.report import bill
 from gossamer.utils.units import format_bytes
@@ -26,7 +26,10 @@ _BLOCK_BYTES = 1 << 20
 
 @contextmanager
 def billed(folder: Path, nodes: Sequence[Node]) -> Iterator["Download"]:
-    """Yield a download, whose time and bytes then enter the bill of the run in `folder`."""
+    """Yield a download, whose time and bytes then enter the bill of the run in `folder`.
+
+    The time until the nodes' end is left out, as the bill has it already.
+    """
     download = Download()
     began_s = time.monotonic()
     try:
@@ -34,7 +37,8 @@ def billed(folder: Path, nodes: Sequence[Node]) -> Iterator["Download"]:
     finally:
         if download.num_bytes:
             sites = sum(node.index is not None for node in nodes)
-            bill.add_download(folder, sites, time.monotonic() - began_s, download.num_bytes)
+            time_s = min([time.monotonic() - began_s, *times_since_end_s(nodes)])
+            bill.add_download(folder, sites, time_s, download.num_bytes)
 
 
 class Download:

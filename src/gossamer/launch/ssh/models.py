@@ -2,6 +2,10 @@
 
 The hosts send only the small files that label their models. `selection` chooses by a copy of
 those, as in any run's folder, and only the chosen models are fetched and checked.
+
+An *early* fetch comes while the programs still run, and may yet revise the model. It leaves out the
+summaries, without which the files do not count as the run's result. The fetch after the programs'
+end chooses anew, and skips the files that are still current.
 """
 
 import tempfile
@@ -16,7 +20,7 @@ from gossamer.launch.ssh.host import file_lists, storage
 from gossamer.launch.ssh.node import Node
 from gossamer.launch.ssh.results import Sources, fetch_records
 from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.run_files import DELIVERED, ROUND_PREFIX, WORKER_GLOB, worker_name
+from gossamer.utils.run_files import DELIVERED, ROUND_PREFIX, SUMMARY, WORKER_GLOB, worker_name
 
 _ABANDONED_PREFIX = "abandoned-"
 
@@ -31,20 +35,23 @@ def newest_round(nodes: list[Node]) -> int | None:
     return None
 
 
-def fetch_model(folder: Path, nodes: list[Node], download: Download) -> bool:
+def fetch_model(
+    folder: Path, nodes: list[Node], download: Download, *, is_early: bool = False
+) -> bool:
     """Copy the run's newest whole model here, from the coordinator or the sites that answer.
 
     Returns whether any of these nodes has a model. Raises `RunFailed` if none of those arrives.
     """
-    sources = Sources(nodes)
+    sources = Sources(nodes, retries=not is_early)
     with tempfile.TemporaryDirectory(prefix=".labels-", dir=folder) as staging:
         labels = Path(staging)
         for node in nodes:
             sources.fetch(partial(_copy_labels, labels), node)
         if not any(labels.rglob(WORKER_GLOB)):
             return False
+        chosen = _ChosenModels(folder, labels, sources, download, is_early=is_early)
         try:
-            select_newest(labels, is_valid=_ChosenModels(folder, labels, sources, download).fetch)
+            select_newest(labels, is_valid=chosen.fetch)
         except ConfigError as error:
             raise RunFailed(str(error).replace(staging, str(folder))) from None
     return True
@@ -62,7 +69,10 @@ def _copy_labels(labels: Path, node: Node) -> None:
 class _ChosenModels:
     """Copies the models that are chosen in `labels` to the same places in `folder`."""
 
-    def __init__(self, folder: Path, labels: Path, sources: Sources, download: Download) -> None:
+    def __init__(
+        self, folder: Path, labels: Path, sources: Sources, download: Download, *, is_early: bool
+    ) -> None:
+        self._is_early = is_early
         self._download = download
         self._folder = folder
         self._labels = labels
@@ -72,6 +82,8 @@ class _ChosenModels:
 
     def fetch(self, model: SavedModel) -> bool:
         """Fetch a model, and return whether it has arrived whole."""
+        if self._is_early and not model.is_final:
+            return False
         name = model.path.relative_to(self._labels)
         is_delivered = name.is_relative_to(DELIVERED)
         node = self._nodes.get(None if is_delivered else model.worker)
@@ -87,9 +99,11 @@ class _ChosenModels:
     def _copy_delivered(self, coordinator: Node) -> None:
         if not self._has_delivered:
             source = f"run/{DELIVERED}"
-            names = coordinator.call(file_lists.files_in, source)
+            files = coordinator.call(file_lists.files_in, source)
+            names = [name for name in files if Path(name).name != SUMMARY]  # these come last
             self._download.fetch(coordinator, source, self._folder / DELIVERED, names)
-            fetch_records(self._folder, coordinator, with_model=True)
+            if not self._is_early:
+                fetch_records(self._folder, coordinator, with_model=True)
         self._has_delivered = True
 
     def _copy_from_site(self, model: SavedModel, site: Node) -> None:
@@ -101,4 +115,11 @@ class _ChosenModels:
             for name in site.call(file_lists.files_in, source)
             if name.startswith(chosen) or not name.startswith((ROUND_PREFIX, _ABANDONED_PREFIX))
         ]
-        self._download.fetch(site, source, self._folder / worker, names)
+        target = self._folder / worker
+        if self._is_early:
+            names = [name for name in names if Path(name).is_relative_to(model.path.name)]
+        self._download.fetch(site, source, target, names)
+        fetched = {target / name for name in names}
+        for path in list((target / model.path.name).rglob("*")):
+            if path.is_file() and path not in fetched:  # a revised model may have other files
+                path.unlink()

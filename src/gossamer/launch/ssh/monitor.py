@@ -21,6 +21,7 @@ from gossamer.notices import notify
 POLL_S = 0.25
 RECONNECT_S = 3.0
 LINGER_S = 20.0  # in which the sites end by themselves after the coordinator, or it after them
+AFTER_LOOP_S = 2.0  # a program that ends so soon after its loop is not worth a fetch of its own
 
 
 class _Signal(NamedTuple):
@@ -31,10 +32,21 @@ class _Signal(NamedTuple):
 
 
 class Monitor:
-    """Follows the coordinator (the first node) and the sites, each in a thread."""
+    """Follows the coordinator (the first node) and the sites, each in a thread.
 
-    def __init__(self, nodes: list[Node], watch: HostWatch | None = None) -> None:
+    Args:
+        after_loop: called once, if the run has its model while a site's program still runs.
+    """
+
+    def __init__(
+        self,
+        nodes: list[Node],
+        watch: HostWatch | None = None,
+        after_loop: Callable[[], None] | None = None,
+    ) -> None:
         self._host_watch = watch
+        self._after_loop = after_loop
+        self._after_loop_due_s = math.inf
         self._change: Change | None = None
         self._first = nodes[0]
         self._sites = nodes[1:]
@@ -141,6 +153,7 @@ class Monitor:
         while not self._is_done:
             time.sleep(POLL_S)
             self._console.show_due()
+            self._call_after_loop()
             states = dict(self.states)
             self._change = self._pending_change()
             if self._change:
@@ -154,6 +167,15 @@ class Monitor:
             self._end_lingering_nodes(states)
             is_any_running = "running" in states.values()
             self._is_done = self._is_ending() and not is_any_running
+
+    def _call_after_loop(self) -> None:
+        if self._after_loop is None or self._is_interrupted:
+            return
+        is_any_running = any(self.states[site] == "running" for site in self._sites)
+        if is_any_running and time.monotonic() >= self._after_loop_due_s:
+            after_loop = self._after_loop
+            self._after_loop = None
+            after_loop()
 
     def _drain_vacant_sites(self) -> None:
         if not self._vacant:
@@ -258,6 +280,8 @@ class Monitor:
                 notify("host_back", f"{node.host}: connected again", severity="info")
         state = node.state()
         self._show_output(node, state)
+        if node is not self._first and state == "running":
+            self._note_loop_end(node)
         if node is self._first and state == "failed" and results.has_finished([node]):
             return "finished"
         is_stranded = state == "failed" and results.ending_of(node) == "stranded"
@@ -273,6 +297,12 @@ class Monitor:
         tunnels.introduce(self._sites)
         time.sleep(RECONNECT_S)
         return "running"
+
+    def _note_loop_end(self, site: Node) -> None:
+        """Note if a site has finished, which it says only after the delivery of its model."""
+        is_awaited = self._after_loop is not None and self._after_loop_due_s == math.inf
+        if is_awaited and results.ending_of(site) == "finished":
+            self._after_loop_due_s = time.monotonic() + AFTER_LOOP_S
 
     def _may_start(self) -> bool:
         is_over = self._is_interrupted or self._is_ending() or self._is_done

@@ -233,6 +233,13 @@ def failures_of(action: Callable[[Node], object], nodes: Sequence[Node]) -> list
     return list(dict.fromkeys(failures))
 
 
+def times_since_end_s(nodes: Sequence[Node]) -> list[float]:
+    """Return how long ago each node that answers has ended; 0 for one that runs."""
+    times_s: list[float] = []
+    failures_of(lambda node: times_s.append(node.call(processes.ended_ago_s)), nodes)
+    return times_s
+
+
 def on_all(action: Callable[[Node], object], nodes: Sequence[Node]) -> None:
     """Do something for all nodes side by side. Raises `ConfigError` with each host's failure."""
     failures = failures_of(action, nodes)

@@ -13,7 +13,7 @@ from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host import code_copy, processes
 from gossamer.launch.ssh.host.folders import CODE, LOG
 from gossamer.launch.ssh.login import ConnectionLost, LoginRefused
-from gossamer.launch.ssh.node import Node, failures_of, persistently
+from gossamer.launch.ssh.node import Node, persistently, times_since_end_s
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
 from gossamer.report import bill
@@ -58,9 +58,7 @@ def await_finished_programs(sites: list[Node]) -> None:
 
 def end_bill(folder: Path, nodes: list[Node]) -> None:
     """Note when the last of these nodes has ended, which may be long before a launcher sees it."""
-    ages_s: list[float] = []
-    failures_of(lambda node: ages_s.append(node.call(processes.ended_ago_s)), nodes)
-    bill.enter(folder, "ended", 0, min(ages_s, default=0.0))
+    bill.enter(folder, "ended", 0, min(times_since_end_s(nodes), default=0.0))
 
 
 def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None:
@@ -81,14 +79,22 @@ def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None
 
 
 class Sources:
-    """The nodes from which results are fetched, as long as their hosts answer."""
+    """The nodes from which results are fetched, as long as their hosts answer.
 
-    def __init__(self, nodes: list[Node]) -> None:
+    Args:
+        retries: log in anew if a connection breaks; not while a `Monitor` does that.
+    """
+
+    def __init__(self, nodes: list[Node], *, retries: bool = True) -> None:
         self.nodes = nodes
+        self._retries = retries
         self._lost: set[str] = set()
 
     def fetch(self, copy: Callable[[Node], None], node: Node) -> bool:
         """Call `copy`; return False if the node's host is lost. Raises `RunFailed` if all are."""
+        if not self._retries:
+            copy(node)
+            return True
         if node.host in self._lost:
             return False
         try:
