@@ -11,6 +11,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 from gossamer.cluster.program_model import save_program_model
+from gossamer.cluster.storage.pretrained import saved_tensor
 from gossamer.cluster.storage.read_back import read_back
 from gossamer.utils.stored_tensors import StoredTensors
 
@@ -46,6 +47,36 @@ def test_no_error_of_a_constructor_costs_the_model(tmp_path: Path):
 
     assert others_of(NeedsMore(), tmp_path / "model") == []
     assert (tmp_path / "model/model.pt").is_file()
+
+
+def test_a_stale_tensor_under_the_right_name_is_added(tmp_path: Path):
+    class Stale(Pickling):
+        def save_pretrained(self, folder: str) -> None:
+            tensors = self.state_dict() | {"1.weight": torch.zeros(64, 64)}
+            save_file(tensors, f"{folder}/model.safetensors")
+
+    model = Stale()
+    assert others_of(model, tmp_path / "model") == ["1.weight"]
+    assert saved_tensor(tmp_path / "model", "1.weight").equal(model[1].weight)
+
+
+def test_a_cast_tensor_is_found_whatever_its_values(tmp_path: Path):
+    given = {"matrix": torch.randn(9, 9).T, "nan": torch.tensor(torch.nan), "none": torch.ones(0)}
+    cast = {name: tensor.half().contiguous() for name, tensor in given.items()}
+    save_file(cast, tmp_path / "model.safetensors")
+    assert read_back(tmp_path, given, given).missing == []
+
+
+@pytest.mark.parametrize(
+    ("experts", "missing"), [((0, 1, 2), ["head"]), ((0, 2), ["experts", "head"])]
+)
+def test_an_omitted_tensor_is_told_from_split_ones(
+    tmp_path: Path, experts: tuple[int, ...], missing: list[str]
+):
+    given = {"experts": torch.randn(3, 4, 8), "head": torch.randn(5)}
+    parts = {str(index): given["experts"][index].bfloat16() for index in experts}
+    save_file(parts, tmp_path / "model.safetensors")
+    assert read_back(tmp_path, given, given).missing == missing
 
 
 def test_the_parts_of_a_split_tensor_are_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -15,12 +15,10 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.storage.pretrained import saved_places
+from gossamer.cluster.storage.value_samples import has_values
 from gossamer.errors import CheckpointError
-from gossamer.sharding import gathered
 from gossamer.training.replica import Replica
-from gossamer.utils.stored_tensors import StoredTensors, read_values
-
-_SAMPLE_VALUES = 64
+from gossamer.utils.stored_tensors import StoredTensors
 
 Place = Sequence[str]
 """The path of a file within a model's folder, and the name of a tensor in that file."""
@@ -40,7 +38,7 @@ class ModelIndex(NamedTuple):
 
         def place_of(names: Sequence[str], values: Tensor, *, may_cast: bool) -> Place | None:
             for file, saved in (places[name] for name in names if name in places):
-                if (may_cast or file.fits(saved, values)) and _has(file, saved, values):
+                if (may_cast or file.fits(saved, values)) and has_values(file, saved, values):
                     return file.path.relative_to(model).as_posix(), saved
             return None
 
@@ -85,17 +83,3 @@ def read_place(model: Path, place: Place) -> Tensor:
     if name not in stored:
         raise CheckpointError(f"{stored.path} has no tensor {name!r}")
     return stored[name]
-
-
-def _has(file: StoredTensors, name: str, values: Tensor) -> bool:
-    """Return whether a stored tensor has these values, rounded to its type."""
-    shape, dtype = file.form(name)
-    is_alike = dtype.is_floating_point == values.dtype.is_floating_point
-    if shape.numel() != values.numel() or not is_alike:
-        return False
-    start = shape.numel() // 3
-    own = gathered(values.reshape(-1)[start : start + _SAMPLE_VALUES]).to("cpu", dtype)
-    stored = torch.empty_like(own)
-    with file.opened() as opened:
-        read_values(opened, file.offset(name) + start * dtype.itemsize, stored)
-    return stored.equal(own)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import torch
 
-from gossamer.cluster.storage.loading import WEIGHTS, Loading
+from gossamer.cluster.storage.loading import OTHER_WEIGHTS, WEIGHTS, Loading
 from gossamer.cluster.storage.read_back import tensor_files
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import CheckpointError
@@ -53,8 +53,10 @@ def saved_places(model: Path, names: Collection[str]) -> dict[str, tuple[StoredT
         wanted = {name.removeprefix(prefix) for name in names if name.startswith(prefix)}
         found = tensor_files(model / part)
         files = {path: file for path, file in found.items() if _is_of_model(path)}
-        for path, by_stored in _program_names(model / part, files, wanted).items():
-            for stored, name in by_stored.items():
+        by_file = _program_names(model / part, files, wanted)
+        # The other weights come first, as the library's files may have stale copies of them.
+        for path in sorted(by_file, key=lambda path: path != OTHER_WEIGHTS):
+            for stored, name in by_file[path].items():
                 places.setdefault(prefix + name, (files[path], stored))
     return places
 

@@ -1,20 +1,21 @@
 """Finds a model's tensors in the files that its library has written.
 
 A library may rename tensors, spread them over subfolders, split or join them, or leave some out.
-So each stored tensor is traced to the one that it is a copy of: by its name, or else by its values.
+So each stored tensor is traced to the one that it is a copy of: by its name and a sample of
+its values, or else by all its values. Those that remain are *parts* of split or joined tensors.
 """
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 from torch import Tensor
 
+from gossamer.cluster.storage.value_samples import has_values, split_into
 from gossamer.comm.checks import checksum
 from gossamer.sharding import gathered
 from gossamer.utils.stored_tensors import StoredTensors
@@ -24,7 +25,7 @@ class ReadBack(NamedTuple):
     """What a folder has of the tensors that were to be saved.
 
     Attributes:
-        missing: the required tensors that it lacks.
+        missing: the required tensors that it lacks, or has with other values.
         renamed: see `Loading`.
     """
 
@@ -47,7 +48,8 @@ def read_back(folder: Path, given: Mapping[str, Tensor], required: Collection[st
     untraced: list[tuple[str, str]] = []
     for path, file in files.items():
         for name in file:
-            if name in unfound and file.form(name)[0] == unfound[name].shape:
+            is_named = _has_namesake(file, name, unfound)
+            if is_named and (name not in required or has_values(file, name, given[name])):
                 del unfound[name]
             else:
                 untraced.append((path, name))
@@ -58,20 +60,40 @@ def read_back(folder: Path, given: Mapping[str, Tensor], required: Collection[st
             by_values[_identity(gathered(tensor))].append(name)
     unfound_shapes = {tensor.shape for tensor in unfound.values()}
     renamed: dict[str, dict[str, str]] = {}
-    num_untraced = 0  # values
+    parts: list[tuple[StoredTensors, str]] = []
     for path, stored in untraced:
         shape, _ = files[path].form(stored)
         equals = by_values[_identity(files[path][stored])] if shape in unfound_shapes else []
         if not equals:
-            num_untraced += math.prod(shape)
+            if not _has_namesake(files[path], stored, given):  # which would be a stale copy
+                parts.append((files[path], stored))
             continue
         name = max(equals, key=lambda name: (_likeness(name, stored), name in required))
         equals.remove(name)
         del unfound[name]
         renamed.setdefault(path, {})[stored] = name
-    is_rearranged = num_untraced == sum(tensor.numel() for tensor in unfound.values())
-    missing = [] if is_rearranged else [name for name in unfound if name in required]
-    return ReadBack(missing, renamed)
+    return ReadBack(_missing_from(parts, unfound, required), renamed)
+
+
+def _has_namesake(file: StoredTensors, name: str, tensors: Mapping[str, Tensor]) -> bool:
+    """Return whether one of the tensors has a stored one's name and shape."""
+    return name in tensors and file.form(name)[0] == tensors[name].shape
+
+
+def _missing_from(
+    parts: Sequence[tuple[StoredTensors, str]],
+    unfound: Mapping[str, Tensor],
+    required: Collection[str],
+) -> list[str]:
+    """Return the required tensors that the parts do not account for; in doubt, all of them."""
+    num_stored = sum(file.form(name)[0].numel() for file, name in parts)
+    if num_stored == sum(tensor.numel() for tensor in unfound.values()):
+        return []
+    wanted = {name: tensor for name, tensor in unfound.items() if name in required}
+    split = split_into(parts, wanted)
+    if sum(wanted[name].numel() for name in split) > num_stored:  # a middle part is left out
+        return list(wanted)
+    return [name for name in wanted if name not in split]
 
 
 def _has_room_for(folder: Path, tensors: Collection[Tensor]) -> bool:
