@@ -4,7 +4,7 @@
 - `layout`, `buffers`, `replica`: a model's state as flat vectors.
 - `blocks`, `decoder`: the parts of a model, found from its layout.
 - `engine`: inner steps and evaluation; `batched`: the same for many replicas in one pass.
-- `step_watcher`: how a real run times an engine's steps.
+- `step_watcher`: how a real run times an engine's steps; `closures`: for optimizers' hooks.
 - `optimizers`, `devices`, `batches`, `generate`: inner optimizers, devices, batches, text sampling.
 
 May import `errors`, `migrations`, `utils`, `settings` and `tracking`.

@@ -270,5 +270,32 @@ def test_a_compiled_program_is_not_compiled_again(monkeypatch: pytest.MonkeyPatc
     assert train(Model(), accumulation=2).site_s == pytest.approx(2.5)
 
 
+def test_a_model_that_is_compiled_after_the_recording_gets_no_trial() -> None:
+    class CompiledLater(Model):
+        def compute(self, inputs: Tensor) -> Tensor:
+            if self.layers[1].num_batches_tracked == step_timer.WARM_UP_STEPS + 1:
+                torch._dynamo.utils.counters["stats"]["unique_graphs"] = 1
+            return self.layers(inputs)
+
+    assert "compiled" in train(CompiledLater(), enlargement=2).why_unknown
+    assert CLOCK.sizes == {BATCH}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("calls_itself", [True, False])
+def test_lightnings_step_under_ddp_is_timed_by_the_calls_within_it(calls_itself: bool) -> None:
+    from pytorch_lightning.strategies.strategy import _ForwardRedirection
+
+    class Redirected(nn.Sequential):
+        def training_step(self, batch: Tensor, index: int) -> Tensor:
+            return super().__call__(batch) if calls_itself else self[0](batch)
+
+        def __call__(self, batch: Tensor) -> Tensor:
+            return _ForwardRedirection()(super().__call__, self, "training_step", batch, 0)
+
+    step = train(Redirected(Model()), enlargement=2)
+    assert 2 * step.alone_s == pytest.approx(OPTIMIZER_S + 1 + 0.25 * 2 * BATCH)
+
+
 def test_time_outside_the_model_is_not_guessed() -> None:
     assert train(Model(), enlargement=2, outside_s=7.5).why_unknown.startswith("75% of a step")

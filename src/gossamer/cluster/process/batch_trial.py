@@ -32,7 +32,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gossamer.training.batches import each_leaf, each_tensor, mapped
-from gossamer.training.devices import Generators
+from gossamer.training.devices import preserved_generators
 from gossamer.utils.private import get_private
 from gossamer.utils.streams import finish_queued
 from gossamer.utils.tensors import changed_arguments
@@ -83,11 +83,14 @@ class CallRecorder:
 
     It keeps those whose tensors all have `examples` in their first dimension. The hooks are global,
     as a module's own would be saved with the model.
+
+    A call whose `forward` is replaced for the moment cannot be repeated, so those within it count.
+    That is how Lightning leads `training_step` through DDP.
     """
 
     def __init__(self, model: nn.Module, examples: int, device: torch.device) -> None:
         self.calls: list[ModuleCall] = []
-        self._module_ids = set(map(id, model.modules()))
+        self._forwards = {id(module): module.forward for module in model.modules()}
         self._examples = examples
         self._device = device
         self._thread = threading.get_ident()
@@ -103,8 +106,8 @@ class CallRecorder:
         get_private(torch_modules, "_global_forward_hooks_with_kwargs").pop(self._after.id, None)
 
     def _enter(self, module: nn.Module, _: object) -> None:
-        is_own = threading.get_ident() == self._thread and id(module) in self._module_ids
-        if is_own and self._outermost is None:
+        is_own = threading.get_ident() == self._thread and id(module) in self._forwards
+        if is_own and self._outermost is None and module.forward == self._forwards[id(module)]:
             self._outermost = module
 
     def _leave(self, module: nn.Module, positional: Any, *rest: Any) -> None:
@@ -176,7 +179,7 @@ class BatchTrial:
         guard = _WriteGuard()
         forward_bytes = 0
         with (
-            _preserved_generators(self._device),
+            preserved_generators(self._device),
             _refusing_gradients(self._trained),
             guard,
             _scratch_state(self._model),
@@ -201,7 +204,7 @@ class BatchTrial:
 
     def _time(self, examples: int) -> float:
         seconds = 0.0
-        with _preserved_generators(self._device), _scratch_state(self._model):
+        with preserved_generators(self._device), _scratch_state(self._model):
             for call in self._calls:
                 inputs = _with_examples(call, examples)
                 finish_queued(self._device)
@@ -237,14 +240,6 @@ def _with_examples(call: ModuleCall, count: int) -> Any:
         return torch.cat([tensor] * -(-count // len(tensor)))[:count]
 
     return mapped(call.inputs, repeated)
-
-
-@contextmanager
-def _preserved_generators(device: torch.device) -> Iterator[None]:
-    with Generators(device).preserved(), ExitStack() as stack:
-        stack.callback(random.setstate, random.getstate())
-        stack.callback(np.random.set_state, np.random.get_state(legacy=False))
-        yield
 
 
 @contextmanager

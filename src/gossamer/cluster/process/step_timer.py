@@ -32,6 +32,7 @@ from gossamer.cluster.process.batch_trial import (
     check_model,
 )
 from gossamer.runtime.memory import free_bytes
+from gossamer.training.closures import with_wrapped_closure
 from gossamer.training.engine import Engine
 from gossamer.training.step_watcher import StepWatcher, WholeStep
 from gossamer.utils.streams import finish_queued, mark_time, seconds_between
@@ -184,25 +185,18 @@ class StepTimer(StepWatcher):
         if not self._is_own_call():
             return None
         self._change_depth(1)
-        named = {name: self._untimed(value) for name, value in named.items()}
-        return tuple(map(self._untimed, positional)), named
+        return with_wrapped_closure(positional, named, self._call_untimed)
 
     def _after_optimizer(self, *_: object) -> None:
         if self._is_own_call():
             self._change_depth(-1)
 
-    def _untimed(self, argument: Any) -> Any:
-        """Return an optimizer's argument; a closure, which trains a batch, leaves its time."""
-        if not callable(argument) or isinstance(argument, torch.optim.Optimizer | nn.Module):
-            return argument
-
-        def _closure(*positional: Any, **named: Any) -> Any:
-            self._change_depth(-1)
-            loss = argument(*positional, **named)
-            self._change_depth(1)
-            return loss
-
-        return _closure
+    def _call_untimed(self, closure: Callable[..., Any], *positional: Any, **named: Any) -> Any:
+        """Call an optimizer's closure, which trains a batch, outside the optimizer's time."""
+        self._change_depth(-1)
+        loss = closure(*positional, **named)
+        self._change_depth(1)
+        return loss
 
     def _measure(self, training: TimedTraining) -> WholeStep:
         finish_queued(training.device)
@@ -236,6 +230,7 @@ class StepTimer(StepWatcher):
             raise NotTimed("the run is too short for a trial of the program's batch")
         if not self._calls:
             raise NotTimed("no module gets plain tensors with the examples in the first dimension")
+        check_model(training.model)  # it may have been compiled since the recording
         trial = BatchTrial(training.model, self._calls, training.device, training.free_bytes)
         with training.announced("timing the program's whole batch", _TRIAL_AT_MOST_S):
             return trial.times(training.micro_batch, training.whole_micro_batch, repeats)

@@ -7,13 +7,11 @@ for each metric, which can be added up over ranks and sites.
 from __future__ import annotations
 
 import math
-import random
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from typing import Any, SupportsFloat
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -22,7 +20,7 @@ from gossamer.measure.pooled import Sums
 from gossamer.metrics import NAMES_MAX, is_name
 from gossamer.notices import notify
 from gossamer.program.ranks.site import named_parameters
-from gossamer.training.devices import Generators
+from gossamer.training.devices import preserved_generators
 
 _Value = SupportsFloat | tuple[SupportsFloat, SupportsFloat]
 Evaluate = Callable[[Any], _Value | Mapping[str, _Value]]
@@ -137,11 +135,7 @@ def leaving_no_trace(model: nn.Module) -> Iterator[None]:
     On exit the global RNG states are restored, and the copies of weights that autocast and FSDP
     have made are dropped.
     """
-    with ExitStack() as stack:
-        for device in dict.fromkeys(parameter.device for parameter in model.parameters()):
-            stack.enter_context(Generators(device).preserved())
-        stack.callback(random.setstate, random.getstate())
-        stack.callback(np.random.set_state, np.random.get_state())
+    with preserved_generators(*(parameter.device for parameter in model.parameters())):
         torch.clear_autocast_cache()
         yield
     torch.clear_autocast_cache()

@@ -26,7 +26,6 @@ from gossamer.order.permutation import shuffled
 from gossamer.program.loaders.sampling import (
     EndlessSampler,
     Sampling,
-    generators_kept,
     sampler_at,
     seeded,
     spare_copy,
@@ -35,6 +34,7 @@ from gossamer.program.loaders.shard_readers import shards_in
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader, start_on_cpu
 from gossamer.program.loaders.web_shards import repeatable
+from gossamer.training.devices import preserved_generators
 
 _T = TypeVar("_T")
 _Parts = dict[str, Fingerprint]  # the fields of one item, by paths such as "['image'][0]"
@@ -63,7 +63,7 @@ def sample_of_loader(user: UserLoader) -> DataSample:
         with suppress(EndlessSampler):
             if length_of(user.keys) is not None:
                 return sample_of_map(user, Sampling(spare_copy(user), 0))
-        with generators_kept():
+        with preserved_generators():
             sampler = seeded(sampler_at(spare_copy(user).keys, 0, 0, rank=0), 0)
             if user.loader.batch_sampler is not None:
                 sampler = itertools.chain.from_iterable(sampler)
@@ -89,7 +89,7 @@ def sample_as_alone(user: UserLoader) -> DataSample | None:
     if user.is_dealt_out:
         return None
     if user.is_map_style:
-        with generators_kept():
+        with preserved_generators():
             keys_as_given = spare_copy(getattr(user.loader, user.keys_name))
             sampler = sampler_at(keys_as_given, 0, seed=None)
             if user.loader.batch_sampler is not None:
@@ -105,7 +105,7 @@ def sample_as_alone(user: UserLoader) -> DataSample | None:
         multiprocessing_context=user.loader.multiprocessing_context,
     )
     start_on_cpu(examples)
-    with generators_kept():
+    with preserved_generators():
         first = list(itertools.islice(examples, SAMPLED))
     parts = _repeated(first, first)
     are_told_apart = any(len(set(column)) > 1 for column in parts.values())
@@ -123,7 +123,7 @@ def sample_of_collation(user: UserLoader) -> DataSample | None:
     if not is_own or user.of_library is not None or user.dataset is not loader.dataset:
         return None
     collate = partial(_collated, spare_copy(loader.collate_fn))
-    with generators_kept():
+    with preserved_generators():
         shards = shards_in(user)
         if shards and not shards.obstacle():
             return collate([*itertools.islice(seeded(shards, 0).open(0, 0), user.batch)])
@@ -179,14 +179,14 @@ def sample_of_keys(user: UserLoader, keys: list[Any], order: int = 0) -> DataSam
 
     `order`, a checksum of the sampler's order, is passed on in the result.
     """
-    with generators_kept():
+    with preserved_generators():
         _, *read = _loader(user, user.dataset, keys[:1] + keys * 2, _parts_then_seed)
     return DataSample(order=order, parts=_repeated(read[: len(keys)], read[len(keys) :]))
 
 
 def _sample_of_passes(read: Callable[[], Iterable[_Parts]], among: int) -> DataSample:
     """Read the first `among` items' fingerprints twice, and keep the fields that repeat."""
-    with generators_kept():
+    with preserved_generators():
         first, again = (list(itertools.islice(seeded(read, 0)(), among)) for _ in range(2))
     stride = -(-len(first) // SAMPLED) or 1
     first = first[::stride]

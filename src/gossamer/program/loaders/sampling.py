@@ -11,7 +11,6 @@ import itertools
 import random
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence, Sized
-from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from io import IOBase
 from types import GeneratorType, ModuleType
@@ -25,6 +24,7 @@ from gossamer.errors import ConfigError
 from gossamer.notices import notify_once
 from gossamer.order.permutation import shuffled, strided
 from gossamer.program.loaders.user_loader import UserLoader, shallow_copy
+from gossamer.training.devices import preserved_generators
 
 _GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _LIBRARIES = ("torch", "torchdata", "accelerate")
@@ -39,15 +39,6 @@ def seeded(value: Any, seed: int) -> Any:
     np.random.seed(seed)
     torch.default_generator.manual_seed(seed)
     return value
-
-
-@contextmanager
-def generators_kept() -> Iterator[None]:
-    """Restore the states of the global CPU RNGs after the block, also after an error."""
-    with torch.random.fork_rng(devices=[]), ExitStack() as stack:
-        stack.callback(random.setstate, random.getstate())
-        stack.callback(np.random.set_state, np.random.get_state())
-        yield
 
 
 def stock_name(sampler: object) -> str | None:
@@ -318,7 +309,7 @@ class Sampling:
             samplers = self._moved
         copies = [_SamplerCopy(sampler, seed) for sampler in samplers]
         parts = []
-        with generators_kept():
+        with preserved_generators():
             for rank, copy in enumerate(copies):
                 sampler = seeded(copy, seed).at(epoch, rank if self._is_whole else None)
                 before = None if epoch else copy.position()

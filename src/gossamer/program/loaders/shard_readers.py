@@ -20,10 +20,10 @@ from torch.utils.data._utils import worker as loader_process
 from gossamer.errors import ConfigError
 from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.stream_places import SLOT, rest_of_slot, slot_of
-from gossamer.program.loaders.sampling import generators_kept
 from gossamer.program.loaders.shards import DatasetsShards, LitShards, Shards
 from gossamer.program.loaders.user_loader import UserLoader, is_of
 from gossamer.program.loaders.web_shards import WebShards
+from gossamer.training.devices import preserved_generators
 from gossamer.utils.private import set_private
 
 _SETTINGS = ("prefetch_factor", "multiprocessing_context", "pin_memory", "timeout")
@@ -74,7 +74,7 @@ class _Reader(Dataset[_Result]):
             self._examples = iter(self._shards.open(*self._choose(slot_of(place))))
             self._place, self._head = place - place % SLOT, self._next()
         if self._head and self._place < place:
-            with generators_kept():
+            with preserved_generators():
                 while self._head and self._place < place:
                     self._advance()
 
@@ -104,7 +104,7 @@ def measure_group_size(shards: Shards, loader: DataLoader[Any]) -> int:
 
     It runs in a loader worker if the user's loader has any, as the stream may depend on that.
     """
-    with generators_kept():
+    with preserved_generators():
         return int(*_load([shards], [0], loader, min(1, loader.num_workers), Shards.group_size))
 
 

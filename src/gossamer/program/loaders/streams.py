@@ -18,8 +18,9 @@ from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.errors import ConfigError
 from gossamer.notices import notify, notify_once
 from gossamer.program.loaders.prepared import LoaderRun
-from gossamer.program.loaders.sampling import generators_kept, sampler_at
+from gossamer.program.loaders.sampling import sampler_at
 from gossamer.program.loaders.user_loader import UserLoader, shallow_copy
+from gossamer.training.devices import preserved_generators
 from gossamer.utils.private import set_private
 
 BOOKMARK_EVERY = 1000  # batches
@@ -116,7 +117,7 @@ class Stream:
                 severity="info",
             )
         if number > self._next:
-            with generators_kept():
+            with preserved_generators():
                 self._read_until(number)
         self._read_until(number + 1)
         return self._recent[number - self._next]

@@ -18,10 +18,11 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from gossamer.errors import ConfigError
-from gossamer.program.loaders.sampling import generators_kept, seeded
+from gossamer.program.loaders.sampling import seeded
 from gossamer.program.loaders.shards import Shards
 from gossamer.program.loaders.streams import in_turn, length_of, unsplit
 from gossamer.program.loaders.user_loader import UserLoader, is_of, shallow_copy
+from gossamer.training.devices import preserved_generators
 
 _SHUFFLES = ("_shuffle", "detshuffle")
 _SPLITTERS = ("single_node_only", "split_by_node", "split_by_worker")
@@ -172,7 +173,7 @@ class WebShards(Shards):
             return random.Random(0).sample(self._source.urls, len(self._source.urls))
         source, *stages = _flat(repeatable(self._stream, is_whole=True))
         stages = [*itertools.takewhile(lambda stage: _name(stage) not in _OPENERS, stages)]
-        with generators_kept():
+        with preserved_generators():
             return [shard["url"] for shard in _through(stages, seeded(source, 0))]
 
     def _declared_examples(self, user: UserLoader) -> int | None:

@@ -18,6 +18,7 @@ from torch.cuda import is_current_stream_capturing, is_initialized
 
 from gossamer.program.ranks.site import Site
 from gossamer.program.schedule.loop_noise import LoopNoise
+from gossamer.training.closures import with_wrapped_closure
 from gossamer.training.gradient_noise import GradientNoise, is_of_adagrad
 from gossamer.training.optimizer_state import layers_of
 from gossamer.training.safe_rates import is_of_adam, safe_rate_in
@@ -269,12 +270,10 @@ class ScaledSteps:
             return None
         self.has_stepped = True
         self._scale(index)
-        if callable(closure := named.get("closure")):
-            return args, named | {"closure": partial(self._call_unscaled, index, closure)}
-        if len(args) == 2 and callable(args[1]):
-            return (args[0], partial(self._call_unscaled, index, args[1])), named
-        self._show_gradients(index)
-        return None
+        wrapped = with_wrapped_closure(args, named, partial(self._call_unscaled, index))
+        if wrapped is None:
+            self._show_gradients(index)
+        return wrapped
 
     def _call_unscaled(self, index: int, closure: Callable[..., Any], *a: Any, **k: Any) -> Any:
         """Call an optimizer's closure with the unscaled learning rates, then scale them again.

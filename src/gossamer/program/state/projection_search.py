@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial
 from threading import get_ident
 from typing import Any
 
@@ -31,6 +30,7 @@ from gossamer.program.state.projection_checks import is_at_rest
 from gossamer.program.state.projection_trace import Projection, Recorder
 from gossamer.program.state.projections import Projections
 from gossamer.program.state.step_trace import StepRecorder, has_own_step
+from gossamer.training.closures import with_wrapped_closure
 
 # Older releases of PyTorch recompile a function in each call under a mode, and then give it up.
 _COMPILES_UNDER_MODES = hasattr(TorchDispatchMode, "ignore_compile_internals")
@@ -113,13 +113,10 @@ class ProjectionSearch(Projections):
         self._precede_hooks(optimizer)
         if not self._is_step_due():
             return None
-        closure = named.get("closure")
-        if callable(closure):
-            return args, named | {"closure": partial(self._call_unrecorded, closure)}
-        if len(args) == 2 and callable(args[1]):
-            return (args[0], partial(self._call_unrecorded, args[1])), named
-        self._record(StepRecorder)
-        return None
+        wrapped = with_wrapped_closure(args, named, self._call_unrecorded)
+        if wrapped is None:
+            self._record(StepRecorder)
+        return wrapped
 
     def _precede_hooks(self, optimizer: Any) -> None:
         """Have `_before_hooks` called before an optimizer's own hooks, as one of them may clamp."""
