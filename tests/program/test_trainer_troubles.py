@@ -6,6 +6,7 @@ import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ import gossamer as gm
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.attach import attach_to
+from gossamer.integrations.best_checkpoint import is_seen_by_all
 from gossamer.launch.tracebacks import lasting_exception
 from gossamer.program.trainer_best import TRAINER_BEST
 from gossamer.program.trainer_gradients import SKIPPED_MAX
@@ -93,7 +95,7 @@ def lightning(run, model, out, *, epochs=8, at_start=None, built=None) -> Any:
     return saving
 
 
-def train_sites(fit, models, folder: Path, **options) -> list[dict[str, Any]]:
+def train_sites(fit, models, folder: Path, method=METHOD, **options) -> list[dict[str, Any]]:
     """Train each model at a site, and return the summaries."""
 
     def train(worker):
@@ -106,7 +108,7 @@ def train_sites(fit, models, folder: Path, **options) -> list[dict[str, Any]]:
 
     built = threading.Barrier(len(models), timeout=PATIENCE_S)
     with (
-        coordinator_and_syncers(folder, METHOD, workers=len(models), rounds=None) as address,
+        coordinator_and_syncers(folder, method, workers=len(models), rounds=None) as address,
         ThreadPoolExecutor(len(models)) as threads,
     ):
         return list(threads.map(train, range(len(models)), timeout=PATIENCE_S))
@@ -121,7 +123,7 @@ def best_of(*models: Model) -> float:
 
 
 @pytest.mark.parametrize("fit", [hugging_face, lightning])
-def test_a_layer_that_a_callback_freezes_at_the_start_is_trained_later(tmp_path, fit):
+def test_a_layer_that_a_callback_freezes_at_the_start_is_trained_later(tmp_path, notices, fit):
     def unfreeze(step):
         model.late.requires_grad_(step > 6)
         return 1.0
@@ -130,6 +132,23 @@ def test_a_layer_that_a_callback_freezes_at_the_start_is_trained_later(tmp_path,
     model.at_start = lambda: model.late.requires_grad_(False)
     train_sites(fit, [model], tmp_path, epochs=1)
     assert saved(tmp_path, "late") == pytest.approx(1 - 0.96**4)  # four steps of SGD
+    (told,) = notices.texts("frozen_but_exchanged")
+    assert "1 of the model's 2 trainable parameters ('late')" in told
+
+
+def test_merges_change_no_bit_of_a_layer_that_stays_frozen(tmp_path):
+    def frozen_model():
+        model = Model()
+        model.backbone = nn.Parameter(first.clone())
+        model.at_start = lambda: model.backbone.requires_grad_(False)
+        return model
+
+    first = torch.randn(80, 80)
+    models = [frozen_model() for _ in range(3)]
+    train_sites(hugging_face, models, tmp_path, method=gm.DecoupledDiLoCo(inner_steps=5), epochs=6)
+    assert saved(tmp_path) > 1
+    assert load_file(tmp_path / "worker-000/model/model.safetensors")["backbone"].equal(first)
+    assert all(model.backbone.equal(first) for model in models)
 
 
 def test_a_finetuning_callback_gets_a_warning_before_it_unfreezes_anything(tmp_path):
@@ -172,6 +191,24 @@ def test_one_bad_batch_is_skipped(tmp_path):
     with noticed("step_skipped"):
         train_sites(hugging_face, [model], tmp_path, epochs=2)
     assert model.evaluated[-1] == pytest.approx(10 * (1 - 0.96**19))
+
+
+def test_a_rank_that_cannot_see_the_best_checkpoint_checks_its_gradients_too(tmp_path, monkeypatch):
+    def on_save(self, args, state, control, **named):
+        state.best_model_checkpoint = None  # as on a node without the first one's disk
+
+    monkeypatch.setattr(TrainerCallback, "on_save", on_save)
+    model = Model(lambda step: math.inf if step == 12 else 1.0)
+    with noticed("step_skipped"):
+        train_sites(hugging_face, [model], tmp_path, epochs=2)
+
+
+@pytest.mark.parametrize("others_seeing", [0, 1, 2])
+def test_a_best_checkpoint_is_loaded_by_all_ranks_or_by_none(notices, others_seeing):
+    site = SimpleNamespace(size=3, is_leader=True, sum=lambda own: [own[0] + others_seeing])
+    is_shared = others_seeing == 2
+    assert is_seen_by_all(site, "checkpoint-1") == is_shared
+    assert notices.codes == ([] if is_shared else ["best_checkpoint_not_shared"])
 
 
 def test_a_run_that_diverges_late_ends_well_with_its_best_checkpoint(tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,9 @@ import torch
 
 from gossamer.integrations.hooks import wrapped
 from gossamer.integrations.weight_samples import Samples, has_changed, samples_of
+from gossamer.program.ranks.site import Site, notify_of_site
 from gossamer.program.trainer_run import TrainerRun
+from gossamer.program.trainer_site import is_site
 
 
 def _save_as_evaluated(part: TrainerRun, saver: object) -> None:
@@ -47,6 +50,23 @@ def _evaluate_merged_model(part: TrainerRun, trainer: Any) -> None:
     part.hooks.enter_context(wrapped(trainer, "evaluation_loop", _evaluation_loop))
 
 
+def is_seen_by_all(site: Site, checkpoint: str | None) -> bool:
+    """Return whether all ranks have found a best checkpoint, and warn if only some have.
+
+    Each rank gives a share of the run's model, so all must load it, or none. All make this call.
+    """
+    num_seeing = round(site.sum([checkpoint is not None])[0])
+    if 0 < num_seeing < site.size:
+        notify_of_site(
+            site,
+            "best_checkpoint_not_shared",
+            f"only {num_seeing} of this site's {site.size} ranks see its best checkpoint, so that "
+            f"cannot be the run's model. It stays in the Trainer's `output_dir`. Put that on a "
+            f"shared disk, or give `save_on_each_node=True`",
+        )
+    return num_seeing == site.size
+
+
 def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
     """Let the sites agree on a best model, before any callback hears of the training's end."""
     args, state, load_best = trainer.args, trainer.state, trainer._load_best_model
@@ -59,6 +79,10 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
         load_best()
         return sign * float(state.best_metric)
 
+    def offer() -> float | None:
+        assert is_site(part.run)
+        return load() if is_seen_by_all(part.run.site, state.best_model_checkpoint) else None
+
     def save(score: float) -> None:
         if state.best_model_checkpoint in (None, earlier):
             folder = Path(trainer._get_output_dir(trial=None))
@@ -69,16 +93,18 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
 
     def _on_train_end(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
         metric = "eval_" + (args.metric_for_best_model or "loss").removeprefix("eval_")
-        has_result = part.share_best(load, save, (metric, sign), keeps=args.load_best_model_at_end)
+        keeps = args.load_best_model_at_end
+        has_result = part.share_best(offer, save, (metric, sign), keeps=keeps)
         result = call(*given, **named)
-        if args.load_best_model_at_end and not has_result:  # it has left the run
+        if keeps and not has_result:  # it has left the run
             load()
         return result
 
     def _check_gradients(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
         control = call(*given, **named)
-        # A gradient scaler skips such steps itself.
-        if state.best_model_checkpoint is not None and trainer.accelerator.scaler is None:
+        # All ranks have the metric; `best_model_checkpoint` depends on each one's disk.
+        has_best = state.best_metric is not None and math.isfinite(state.best_metric)
+        if has_best and trainer.accelerator.scaler is None:  # which skips such steps itself
             part.gradients.check(trainer.model.parameters())
             control.should_training_stop |= part.gradients.has_given_up
         return control

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cached_property
 from typing import Any, cast
@@ -19,6 +19,8 @@ from gossamer.cluster.process.needs import TrainerFiles
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import HeldOutLoss
 from gossamer.migrations.releases import Release, is_before
+from gossamer.notices import notify
+from gossamer.printing import tensors_named
 from gossamer.program.alone import AloneRun
 from gossamer.program.options import allowance_s
 from gossamer.program.run import Run
@@ -28,6 +30,7 @@ from gossamer.program.trainer_best import StoredBest
 from gossamer.program.trainer_data import TrainerData
 from gossamer.program.trainer_gradients import GradientCheck
 from gossamer.program.trainer_site import TrainerSite, is_site
+from gossamer.utils.units import format_count
 
 MARK = "gossamer"  # the key of `TrainerRun.mark` in a Trainer's checkpoints
 
@@ -71,7 +74,7 @@ class TrainerRun:
         self.resume_option = resume_option
         self._pause = ExitStack()  # the announced work, until the next step
         self._training = ExitStack()
-        self._trainable: list[Tensor] = []
+        self._trainable: dict[Tensor, str] = {}  # with their names
 
     @cached_property
     def _site(self) -> TrainerSite:
@@ -94,7 +97,7 @@ class TrainerRun:
 
     def note_trainable(self, model: nn.Module) -> None:
         """Note what the Trainer's optimizer was made to train, before callbacks can freeze it."""
-        self._trainable = [own for own in model.parameters() if own.requires_grad]
+        self._trainable = {own: name for name, own in model.named_parameters() if own.requires_grad}
 
     @contextmanager
     def all_trainable(self, optimizer: object) -> Iterator[None]:
@@ -107,10 +110,25 @@ class TrainerRun:
         # An optimizer with master weights has none of the model's parameters.
         if not stepped.isdisjoint(self._trainable):
             frozen = [parameter for parameter in frozen if parameter in stepped]
+        if frozen and self.began_before("0.11.0"):
+            frozen = []
+        if frozen and is_site(self.run) and self.is_leader:
+            self._tell_of_frozen(frozen)
         with ExitStack() as refreeze:
-            for parameter in () if frozen and self.began_before("0.11.0") else frozen:
+            for parameter in frozen:
                 refreeze.callback(parameter.requires_grad_().requires_grad_, False)
             yield
+
+    def _tell_of_frozen(self, frozen: Sequence[Tensor]) -> None:
+        names = tensors_named([self._trainable[parameter] for parameter in frozen])
+        notify(
+            "frozen_but_exchanged",
+            f"a callback has frozen {format_count(_num_values(frozen))} of the model's "
+            f"{format_count(_num_values(self._trainable))} trainable parameters ({names}). They "
+            f"are still exchanged and saved in checkpoints, as it may unfreeze them. If it never "
+            f"does, freeze them before `train()` or `fit()`, which saves that traffic and space",
+            severity="info",
+        )
 
     def check_new(self, ranks: int, advice: str = "make the process group first") -> None:
         """Raise `ConfigError` if the run has started, or its site has fewer than `ranks` ranks."""
@@ -434,6 +452,11 @@ class TrainerRun:
                 f"this worker; `run.end_early()` ends it for all",
                 stacklevel=3,
             )
+
+
+def _num_values(parameters: Iterable[Tensor]) -> int:
+    """Return the size of parameters; one that DeepSpeed has sharded has no values of its own."""
+    return sum(getattr(parameter, "ds_numel", parameter.numel()) for parameter in parameters)
 
 
 class TrainerSchedule:
