@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import os
 import platform
-import random
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, TypeVar
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -248,17 +246,6 @@ class Generators:
         with self.preserved():
             self.seed(seed)
             yield
-
-
-@contextmanager
-def preserved_generators(*devices: torch.device) -> Iterator[None]:
-    """Restore the global generators of Python, NumPy, the CPU and these devices after the block."""
-    with ExitStack() as stack:
-        for device in dict.fromkeys(devices or [torch.device("cpu")]):
-            stack.enter_context(Generators(device).preserved())
-        stack.callback(random.setstate, random.getstate())
-        stack.callback(np.random.set_state, np.random.get_state(legacy=False))
-        yield
 
 
 class SideStream:

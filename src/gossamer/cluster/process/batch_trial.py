@@ -31,8 +31,8 @@ from torch.nn.modules import module as torch_modules
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from gossamer.cluster.process.global_generators import preserved_generators
 from gossamer.training.batches import each_leaf, each_tensor, mapped
-from gossamer.training.devices import preserved_generators
 from gossamer.utils.private import get_private
 from gossamer.utils.streams import finish_queued
 from gossamer.utils.tensors import changed_arguments

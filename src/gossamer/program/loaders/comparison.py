@@ -20,6 +20,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, default_collate
 
+from gossamer.cluster.process.global_generators import preserved_generators
 from gossamer.membership.protocol import SAMPLED, DataSample, Fingerprint
 from gossamer.notices import notify_once
 from gossamer.order.permutation import shuffled
@@ -34,7 +35,6 @@ from gossamer.program.loaders.shard_readers import shards_in
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader, start_on_cpu
 from gossamer.program.loaders.web_shards import repeatable
-from gossamer.training.devices import preserved_generators
 
 _T = TypeVar("_T")
 _Parts = dict[str, Fingerprint]  # the fields of one item, by paths such as "['image'][0]"
