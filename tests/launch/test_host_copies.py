@@ -121,6 +121,11 @@ def test_one_whole_checkpoint_travels_if_all_hosts_are_replaced(run: Run) -> Non
     assert run.move_to("c,d") == ["d/worker/6"]
 
 
+def test_a_later_generation_travels_although_another_host_has_later_rounds(run: Run) -> None:
+    run.save(run.worker("b") / round_name(4), generation=1)
+    assert run.move_to("a,d") == ["d/worker/4"]
+
+
 def test_a_syncer_takes_its_newest_merge_along_if_no_worker_is_as_far(run: Run) -> None:
     run.save(run.folder("a", "coordinator") / "run/syncer-000/round-000006")
     assert run.move_to("c,b") == ["c/syncer/41"]

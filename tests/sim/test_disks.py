@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,9 @@ from typing import Any
 import pytest
 
 import gossamer as gm
-from gossamer.sim.disk_clock import CHECKPOINT_BYTES, LOG_BYTES, MODEL_BYTES, READ_BYTES
+from gossamer.runtime.progress import Progress
+from gossamer.sim.clock import VirtualLoop, to_ns
+from gossamer.sim.disk_clock import CHECKPOINT_BYTES, LOG_BYTES, MODEL_BYTES, READ_BYTES, DiskClock
 from gossamer.sim.disks import SaveRounds
 from gossamer.sim.faults.settings import CrashAt
 from gossamer.sim.simulate import SimulationResult, simulate
@@ -79,6 +82,18 @@ def test_a_program_waits_for_its_model_but_not_for_a_checkpoint() -> None:
     result = local_sgd(late, disk="10MB/s", as_programs=True)  # that of round 1 takes 1,200 s
     assert result.summary["time_s"] == pytest.approx(4 * ROUND_S + WEIGHTS_GB / 0.01, rel=0.01)
     assert total(result, MODEL_BYTES) == pytest.approx(2 * WEIGHTS_GB * GB)
+
+
+def test_a_worker_and_its_syncer_take_turns_on_their_one_disk() -> None:
+    with closing(VirtualLoop()) as loop:
+        worker, syncer = (DiskClock(loop, GB, size_scale=1, progress=Progress) for _ in range(2))
+        worker.beside.append(syncer)
+        syncer.beside.append(worker)
+        worker.start(CHECKPOINT_BYTES, 16 * GB)
+        syncer.start(CHECKPOINT_BYTES, 8 * GB)
+        assert (worker.until_ns, syncer.until_ns) == (to_ns(16), to_ns(16 + 8))
+        assert syncer.request(READ_BYTES, 4 * GB) == to_ns(4)  # which goes ahead of both
+        assert (worker.until_ns, syncer.until_ns) == (to_ns(4 + 16), to_ns(4 + 16 + 8))
 
 
 def default(*crashes: CrashAt, disk: str, release: str | None = None, **more: Any) -> Any:

@@ -159,6 +159,18 @@ def test_a_longer_run_needs_room_beside_its_former_model(disk: Disk) -> None:
     disk.worker()
 
 
+def test_room_for_a_trainer_costs_only_obsolete_checkpoints(disk: Disk) -> None:
+    disk.units = 100
+    checkpoints, keeper = disk.worker(program=10)
+    checkpoints.retention = Retention(5, milestone_every=2, best=(3,))
+    for number in range(1, 6):
+        checkpoints.write(snapshot(number))
+    assert checkpoints.numbers() == (1, 2, 3, 4, 5)
+    disk.fill()
+    with keeper.writing_for_trainer(10 * UNIT):
+        assert checkpoints.numbers() == (2, 3, 4, 5)  # milestones, the best and the newest
+
+
 def test_only_an_error_on_a_full_disk_prevents_a_restart(disk: Disk) -> None:
     disk.units = 20
     _, keeper = disk.worker()

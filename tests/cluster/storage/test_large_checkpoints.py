@@ -13,6 +13,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.storage.checked_tensors import TENSOR_CHECKSUMS
 from gossamer.cluster.storage.checkpoint import Snapshot, SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
+from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import moments_of
 from gossamer.comm.syncers.storage.share import SyncerShare
@@ -104,6 +105,20 @@ def test_damage_is_found_by_the_load_and_stays_left_out(
     assert len(notices.texts("checkpoint_damaged")) == 1
     assert checkpoints.read_damage == [folder]
     assert checkpoints.damaged() == {2} and checkpoints.offer().numbers == (1,)
+
+
+def test_a_checkpoint_with_a_damaged_user_state_is_not_resumed(tmp_path: Path) -> None:
+    """Its weights are whole, but would go on without their position in the data."""
+    states = {"loader": [torch.zeros(8, dtype=torch.uint8)]}
+    for number in (1, 2):
+        snapshot = Snapshot.at_boundary(*trained(number), ()).with_user_state(states)
+        WorkerCheckpoints(tmp_path, RUN).write(snapshot)
+    damage(tmp_path / "round-000002" / USER_FILE, "loader")
+    assert WorkerCheckpoints(tmp_path).folder_of() == tmp_path / "round-000001"
+    checkpoints = WorkerCheckpoints(tmp_path)
+    with pytest.raises(Damaged, match=USER_FILE):
+        checkpoints.load(2, *trained(1))
+    assert checkpoints.offer().numbers == (1,)
 
 
 def test_a_file_that_is_cut_short_is_not_offered(tmp_path: Path) -> None:

@@ -19,13 +19,16 @@ from gossamer.cluster.storage.update_files import UpdateFiles
 from gossamer.codec.registry import codec_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
+from gossamer.comm.fetch import Fetcher, serve_global
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.letters import LOST
 from gossamer.comm.syncers.messages import Weights
 from gossamer.comm.syncers.storage.log_index import LogEntry, Stamp
 from gossamer.comm.syncers.storage.update_log import SNAPSHOT_EVERY
 from gossamer.comm.syncers.updates.recovery import CHECKSUMS, GlobalWeights
+from gossamer.comm.tasks import in_background
 from gossamer.mixing.fragments import Fragment
+from gossamer.testing import run_workers
 from gossamer.utils.run_files import UPDATE_LOG
 
 NUMEL = 4096
@@ -255,6 +258,21 @@ def test_a_full_disk_keeps_the_updates_that_come_during_a_snapshot(site, syncer,
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
     assert site.fetch_from(syncer.merge(range(9))) == [SNAPSHOT]
     syncer.weights.note_held(PART, {0: 9})
+    assert site.fetch_from(syncer.merge(range(9, 19))) == [10 * UPDATE]
+
+
+def test_a_syncer_keeps_the_updates_after_a_snapshot_that_it_has_served(site, syncer, monkeypatch):
+    async def work(ctx: Any, _: Any) -> None:
+        if ctx.worker == 0:
+            await Fetcher(ctx, lambda: [1], timeout_s=1).catch_up(site.weights, [PART], peers=[1])
+        else:
+            with in_background(serve_global(ctx, syncer.weights, [PART])):
+                await asyncio.sleep(1)
+
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    syncer.merge(range(9))
+    run_workers(2, work)
+    assert site.vector.equal(syncer.vector)
     assert site.fetch_from(syncer.merge(range(9, 19))) == [10 * UPDATE]
 
 
