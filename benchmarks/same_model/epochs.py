@@ -196,7 +196,8 @@ def print_cells(cells: Sequence[Cell]) -> None:
     print_head("task", "link", "sites", *(f"{figure}, {source}" for figure, source in compared))
     for cell in cells:
         factors = cell.planned.factors
-        times = cell.planned.times_s
+        writing_s = cell.plan.run.transfers.writing_s  # which the simulated runs leave out
+        times = cell.planned.times_s and cell.planned.times_s.plus(-writing_s)
         mark = "~" if cell.seconds is None else ""
         miss = "" if cell.lies_in(factors) else " (outside)"
         print_row(

@@ -25,6 +25,7 @@ from gossamer.cluster.storage.checkpoint import OWNER, SyncerCheckpoints, Worker
 from gossamer.cluster.storage.tape import TAPE
 from gossamer.utils.checkpoint_folders import LOCK
 from gossamer.utils.metrics_file import METRICS
+from gossamer.utils.run_files import NEEDS, RESERVED
 from harnesses.polling import wait_until
 from harnesses.processes import Cluster, Process
 
@@ -319,5 +320,6 @@ class Kills:
         assert len(saved) <= kind.kept + (not in_order), f"{root} keeps {names}"
         for name in partial:  # what was written or removed when the process was killed
             is_new = (root / name).stat().st_ctime >= self._began_s
-            assert is_new and not in_order, f"orphan: {root / name}, of {names}"
+            is_reused = name in (NEEDS, RESERVED)  # by the next process
+            assert (is_new or is_reused) and not in_order, f"orphan: {root / name}, of {names}"
         assert len(others) <= 1 and all(n.startswith("abandoned-") for n in others), names

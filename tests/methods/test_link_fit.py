@@ -188,8 +188,8 @@ def test_the_plan_has_the_time_and_traffic_of_a_simulation(name: str, link: str)
     timing = Timing(step_time=max(question.step_times()), parameters=PARAMETERS)
     given = {"task": PureNoise(10**6), "numerics": "none", "rounds": 25}
     summary = run(preset(name), link, timing=timing, **given).summary
-    pauses_s = planned.num_rounds * planned.pause_s  # which the simulator does not charge
-    assert planned.time_s - pauses_s == pytest.approx(summary["time_s"], rel=0.05)
+    uncharged_s = planned.num_rounds * planned.pause_s + planned.transfers.writing_s
+    assert planned.time_s - uncharged_s == pytest.approx(summary["time_s"], rel=0.05)
     assert planned.num_bytes == pytest.approx(summary["bytes_sent"], rel=0.05)
 
 

@@ -174,6 +174,7 @@ class DecoupledDiLoCo(OuterMethod):
         "apart, as on slow links; unlike `outer_momentum`, it leaves the merges' interval and size "
         "as they are; 0: plain averages, without a lower learning rate; if unset: by the run's "
         "length",
+        examples=[0.0],
     )
     fragments: int | None = Field(
         None,
