@@ -379,7 +379,7 @@ def _check(settings: SimulationSettings, numerics: str, *, resumes: bool) -> Non
         why = settings.method.needs_numerics()
         if why is not None:
             raise ConfigError(f'run.numerics = "none" is not possible: {why}')
-        if resumes or every:
+        if resumes or (every and settings.checkpoint_dir is not None):
             raise ConfigError('run.numerics = "none" has nothing to save or to resume')
 
 
