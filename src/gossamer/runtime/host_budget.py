@@ -126,7 +126,7 @@ def checkpoints_wanted(
 
 @dataclass(frozen=True, kw_only=True)
 class Budget:
-    """What each of a host's processes may keep.
+    """The limits on the checkpoints, logs and copies of each of a host's processes.
 
     Args:
         worker_checkpoints, syncer_checkpoints: the most at once, with the one being written.

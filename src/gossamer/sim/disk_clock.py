@@ -46,7 +46,7 @@ class DiskClock:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the process's request in the background is still under way."""
+        """True while the process's request in the background is under way."""
         return self.until_ns > self.loop.time_ns()
 
     @property

@@ -141,7 +141,7 @@ class SimulationSettings:
 
     @property
     def charges_disks(self) -> bool:
-        """Whether checkpoints take time; a stored simulation keeps its clock."""
+        """True if checkpoints take time; a stored simulation keeps its clock."""
         return tuning_of(self.method.release).models_disk_time
 
     def save_rounds(self, layout: ParameterLayout) -> SaveRounds:

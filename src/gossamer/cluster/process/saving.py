@@ -41,7 +41,7 @@ _POLL_S = 0.1
 
 
 class _Consequence(NamedTuple):
-    """What a failed checkpoint means for the user."""
+    """The consequence of a failed checkpoint, as the user is told it."""
 
     text: str
     severity: Level

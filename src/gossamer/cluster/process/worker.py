@@ -200,7 +200,7 @@ class WorkerProcess(Process, Worker):
 
     @property
     def disk(self) -> DiskKeeper | None:
-        """What keeps this worker's folder within the host's budget, if it has a folder."""
+        """The keeper of this worker's part of the host's budget; None without a folder."""
         return self._folder.disk
 
     def writing_for_trainer(self) -> AbstractContextManager[None]:

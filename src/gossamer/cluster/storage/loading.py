@@ -24,7 +24,7 @@ _DottedName = Annotated[str, StringConstraints(pattern=r"^[\w.]*$")]
 
 
 class Loading(BaseModel, frozen=True):
-    """How to load the model in one folder.
+    """The instructions for loading the model in one folder.
 
     Attributes:
         way: "weights" go into a model that the user builds, and "adapters" onto its base. With

@@ -22,7 +22,7 @@ from gossamer.utils.stored_tensors import StoredTensors
 
 
 class ReadBack(NamedTuple):
-    """What a folder has of the tensors that were to be saved.
+    """The comparison of a saved folder with the tensors that were to be saved.
 
     Attributes:
         missing: the required tensors that it lacks, or has with other values.

@@ -78,7 +78,7 @@ class SyncerCheckpoint(NamedTuple):
 
 
 class NodeFiles:
-    """What a node has on its old host.
+    """A node's files and checkpoints on its old host.
 
     Attributes:
         names: of its files and folders.
