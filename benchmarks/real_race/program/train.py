@@ -52,13 +52,14 @@ class Stopwatch(TrainerCallback):
         self._note("step", state)
 
     def _note(self, kind: str, state: Any) -> None:
+        threads = [thread for thread in threading.enumerate() if thread.native_id]  # have started
         line = {
             "kind": kind,
             "at_s": time.time(),
             "progress": state.global_step / state.max_steps,
             "accumulated_s": self._accumulated_s,
             "pid": os.getpid(),
-            "threads": {thread.native_id: thread.name for thread in threading.enumerate()},
+            "threads": {thread.native_id: thread.name for thread in threads},
         }
         with Path(os.environ.get("RACE_STEPS", os.devnull)).open("a") as file:
             print(json.dumps(line), file=file)
