@@ -164,6 +164,33 @@ def test_a_wait_for_weights_at_the_end_is_not_blamed_on_the_seed() -> None:
     assert verdict.cause == "later_transfers" and "seed" not in verdict.remedy
 
 
+@pytest.mark.parametrize(
+    ("machines", "training_s", "wait_s", "alone_s"),
+    [
+        ("abab", 75, 66, 150),  # under a quota, of which merges take a quarter
+        ("abab", 10, 0, 200),  # with spare cores
+        ("aaaa", 25, 50, 100),  # both sites on one core
+        ("abcd", 75, 66, 180),  # the syncers have machines of their own
+    ],
+)
+def test_one_site_alone_has_the_cores_that_the_run_has_taken(
+    machines: str, training_s: float, wait_s: float, alone_s: float
+) -> None:
+    accounts = Accounts(range(2, 4))
+    workload = Workload(unit="batches", planned=2 * STEPS, share_done=1)
+    sums = dict.fromkeys(("examples", "examples_s", "alive_s", "stepping_s"), STEPS)
+    of_site = Tally(cpu_s=training_s + 10, training_cpu_s=training_s, core_wait_s=wait_s, **sums)
+    for peer_id, tally in enumerate([of_site, of_site, Tally(cpu_s=15), Tally(cpu_s=15)]):
+        effort = Effort(
+            process="a", time_s=STEPS, useful_s=tally.stepping_s, settled_s=0, rounds=0, round_s=0,
+            tally=tally, workload=workload if peer_id < 2 else None,
+        )  # fmt: skip
+        accounts.note(peer_id, effort, STEPS, is_founder=True)
+    verdict = verdict_of(accounts.costs(str, is_finished=True, machines=dict(enumerate(machines))))
+    assert verdict.alone_s == pytest.approx(alone_s)
+    assert verdict.cause == ("shared_cores" if alone_s < 180 else None)
+
+
 def test_the_slowest_of_several_slow_sites_is_named() -> None:
     verdict = verdict_of(finished_after(100, 300, 400, 350))
     assert f"site 2 has {100 / 400:.0%} of the fastest's speed" in verdict.cost

@@ -1,8 +1,9 @@
 """The time that a run's program would take on the fastest site alone.
 
-Its steps take as long as the site's, less what whole batches save; see `StepTimer`. Work
-between two epochs comes as often as at a site. Other work, such as validation, is taken to follow
-the steps, of which the program may take more alone.
+Its steps take as long as the site's, less what whole batches save (see `StepTimer`), and less the
+waits for cores that the rest of the run has taken. Work between two epochs comes as often as at a
+site. Other work, such as validation, is taken to follow the steps, of which the program may take
+more alone.
 """
 
 from __future__ import annotations
@@ -74,6 +75,15 @@ def whole_batch_share(run: RunCosts) -> float | None:
     return fastest.timed_alone_s / fastest.timed_step_s
 
 
+def crowded_share(run: RunCosts) -> float:
+    """Return the share of the fastest site's time that is `SiteCosts.crowded_s`."""
+    fastest = max(run.sites, key=lambda site: site.tally.speed)
+    working_s = fastest.tally.stepping_s + fastest.tally.own_work_s
+    if run.workload.has_imitated_steps or fastest.crowded_s >= working_s:
+        return 0.0
+    return fastest.crowded_s / working_s
+
+
 def other_work_alone_s(run: RunCosts) -> float:
     """Return the time of the program alone beside its steps, as for validation."""
     work = run.workload
@@ -90,6 +100,9 @@ def other_work_alone_s(run: RunCosts) -> float:
 
 def time_alone_with(run: RunCosts, steps_s: float, other_s: float) -> TimeAlone:
     """Return the time of the program alone, for steps that take the fastest site `steps_s`."""
+    uncrowded = 1 - crowded_share(run)
+    steps_s *= uncrowded
+    other_s *= uncrowded
     share = whole_batch_share(run)
     if share is not None:
         return TimeAlone(share * steps_s + other_s, share * steps_s + other_s)

@@ -8,7 +8,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from gossamer.measure.alone import other_work_alone_s, seconds_at_fastest, whole_batch_share
+from gossamer.measure.alone import (
+    crowded_share,
+    other_work_alone_s,
+    seconds_at_fastest,
+    whole_batch_share,
+)
 from gossamer.measure.costs import RunCosts, SiteCosts, Tally
 from gossamer.measure.remedies import Facts, Kind, remedy_for
 
@@ -42,6 +47,7 @@ def main_cause(run: RunCosts) -> Cause | None:
         _undivided_batch(run),
         _fixed_step_time(run),
         _repeated_work(run),
+        _shared_cores(run),
         slow_site,
         _absence(run),
         _lost_host(run),
@@ -78,6 +84,11 @@ def _repeated_work(run: RunCosts) -> Cause:
     beside_s = sum(site.tally.beside_steps_s for site in run.sites)
     text = "evaluations and other pauses that every site repeats"
     return Cause("repeated_work", beside_s - other_work_alone_s(run), text)
+
+
+def _shared_cores(run: RunCosts) -> Cause:
+    text = "waits for cores, which the steps share with merges or with other sites"
+    return Cause("shared_cores", seconds_at_fastest(run) * crowded_share(run), text)
 
 
 def _lost_host(run: RunCosts) -> Cause:

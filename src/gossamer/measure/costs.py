@@ -82,6 +82,8 @@ class Tally(BaseModel):
         epoch_work_s: the part of these two that more steps would not repeat: between two epochs,
             and in the first step.
         timed_step_s, timed_alone_s: the `WholeStep` that each process has measured.
+        cpu_s, training_cpu_s: its CPU time and the training's part, divided by its usable cores.
+        core_wait_s: in which the training has waited for a core; see `CoreUse`.
         bytes_sent: to other machines; on a single machine, to all processes.
         transfer_s: for which its link has carried payloads.
         weights_wait_s: in which it has waited for transfers of weights; see `comm.transfers`.
@@ -103,6 +105,9 @@ class Tally(BaseModel):
     epoch_work_s: _Amount = 0
     timed_step_s: _Amount = 0
     timed_alone_s: _Amount = 0
+    cpu_s: _Amount = 0
+    training_cpu_s: _Amount = 0
+    core_wait_s: _Amount = 0
     bytes_sent: _Amount = 0
     transfer_s: _Amount = 0
     weights_wait_s: _Amount = 0
@@ -138,6 +143,7 @@ class SiteCosts(NamedTuple):
     Args:
         away_s: without a process, before it had finished.
         unheard: examples that its checkpoints have, and its tally lacks.
+        machine_cpu_s: the `Tally.cpu_s` of all the run's processes on its machine.
     """
 
     name: str
@@ -146,6 +152,16 @@ class SiteCosts(NamedTuple):
     away_s: float
     tally: Tally
     unheard: float = 0.0
+    machine_cpu_s: float = 0.0
+
+    @property
+    def crowded_s(self) -> float:
+        """The time by which the rest of the run has delayed its training, by taking its cores.
+
+        With spare cores the training does not wait. Under a quota it would wait alone too.
+        """
+        taken_s = max(0.0, self.machine_cpu_s - self.tally.training_cpu_s)
+        return min(self.tally.core_wait_s, taken_s)
 
     @property
     def useful_examples(self) -> float:

@@ -11,6 +11,7 @@ Kind = Literal[
     "undivided_batch",
     "fixed_step_time",
     "repeated_work",
+    "shared_cores",
     "slow_site",
     "slow_link",
     "weight_transfers",
@@ -57,6 +58,7 @@ _REMEDIES: dict[Kind, tuple[_Remedy, ...]] = {
     ),
     "fixed_step_time": (_Remedy("give the program a larger batch"), _Remedy("use fewer sites")),
     "repeated_work": (_Remedy("evaluate and save less often"),),
+    "shared_cores": (_Remedy("give each site more cores of its own"),),
     "slow_site": (
         _Remedy(
             "set {setup.without_waits}",

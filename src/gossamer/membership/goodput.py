@@ -11,8 +11,10 @@ checkpoint loses the rounds since.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from statistics import fmean
 from typing import Any
 
 from pydantic import TypeAdapter
@@ -196,8 +198,18 @@ class Accounts:
         """Return the sums over all sites."""
         return sum(map(self.of, self._accounts), SiteTime())
 
-    def costs(self, name: Callable[[int], str], *, is_finished: bool) -> RunCosts | None:
-        """Return what the run's verdict is made from; None if no worker has reported that."""
+    def costs(
+        self,
+        name: Callable[[int], str],
+        *,
+        is_finished: bool,
+        machines: Mapping[int, str] | None = None,
+    ) -> RunCosts | None:
+        """Return what the run's verdict is made from; None if no worker has reported that.
+
+        Args:
+            machines: by peer id, a text that is equal for the processes of one machine.
+        """
         accounts = dict(sorted(self._accounts.items()))
         workloads = {w: own.effort.workload for w, own in accounts.items() if own.effort.workload}
         if not workloads:
@@ -205,11 +217,19 @@ class Accounts:
         # A site that has left may know of an earlier plan, or of rounds that were undone since.
         finished = [w for w in workloads if is_finished and accounts[w].state == "finished"]
         newest = max(finished or workloads, key=lambda worker: accounts[worker].heard_s)
-        sites = [self._site_costs(w, name(w) if w >= 0 else "a former site") for w in workloads]
+        cpu_s = self._cpu_s_of_machines(machines or {})
+        sites = [
+            self._site_costs(w, name(w) if w >= 0 else "a former site", cpu_s[w]) for w in workloads
+        ]
+        workload = workloads[newest]
+        # Each site knows only its own position, which may be many steps from another's.
+        shares = [own.share_done for w, own in workloads.items() if accounts[w].state == "running"]
+        if shares and not is_finished:
+            workload = workload.model_copy(update={"share_done": fmean(shares)})
         first = min(finished or workloads, key=abs)
         is_whole = any(account.has_first_step for account in accounts.values())
         return RunCosts(
-            workloads[newest],
+            workload,
             sites,
             [own.tally for peer_id, own in accounts.items() if peer_id in self._syncers],
             time_s=self._time_s if is_whole else max(site.time_s for site in sites),
@@ -219,14 +239,22 @@ class Accounts:
             replanned=accounts[first].replanned,
         )
 
-    def _site_costs(self, worker: int, name: str) -> SiteCosts:
+    def _cpu_s_of_machines(self, machines: Mapping[int, str]) -> dict[int, float]:
+        """Return for each peer the CPU time of all that are known to share its machine."""
+        machine_of = {peer_id: machines.get(peer_id) or peer_id for peer_id in self._accounts}
+        sums: defaultdict[str | int, float] = defaultdict(float)
+        for peer_id, account in self._accounts.items():
+            sums[machine_of[peer_id]] += account.earlier.cpu_s + account.effort.tally.cpu_s
+        return {peer_id: sums[machine] for peer_id, machine in machine_of.items()}
+
+    def _site_costs(self, worker: int, name: str, machine_cpu_s: float) -> SiteCosts:
         account = self._accounts[worker]
         tally = account.tally
         time_s = max(0.0, self.of(worker).time_s - account.untallied.time_s)
         useful_s = max(0.0, account.useful_s - account.untallied.useful_s)
         finished_s = self._time_s - account.heard_s if account.state == "finished" else 0.0
         away_s = max(0.0, time_s - tally.alive_s - finished_s)
-        return SiteCosts(name, time_s, useful_s, away_s, tally, account.unheard)
+        return SiteCosts(name, time_s, useful_s, away_s, tally, account.unheard, machine_cpu_s)
 
     def dump(self) -> list[Any]:
         """Return the accounts as JSON."""

@@ -301,6 +301,7 @@ def costs_so_far(membership: Membership) -> RunCosts | None:
     return membership.accounts.costs(
         lambda worker: with_machine(f"worker {worker}", machines.get(worker)),
         is_finished=membership.phase == "ended",
+        machines={record.worker: record.network for record in membership.seats},
     )
 
 

@@ -76,8 +76,8 @@ class PartsTrainer(Protocol):
     async def refresh_rest(self) -> None:
         """Refresh all of the replica but its parameters, at a boundary that may not need them."""
 
-    async def complete_boundary(self) -> None:
-        """Refresh and check the parameters, if `refresh_rest` has left them out."""
+    async def complete_boundary(self, *, checks: bool = True) -> None:
+        """Refresh the parameters if `refresh_rest` has left them out, and perhaps check them."""
 
     async def check_finite(self, slices: Sequence[slice] | None = None) -> None:
         """Raise `NonFiniteError` if a user's loop has left a parameter that is not finite."""

@@ -7,6 +7,7 @@ ancestors. The tightest limit on the way up counts.
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 _PROCESS = Path("/proc/self")
@@ -45,12 +46,20 @@ def visible_cores() -> int:
 
 def cores_within_quota(cores: int) -> int:
     """Return how many of these cores the CPU quota keeps busy; at least one."""
+    return min([cores, *(max(1, round(quota)) for quota in _cpu_quotas())])
+
+
+def cpu_capacity() -> float:
+    """Return the CPU seconds that this process may use in a second; a quota may be below 1."""
+    return min([visible_cores(), *_cpu_quotas()])
+
+
+def _cpu_quotas() -> Iterator[float]:
     for group in _groups("cpu"):
         files = ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")  # v2 has both in the first
         words = [word for name in files for word in _text(group / name).split()]
         if len(words) == 2 and words[0].isdecimal():  # no limit is "max" in v2, and -1 in v1
-            cores = min(cores, max(1, round(int(words[0]) / int(words[1]))))
-    return cores
+            yield int(words[0]) / int(words[1])
 
 
 def read_number(file: Path, key: str = "") -> int | None:

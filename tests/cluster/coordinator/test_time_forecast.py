@@ -6,6 +6,8 @@ import pytest
 
 from gossamer.cluster.coordinator.time_forecast import TimeForecast
 from gossamer.measure.costs import RunCosts, SiteCosts, Tally, Workload
+from gossamer.membership.goodput import Accounts
+from gossamer.membership.protocol import Effort
 from harnesses.notices import Notices
 
 STEPS, SITES, START_S = 1200, 3, 60
@@ -37,6 +39,21 @@ def test_both_ends_are_told_once_and_early(notices: Notices) -> None:
         "forecast: at the pace so far the run ends in about 19.6 min, after 21.0 min in all. The "
         "fastest site alone would take about 42.0 min. The 3 sites pay: they are 2.0 times as fast"
     ]
+
+
+def test_it_is_told_although_the_sites_report_different_positions(notices: Notices) -> None:
+    accounts, forecast = Accounts(range(0)), TimeForecast()
+    for second in range(1, 60):
+        for site, speed in enumerate([0.8, 1, 1.2]):
+            run = costs(round(speed * second), whole_s=3)
+            effort = Effort(
+                process="a", time_s=second, useful_s=second, settled_s=0, rounds=0, round_s=0,
+                tally=run.sites[0].tally, workload=run.workload,
+            )  # fmt: skip
+            accounts.note(site, effort, second, is_founder=True)
+            forecast.look(accounts.costs(str, is_finished=False), SITES)
+    assert notices.codes == ["expected_time"]
+    assert forecast.outlook.total_s == pytest.approx(STEPS, rel=0.03)
 
 
 def test_a_run_that_will_not_pay_is_warned_with_the_cause(caplog: pytest.LogCaptureFixture) -> None:

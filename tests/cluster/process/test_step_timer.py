@@ -28,7 +28,7 @@ CLOCK = SimpleNamespace(now_s=0.0, loading_s=0.0, sizes=set())
 def manual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     CLOCK.sizes.clear()
     for module in (batch_trial, step_timer):
-        monkeypatch.setattr(module, "time", SimpleNamespace(perf_counter=lambda: CLOCK.now_s))
+        monkeypatch.setattr(module, "unhindered_clock", lambda: CLOCK.now_s)
     monkeypatch.setitem(torch._dynamo.utils.counters["stats"], "unique_graphs", 0)
 
 

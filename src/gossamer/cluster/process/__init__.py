@@ -17,7 +17,7 @@ updates). A *program* is a user's own training loop under `gossamer.join`, as op
 - `stranding`, `last_round`: a run's end without a coordinator, and the resume after it.
 - `continuing`: the settings that have changed since a checkpoint.
 - `trainer`: training in a thread, outside the event loop.
-- `step_timer`, `batch_trial`: the time of a step with the program's whole batch, for the verdict.
+- `step_timer`, `batch_trial`, `core_use`: the time of a step of the program alone, for the verdict.
 - `global_generators`: restores them after extra calls of a user's code.
 - `rate_log`: the bandwidth measured from peers, for reports and events.
 - `wait_log`: log lines about long waits for peers.

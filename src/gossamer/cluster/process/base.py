@@ -445,6 +445,8 @@ class Process(Participant):
             bytes_sent=self._bytes_over_links(),
             transfer_s=self._rates.busiest_s(),
         )
+        if progress.core_use is not None:
+            tally += progress.core_use.tally()
         return effort.model_copy(update={"tally": tally})
 
     def _bytes_over_links(self) -> int:

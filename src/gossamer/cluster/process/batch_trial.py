@@ -15,7 +15,6 @@ import copy
 import random
 import sys
 import threading
-import time
 import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -31,10 +30,11 @@ from torch.nn.modules import module as torch_modules
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from gossamer.cluster.process.core_use import unhindered_clock
 from gossamer.cluster.process.global_generators import preserved_generators
 from gossamer.training.batches import each_leaf, each_tensor, mapped
 from gossamer.utils.private import get_private
-from gossamer.utils.streams import finish_queued
+from gossamer.utils.streams import finish_queued, mark_time, seconds_between
 from gossamer.utils.tensors import changed_arguments
 
 _MEMORY_MARGIN = 1.5  # for the backward pass's own tensors, and for fragmentation
@@ -169,7 +169,7 @@ class BatchTrial:
         finally:
             torch.cuda.empty_cache()
         usual_s, larger_s = zip(*pairs, strict=True)
-        # The shortest times leave out a first pass's tuning of kernels, and waits for a core.
+        # The shortest times leave out a first pass's tuning of kernels.
         return PassTimes(median(usual_s), min(larger_s) / min(usual_s))
 
     def _check(self, examples: int, factor: float) -> None:
@@ -208,10 +208,11 @@ class BatchTrial:
             for call in self._calls:
                 inputs = _with_examples(call, examples)
                 finish_queued(self._device)
-                began_s = time.perf_counter()
+                began = mark_time(self._device, unhindered_clock)
                 self._backward(inputs, self._forward(call, inputs))
+                ended = mark_time(self._device, unhindered_clock)
                 finish_queued(self._device)
-                seconds += time.perf_counter() - began_s
+                seconds += seconds_between(began, ended)
         return seconds
 
     def _forward(self, call: ModuleCall, inputs: Any) -> Any:

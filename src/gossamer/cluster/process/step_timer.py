@@ -2,14 +2,14 @@
 
 A few early steps are timed, and the optimizer within them. The rest of a step is repeated for each
 accumulated micro-batch. If the site also has smaller micro-batches, `batch_trial` times the model
-on whole ones, and loading is taken to grow with the examples.
+on whole ones, and loading is taken to grow with the examples. Waits for a core are left out of
+all these times, as merges compete with the steps, and pause during a trial.
 """
 
 from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -31,6 +31,7 @@ from gossamer.cluster.process.batch_trial import (
     PassTimes,
     check_model,
 )
+from gossamer.cluster.process.core_use import unhindered_clock
 from gossamer.runtime.memory import free_bytes
 from gossamer.training.closures import with_wrapped_closure
 from gossamer.training.engine import Engine
@@ -158,7 +159,7 @@ class StepTimer(StepWatcher):
 
     def _mark(self) -> Any:
         assert self._training is not None
-        return mark_time(self._training.device, time.perf_counter)
+        return mark_time(self._training.device, unhindered_clock)
 
     def _watch_step(self, training: TimedTraining) -> None:
         if training.micro_batch < training.whole_micro_batch and not self._calls:

@@ -29,6 +29,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from gossamer.cluster.job import GradientEngine, PartsEngine, Queued, StepEngine, TurnTaker
+from gossamer.cluster.process.core_use import CoreUse
 from gossamer.cluster.process.step_timer import recipe_step_timer
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
@@ -93,6 +94,7 @@ class ProcessProgress(Progress):
     report_now: asyncio.Event = field(default_factory=asyncio.Event)  # cleared by its reader
     ledger: Ledger = field(default_factory=lambda: Ledger(by_round=False))
     process: str = field(default_factory=lambda: uuid.uuid4().hex)
+    core_use: CoreUse | None = None  # from `began_s` on
     trains_on_cpu: bool = False  # then Gossamer's arithmetic takes cores from the training
     taken_from_loop_s: float = 0.0  # time that Gossamer's copies and arithmetic cost the training
     starting: bool = False  # it has a state, and has done no step on it
@@ -256,6 +258,7 @@ class ProcessProgress(Progress):
         if self.began_s is None:
             self.began_s = time.monotonic()
             self.first_weights_s = self.weights_wait_s()
+            self.core_use = CoreUse()
 
     def elapsed_s(self) -> float:
         return 0.0 if self.began_s is None else time.monotonic() - self.began_s
@@ -436,6 +439,8 @@ class ThreadTrainer:
         def step() -> None:
             nonlocal due
             time_step()
+            if self._progress.core_use is not None:
+                self._progress.core_use.note_step()
             self._progress.counter += 1
             self._progress.starting = False
             if self.stopping:
@@ -558,9 +563,11 @@ class ThreadTrainer:
             self._lacks_parameters = True
             await self._return_memory()
 
-    async def complete_boundary(self) -> None:
-        if self._lacks_parameters:
-            await self.refresh(None)
+    async def complete_boundary(self, *, checks: bool = True) -> None:
+        if not self._lacks_parameters:
+            return
+        await self.refresh(None)
+        if checks:
             await self.check_finite()
 
     async def _refresh_by(self, work: Callable[[], None]) -> None:

@@ -1,0 +1,53 @@
+"""A process's CPU time, divided into the training's and the rest, against the threads' clocks."""
+
+from __future__ import annotations
+
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from gossamer.cluster.process import core_use
+from gossamer.cluster.process.core_use import CoreUse
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems lack the counters")
+
+
+def compute(seconds: float) -> None:
+    until_s = time.thread_time() + seconds
+    while time.thread_time() < until_s:
+        pass
+
+
+def test_other_threads_are_no_training_even_after_their_end(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(core_use, "cpu_capacity", lambda: 0.5)
+    with ThreadPoolExecutor(1) as merges:
+        merges.submit(compute, 0.05).result()
+        use = CoreUse()
+        use.note_step()
+        compute(0.05)
+        merges.submit(compute, 0.1).result()
+        use.tally()
+    tally = use.tally()
+    assert tally.training_cpu_s >= 0.05 / 0.5
+    assert tally.cpu_s - tally.training_cpu_s == pytest.approx(0.1 / 0.5, abs=0.05)
+
+
+def test_only_the_loops_waits_since_the_start_count(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def set_waits(seconds: int) -> None:
+        for task in Path("/proc/self/task").iterdir():
+            (tmp_path / task.name).mkdir(exist_ok=True)
+            (tmp_path / task.name / "schedstat").write_text(f"1 {seconds * 10**9} 1\n")
+
+    monkeypatch.setattr(core_use, "_THREADS", tmp_path)
+    set_waits(5)
+    use = CoreUse()
+    set_waits(12)
+    assert use.tally().core_wait_s == 0
+    use.note_step()
+    assert use.tally().core_wait_s == 7
+    assert core_use.unhindered_clock() <= time.perf_counter() - 12
