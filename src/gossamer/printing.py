@@ -65,6 +65,17 @@ def bars_cleared() -> Iterator[None]:
             cleared.close()
 
 
+@contextmanager
+def without_transformers_bars() -> Iterator[None]:
+    """Hide the progress bars of Transformers while Gossamer loads or saves a model with it."""
+    logging = sys.modules.get("transformers.utils.logging")
+    with ExitStack() as stack:
+        if logging is not None and logging.is_progress_bar_enabled():
+            logging.disable_progress_bar()
+            stack.callback(logging.enable_progress_bar)
+        yield
+
+
 def tensors_named(names: Sequence[str], shown: int = 3) -> str:
     """Return the names of tensors for a message, such as "'a', 'b', 'c' and 4 more"."""
     first = ", ".join(map(repr, names[:shown]))

@@ -1,4 +1,4 @@
-"""The console of `launch --hosts` shows one host's program, and any other line once."""
+"""A launcher's console shows one host's program, and any other line once."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from gossamer.launch.repeats import FORM_KEPT_S, WAIT_S, RepeatFilter
+from gossamer.launch.site_lines import SiteLines
 from gossamer.launch.ssh.console import Console
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.repeats import FORM_KEPT_S, WAIT_S, RepeatFilter
 from gossamer.notices import details_to
 from harnesses.ssh_hosts import ACTIVATE, missing, put, ssh_hosts
 
@@ -121,6 +122,32 @@ def test_an_old_line_does_not_stand_for_another_hosts_new_one() -> None:
     repeats.add("b", "skipped batch 17", FORM_KEPT_S, leads=False)
     assert repeats.due(FORM_KEPT_S + 1) == []
     assert repeats.due(FORM_KEPT_S + WAIT_S) == [("b", "skipped batch 17")]
+
+
+def test_the_lines_of_a_host_that_is_far_ahead_stand_for_the_leads() -> None:
+    repeats = RepeatFilter[str]()
+    lines = []
+    for now_s, host, step in [(0, "b", 1), (10, "b", 2), (20, "a", 1), (30, "b", 3), (40, "a", 2)]:
+        lines += repeats.add(host, f"step {step}: loss {now_s}", now_s, leads=host == "a")
+        lines += repeats.due(now_s + WAIT_S)
+    lines += repeats.add("a", "step 3: loss 50", 50, leads=True)
+    assert [(host, line[:6]) for host, line in lines] == [
+        ("b", "step 1"),
+        ("b", "step 2"),
+        ("a", "step 3"),
+    ]
+
+
+@pytest.mark.parametrize("hides_repeats", [True, False])
+def test_a_local_launch_shows_like_lines_once_and_whole_tracebacks(hides_repeats: bool) -> None:
+    console: list[str] = []
+    lines = SiteLines(console.append, hides_repeats=hides_repeats)
+    output = [(1, "loss 2.1"), (0, "loss 2.3"), (1, "a slow disk"), (0, "  File"), (1, "  File")]
+    for site, line in output:
+        lines.add(site, line, leads=site == 0, is_traceback="File" in line)
+    lines.show_due(wait_s=0)
+    expected = output[hides_repeats:]
+    assert sorted(console) == sorted(f"{site} | {line}" for site, line in expected)
 
 
 def test_lines_from_before_a_resume_are_few_and_marked(nodes: list[Node], capsys) -> None:

@@ -33,6 +33,7 @@ from gossamer.mixing.anchored_average import (
 )
 from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.notices import notify
+from gossamer.printing import without_transformers_bars
 from gossamer.sharding import ShardedTensor, gathered
 from gossamer.tasks.models.portable import make_portable
 from gossamer.training.engine import Engine
@@ -301,6 +302,7 @@ def write_model(
         make_portable(folder)
 
 
+@without_transformers_bars()
 def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tensor]) -> None:
     is_sharded = any(isinstance(tensor, ShardedTensor) for tensor in state.values())
     groups = [list(state)]

@@ -31,12 +31,13 @@ from gossamer.launch.resources import Needs, On, Resources, resources_of
 from gossamer.launch.results import RunResults, export_newest, write_results
 from gossamer.launch.rollback import set_results_aside
 from gossamer.launch.session import LAUNCH_LOG, Session, follow
+from gossamer.launch.site_lines import SiteLines
 from gossamer.launch.summary import summary_of
 from gossamer.membership.persistence import stored_status
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
 from gossamer.migrations.defaults import kept_defaults
-from gossamer.notices import notify
+from gossamer.notices import hides_details, notify
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView
@@ -340,6 +341,8 @@ class ProgramSession(Session):
             settings, resources, view, restarts=recipe.cluster.restarts, earlier=earlier
         )
         self._former_state = plan.stored
+        # A pipe gets all lines, as scripts read each site's results from it.
+        self._lines = SiteLines(view.forward, hides_repeats=view.is_live and hides_details())
         self._about = {
             "method": recipe.method.name,
             "workers": settings.workers,
@@ -418,19 +421,33 @@ class ProgramSession(Session):
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         if kind == "given_up":
             self._restarts_exhausted = True
-        if kind == "says":
-            if not self._repeats_advice(fields["line"]):
-                self._view.forward(f"{worker} | {fields['line']}")
-        else:
+        if kind in ("died", "given_up"):  # its last lines say why
+            self._lines.show_due(wait_s=0)
+        if kind != "says":
             super()._on_worker_event(worker, kind, fields)
+        elif not self._repeats_advice(fields["line"]):
+            leads = worker == self._lead()
+            self._lines.add(
+                worker, fields["line"], leads=leads, is_traceback=fields["is_traceback"]
+            )
+
+    def _lead(self) -> int | None:
+        """Return the first worker whose program has not failed."""
+        records = self._supervisor.workers
+        well = (w for w in self._workers if records[w].state not in ("pausing", "given up"))
+        return next(well, None)
 
     async def _supervise(self) -> None:
         notify("default_method", f"method: {self._plan.asked.method}", severity="detail")
-        await super()._supervise()
+        try:
+            await super()._supervise()
+        finally:
+            self._lines.show_due(wait_s=0)
         self._read_status()
 
     def _show(self) -> None:
         super()._show()
+        self._lines.show_due()
         self._read_status()
         self._end_idle_syncers()
 

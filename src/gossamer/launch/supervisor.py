@@ -202,8 +202,10 @@ class Supervisor:
         if kind == "raised":
             self.workers[worker].raised = fields["traceback"], fields["round"]
         elif kind == "says":
-            for line in output.lines_for(fields["line"]):
-                self._emit(worker, kind, {"line": line})
+            lines = output.lines_for(fields["line"])
+            is_traceback = lines != [fields["line"]]
+            for line in lines:
+                self._emit(worker, kind, {"line": line, "is_traceback": is_traceback})
         else:
             self._emit(worker, kind, fields)
 
@@ -249,7 +251,7 @@ class Supervisor:
             finally:
                 del self._processes[worker]
             for line in output.rest():
-                self._emit(worker, "says", {"line": line})
+                self._emit(worker, "says", {"line": line, "is_traceback": True})
             if self._on_end is not None and await self._on_end(worker, process, code):
                 continue
             if self._has_ended_for_good(worker, process.outcome, code):

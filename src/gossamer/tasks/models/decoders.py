@@ -8,8 +8,7 @@ from __future__ import annotations
 import json
 import shutil
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from copy import deepcopy
 from pathlib import Path
 from textwrap import shorten
@@ -21,6 +20,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
+from gossamer.printing import without_transformers_bars
 from gossamer.tasks.data.tokenizer import Tokenizer, library
 from gossamer.tasks.models.llama import Llama, LlamaShape
 from gossamer.tasks.models.portable import edited, make_portable
@@ -232,7 +232,7 @@ class Pretrained(Decoder):
         if self.source.is_dir() and is_real:
             model = self.read(self.source, dtype, frozen=frozen)
         else:
-            with _quiet(self._library):
+            with without_transformers_bars():
                 model = _cast(self._library.AutoModelForCausalLM.from_config(self._config), dtype)
         if is_real:
             self._check_is_causal(model)
@@ -281,7 +281,7 @@ class Pretrained(Decoder):
         """Write the model with `transformers`."""
         config = deepcopy(self._config)
         vars(config).pop("quantization_config", None)  # the trained weights are fp32
-        with torch.random.fork_rng(devices=[]), _quiet(self._library):
+        with torch.random.fork_rng(devices=[]), without_transformers_bars():
             with torch.device("cpu" if state else "meta"):
                 model = self._library.AutoModelForCausalLM.from_config(config).float()
             model.load_state_dict(state, strict=False)  # a tied weight may be stored once
@@ -316,7 +316,7 @@ class Pretrained(Decoder):
             # By default newer versions replace layers with code from the hub when training begins
             # on a device, so workers with and without access to it would compute differently.
             options["use_kernels"] = False
-        with _quiet(self._library):
+        with without_transformers_bars():
             try:
                 model, loaded = self._library.AutoModelForCausalLM.from_pretrained(
                     folder, config=self._config, output_loading_info=True, **options
@@ -346,16 +346,3 @@ def _cast(model: nn.Module, dtype: torch.dtype) -> nn.Module:
     for parameter in model.parameters():
         parameter.data = parameter.data.to(dtype)
     return model
-
-
-@contextmanager
-def _quiet(transformers: Any) -> Iterator[None]:
-    """Disable the progress bars of transformers, as every worker would show them."""
-    logging = transformers.utils.logging
-    shown = logging.is_progress_bar_enabled()
-    logging.disable_progress_bar()
-    try:
-        yield
-    finally:
-        if shown:
-            logging.enable_progress_bar()

@@ -1,9 +1,10 @@
-"""Chooses the lines that a console shows of hosts that all run the same program.
+"""Chooses the lines that a console shows of sites that all run the same program.
 
 The coordinator's lines are shown at once, and so are those of one site, the *lead*. A line of any
 other site waits a moment, and is then left out if another site prints lines of its *form*, which is
-its text without the numbers. A text that several nodes print is shown once. Errors are always
-shown, and a warning is left out only for an equal one.
+its text without the numbers. If it is shown, as its site is far ahead, it stands for the lead's
+next line of that form. A text that several nodes print is shown once. Errors are always shown, and
+a warning is left out only for an equal one.
 """
 
 from __future__ import annotations
@@ -63,6 +64,18 @@ class _Counts(Generic[N]):
     printed: Counter[N] = field(default_factory=Counter)
 
 
+class _Form(NamedTuple, Generic[N]):
+    """The node whose lines of a form are shown, and the time of its last.
+
+    Attributes:
+        num_ahead: the lines that were shown before the lead's like ones.
+    """
+
+    owner: N
+    at_s: float
+    num_ahead: int = 0
+
+
 class RepeatFilter(Generic[N]):
     """Takes the nodes' lines, and returns those to show, each with its node. It has no clock.
 
@@ -73,7 +86,7 @@ class RepeatFilter(Generic[N]):
     def __init__(self) -> None:
         self.num_hidden = 0
         self._texts: dict[str, _Counts[N]] = {}
-        self._forms: dict[str, tuple[N, float]] = {}  # who has last shown one, and when
+        self._forms: dict[str, _Form[N]] = {}
         self._waiting: deque[_Waiting[N]] = deque()
 
     def add(self, node: N, line: str, now_s: float, *, leads: bool) -> list[tuple[N, str]]:
@@ -83,8 +96,7 @@ class RepeatFilter(Generic[N]):
         printed = self._counts_of(line).printed
         printed[node] = 1 if _BAR.search(line) else printed[node] + 1  # a bar is drawn again
         if leads:
-            self._keep_form(node, line, now_s)
-            return self._unless_shown(node, line)
+            return self._add_leading(node, line, now_s)
         self._waiting.append(_Waiting(node, line, self._has_form(node, line, now_s), now_s))
         return []
 
@@ -102,6 +114,14 @@ class RepeatFilter(Generic[N]):
             shown += self._decide(self._waiting.popleft(), now_s)
         return shown
 
+    def _add_leading(self, node: N, line: str, now_s: float) -> list[tuple[N, str]]:
+        num_ahead = self._recent_form(node, line, now_s).num_ahead
+        self._keep_form(line, _Form(node, now_s, max(0, num_ahead - 1)))
+        if num_ahead and not _WARNING.search(line):
+            self.num_hidden += 1
+            return []
+        return self._unless_shown(node, line)
+
     def _decide(self, waiting: _Waiting[N], now_s: float) -> list[tuple[N, str]]:
         node, line, is_repeat, _ = waiting
         if (is_repeat or self._has_form(node, line, now_s)) and not _WARNING.search(line):
@@ -109,7 +129,8 @@ class RepeatFilter(Generic[N]):
             return []
         shown = self._unless_shown(node, line)
         if shown:
-            self._keep_form(node, line, now_s)
+            num_ahead = self._recent_form(node, line, now_s).num_ahead
+            self._keep_form(line, _Form(node, now_s, num_ahead + 1))
         return shown
 
     def _unless_shown(self, node: N, line: str) -> list[tuple[N, str]]:
@@ -129,16 +150,22 @@ class RepeatFilter(Generic[N]):
 
     def _has_form(self, node: N, line: str, now_s: float) -> bool:
         """Return whether another node has lately shown a line of this one's form."""
-        owner, at_s = self._forms.get(_form_of(line), (node, now_s))
-        return owner != node and now_s - at_s < FORM_KEPT_S
+        return self._recent_form(node, line, now_s).owner != node
 
-    def _keep_form(self, node: N, line: str, now_s: float) -> None:
-        form = _form_of(line)
-        self._forms.pop(form, None)
-        self._forms[form] = node, now_s
+    def _recent_form(self, node: N, line: str, now_s: float) -> _Form[N]:
+        """Return the state of a line's form; one that nobody has lately shown is this node's."""
+        form = self._forms.get(_form_of(line))
+        if form is None or now_s - form.at_s >= FORM_KEPT_S:
+            return _Form(node, now_s)
+        return form
+
+    def _keep_form(self, line: str, form: _Form[N]) -> None:
+        key = _form_of(line)
+        self._forms.pop(key, None)
+        self._forms[key] = form
         _drop_oldest(self._forms)
 
 
-def _drop_oldest(kept: dict[str, _Counts[N]] | dict[str, tuple[N, float]]) -> None:
+def _drop_oldest(kept: dict[str, _Counts[N]] | dict[str, _Form[N]]) -> None:
     if len(kept) > _TEXTS_KEPT:
         del kept[next(iter(kept))]
