@@ -97,6 +97,17 @@ EFFECTIVE_STEPS = "effective_inner_steps"
 OVERWRITTEN_STEPS = "overwritten_steps"
 """Recorded by a learner that has lost unmerged steps, whose examples are to be read again."""
 
+RECORD_TITLES = {
+    EFFECTIVE_STEPS: "Steps between two merges",
+    OVERWRITTEN_STEPS: "Steps that were lost before a merge",
+    LINK_SHORTFALL: "Factor by which the links are too slow for whole merges",
+    "discarded_s": "Training that no merge has used (s)",
+    "discarded_tokens": "Training that no merge has used (tokens or samples)",
+    "last_merge_s": "Wait for the last merge (s)",
+    "final_model_s": "Wait for the final model (s)",
+}
+"""The headings of the curves that the default method records."""
+
 AGES = {"exchange": "merge or mix", "checkpoint": "checkpoint", "upload": "upload"}
 """What a process does again and again, by name; it reports the time since each was last done."""
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from gossamer.metrics import EFFECTIVE_STEPS, METRICS, logged_names
+from gossamer.metrics import METRICS, RECORD_TITLES, logged_names
 from gossamer.report.drawing import Drawing, DrawnAxis, columns_as
 from gossamer.report.figures import Plot
 from gossamer.report.history import RunHistory
@@ -96,8 +96,7 @@ def site_plots(
             site: [{**row, key: row.get("logged", {}).get(logged)} for row in rows]
             for site, rows in sites.items()
         }
-        title = f"{printable(logged)} (logged)"
-        add("Steps between two merges" if logged == EFFECTIVE_STEPS else title, key, rounds)
+        add(RECORD_TITLES.get(logged, f"{printable(logged)} (logged)"), key, rounds)
     return plots
 
 

@@ -16,6 +16,7 @@ _TIMED = ("running", "cut off", "finished")  # in other states the last speed wo
 def site_rows(status: Mapping[str, Any]) -> list[list[str]]:
     """Return a row for each process that has joined; earlier releases stored fewer fields."""
     rows = []
+    is_slow = any(0 < (row.get("steps_per_s") or 0) < 1 for row in status["workers"])
     for row in status["workers"]:
         index = row["worker"] - status["num_workers"] * (row["role"] == "syncer")
         state = "retired" if row.get("retired") else row.get("trouble") or row["phase"]
@@ -25,7 +26,7 @@ def site_rows(status: Mapping[str, Any]) -> list[list[str]]:
                 f"{row['role']} {index}",
                 state,
                 printable(row.get("gpus") or "-"),
-                _speed(row.get("steps_per_s") if state in _TIMED else None),
+                _speed(row.get("steps_per_s") if state in _TIMED else None, is_slow=is_slow),
                 _age(row.get("ages", {}).get("exchange")),
             ]
         )
@@ -37,10 +38,11 @@ def trouble_lines(status: Mapping[str, Any]) -> list[str]:
     return [printable(trouble_line(t["text"], t["age_s"])) for t in status.get("troubles", ())]
 
 
-def _speed(steps_per_s: float | None) -> str:
+def _speed(steps_per_s: float | None, *, is_slow: bool) -> str:
+    """Return a speed in its column's one unit, which is a time if any site `is_slow`."""
     if not steps_per_s:
         return "-"
-    return f"{steps_per_s:.1f} steps/s" if steps_per_s >= 1 else f"{1 / steps_per_s:.1f} s/step"
+    return f"{1 / steps_per_s:.1f} s/step" if is_slow else f"{steps_per_s:.1f} steps/s"
 
 
 def _age(age: Mapping[str, float] | None) -> str:

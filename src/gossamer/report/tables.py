@@ -129,7 +129,17 @@ def table_cells(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
     return list(headings.values()), body
 
 
+def _with_bytes_between_machines(row: Row) -> Row:
+    """Return a real run's row with the bytes of its verdict; journals count those in a host too."""
+    verdict = row.get("verdict")
+    if not isinstance(verdict, Mapping) or verdict["is_simulated"] or not row.get("workers"):
+        return row
+    has_all_bytes = verdict["is_whole"] and not verdict.get("is_extrapolated")
+    return {**row, "bytes_sent": verdict["bytes_sent"] / row["workers"]} if has_all_bytes else row
+
+
 def _keyed_cells(rows: Sequence[Row]) -> tuple[dict[str, str], list[list[str]]]:
+    rows = [_with_bytes_between_machines(row) for row in rows]
     headings = {"label": "method"}
     body = [[_name(row) + (" FAILED" if row.get("failure") else "")] for row in rows]
     equal_time = next((t for row in rows if (t := row.get("equal_time_s")) is not None), 0.0)
