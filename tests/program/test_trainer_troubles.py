@@ -151,14 +151,15 @@ def test_merges_change_no_bit_of_a_layer_that_stays_frozen(tmp_path):
     assert all(model.backbone.equal(first) for model in models)
 
 
-def test_a_finetuning_callback_gets_a_warning_before_it_unfreezes_anything(tmp_path):
+def test_a_finetuning_callback_is_refused_before_the_first_step(tmp_path):
     model = Model()
     model.backbone = nn.Linear(1, 1)
     model.configure_callbacks = lambda: pl.callbacks.BackboneFinetuning(
         unfreeze_backbone_at_epoch=5
     )
-    with noticed("unfreezing_will_fail", match="BackboneFinetuning"):
+    with pytest.raises(ConfigError, match="BackboneFinetuning adds layers"):
         train_sites(lightning, [model], tmp_path, epochs=1)
+    assert not model.steps
 
 
 @pytest.mark.parametrize("fit", [hugging_face, lightning])
@@ -169,6 +170,33 @@ def test_sites_whose_loss_turns_nan_end_with_their_best_checkpoint(tmp_path, not
     assert [model.steps for model in models] == [16 + SKIPPED_MAX] * 2
     assert not any(summary["failure"] for summary in summaries)
     assert saved(tmp_path) == pytest.approx(best_of(*models))
+
+
+class Ruined(Model):
+    """From step 17 on its weights turn NaN before a pass, and with them its statistics."""
+
+    def __init__(self):
+        super().__init__()
+        self.norm = nn.BatchNorm1d(1, affine=False)
+
+    def forward(self, labels):
+        if self.training and self.steps >= 16:
+            self.weight.data.fill_(math.nan)
+        self.norm(self.weight.detach().expand(2, 1))
+        return super().forward(labels)
+
+
+@pytest.mark.parametrize("method", [METHOD, gm.DecoupledDiLoCo(inner_steps=5)])
+@pytest.mark.parametrize("fit", [hugging_face, lightning])
+def test_sites_whose_weights_turn_nan_end_with_their_best_checkpoint(tmp_path, fit, method):
+    models = [Ruined(), Ruined()]
+    with noticed("weights_restored"):
+        summaries = train_sites(fit, models, tmp_path, method=method)
+    assert not any(summary["failure"] for summary in summaries)
+    for model in models:
+        model.evaluated = list(filter(math.isfinite, model.evaluated))
+    assert saved(tmp_path) == pytest.approx(best_of(*models))
+    assert math.isfinite(saved(tmp_path, "norm.running_mean"))
 
 
 def test_a_site_whose_loss_alone_turns_nan_fails_and_the_other_trains_on(tmp_path):

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
@@ -52,6 +53,7 @@ from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.held_weights import HeldWeights
 from gossamer.program.state.parameters import UserParameters
 from gossamer.program.state.projection_search import ProjectionSearch
+from gossamer.program.trainer_gradients import GradientCheck
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.sim.compute import Timing
@@ -970,6 +972,24 @@ def test_token_counts_and_logged_values_need_no_wait_in_a_step() -> None:
         assert not sanitizer.waits and min(counted) > 0
         assert sum(counted) + counts.correction(sum(counted), waits=True) == sum(tokens)
         assert logged.take() == {"tokens": sum(tokens[1:]) / 5}
+
+
+def test_a_trainers_gradients_are_checked_without_a_wait_for_the_step_under_way() -> None:
+    run = SimpleNamespace(
+        engine=SimpleNamespace(replica=SimpleNamespace()), site=ALONE, describe_position=str
+    )
+    check = GradientCheck(run)
+    with sanitized() as sanitizer:
+        weight = nn.Parameter(torch.zeros(2).to("toy"))
+        weight.grad = torch.tensor([1, torch.nan]).to("toy")
+        sanitizer.waits.clear()
+        check.check([weight], has_scaler=False)
+        assert not sanitizer.waits
+        assert weight.grad.tolist() == [0, 0]
+        weight.grad = torch.ones(2).to("toy")
+        with noticed("step_skipped"):
+            check.check([weight], has_scaler=False)
+        assert weight.grad.tolist() == [1, 1]
 
 
 def test_frozen_parameters_need_no_wait_each() -> None:

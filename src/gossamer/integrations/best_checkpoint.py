@@ -104,8 +104,9 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
         control = call(*given, **named)
         # All ranks have the metric; `best_model_checkpoint` depends on each one's disk.
         has_best = state.best_metric is not None and math.isfinite(state.best_metric)
-        if has_best and trainer.accelerator.scaler is None:  # which skips such steps itself
-            part.gradients.check(trainer.model.parameters())
+        if has_best:
+            has_scaler = trainer.accelerator.scaler is not None
+            part.gradients.check(trainer.model.parameters(), has_scaler=has_scaler)
             control.should_training_stop |= part.gradients.has_given_up
         return control
 
@@ -169,8 +170,8 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
 
     def _check_gradients(call: Callable[..., None], *given: Any, **named: Any) -> None:
         call(*given, **named)
-        if best.exists and trainer.scaler is None:  # which skips such steps itself
-            part.gradients.check(module.parameters())
+        if best.exists:
+            part.gradients.check(module.parameters(), has_scaler=trainer.scaler is not None)
             trainer.should_stop |= part.gradients.has_given_up
 
     def load() -> float | None:

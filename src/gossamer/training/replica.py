@@ -73,6 +73,7 @@ class Replica:
         skipped_steps: a task's batches that rollbacks have left out.
         first_loss: the loss of the run's first examples, if a user's loop had them here; else 0.
         sparse_steps: Adam's steps in each inner step, if whole rounds may lack a gradient; else 0.
+        has_fallback: the program keeps a best checkpoint, so weights that turn NaN are restored.
         model_device: where a user's model computes; its vectors may be elsewhere.
         early_losses: the losses of this process's first `EARLY_STEPS` steps; they reveal equal
             batches.
@@ -101,6 +102,7 @@ class Replica:
     skipped_steps: int = 0
     first_loss: float = 0.0
     sparse_steps: int = field(default=0, kw_only=True)
+    has_fallback: bool = field(default=False, kw_only=True)
     update_history: dict[str, Any] = field(default_factory=dict)
     recent_steps: dict[str, Any] = field(default_factory=dict, kw_only=True)
     model_device: torch.device | None = None

@@ -60,6 +60,7 @@ class _Round:
     largest: float = 0.0  # of the accepted norms
     level: float = 0.0  # the largest suspect norm that was accepted
     dropped: float = 0.0  # the smallest rejected norm
+    is_ruined: bool = False  # an update was dropped as it was not finite
     has_jumped: bool = False  # at the other workers too
     ruin: str | None = None  # how an accepted jump has ruined the weights
     steps: int = 0
@@ -198,6 +199,11 @@ class Judge:
         if loss > RATIO * max(history.first_loss or 0.0, history.last_loss) > 0:
             return False
         return loss < history.last_loss or norm <= await weights_norm()
+
+    def drop_ruined(self) -> None:
+        """Note that an update is dropped as it is not finite, which no peer has to confirm."""
+        self.history.is_fresh = True
+        self._round.is_ruined = True
 
     def accept(self, norm: float) -> None:
         """Add the norm of an update, or of a part of one, that is no outlier."""
@@ -357,7 +363,7 @@ class Judge:
             return
         self.round_norm = max(round_.largest, round_.dropped) or None
         before = history.divergence
-        if round_.dropped:
+        if round_.dropped or round_.is_ruined:
             history.trial = history.trial or self._new_trial()
         else:
             await self._add_round(rounds_completed, loss)

@@ -48,6 +48,10 @@ from gossamer.utils.tensors import as_one_call, is_finite
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
 _OVERFLOW = 1e19  # the norm whose square fp32 can just hold
 _ESTIMATED_MIN = 1 << 22  # values, from which checked copies give a round's norm
+_RUINED = (
+    "the weights are NaN or infinite after {} steps, so this site returns to those of its last "
+    "exchange, as it will at any further time. Lower the learning rate, or check the data"
+)
 
 
 class GuardedContext(Context, Protocol):
@@ -58,6 +62,9 @@ class GuardedContext(Context, Protocol):
 
     async def compute_untaped(self, work: Callable[[], float]) -> float:
         """Return the result of arithmetic that a replay does not repeat."""
+
+    def warn_once(self, topic: str, message: str) -> None:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
 
 
 def needs_copy(method: Method, state: MethodState) -> bool:
@@ -241,7 +248,7 @@ class UpdateGuard:
         if base is not None and not await self._verdict(self._needs_all(base, is_handed_on)):
             self._base = None
         elif self._parts is not None:
-            await self._parts.complete_boundary()
+            await self._parts.complete_boundary(checks=self._base is None)  # or else it follows
         await self.check_parameters()
         self._trainings = 0
         self._checks_copies = False
@@ -263,6 +270,10 @@ class UpdateGuard:
     async def _rejects(self, measure: Callable[[], float], weights: Tensor) -> int:
         assert self._judge is not None
         norm = await self._ctx.compute_untaped(measure) / self._replica.update_scale
+        if math.isnan(norm) and self._replica.has_fallback:
+            self._judge.drop_ruined()
+            self._ctx.warn_once("weights restored", _RUINED.format(self._replica.steps_completed))
+            return 1
         if math.isnan(norm):  # the trainer's check ends the worker, or else the method's
             if self._parts is not None:
                 await self._parts.check_finite()
