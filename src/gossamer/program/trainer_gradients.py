@@ -17,8 +17,7 @@ from torch import Tensor
 from gossamer.errors import RunFailed
 from gossamer.program.ranks.site import notify_of_site
 from gossamer.program.site_run import SiteRun
-from gossamer.training.tensor_kinds import dense_parts
-from gossamer.utils.private import get_private
+from gossamer.training.tensor_kinds import gradient_views
 from gossamer.utils.streams import mark_queued, queue_copy
 
 SKIPPED_MAX = 10  # steps in a row; a bad batch is followed by good ones
@@ -56,7 +55,7 @@ class GradientCheck:
             return
         trained = [parameter for parameter in parameters if parameter.grad is not None]
         gradients = [parameter.grad for parameter in trained if parameter.grad is not None]
-        parts = [part for gradient in gradients for part in _values_of(gradient)]
+        parts = [part for gradient in gradients for part in gradient_views(gradient)]
         is_bad = ~torch.nn.utils.get_total_norm(parts).isfinite()
         on_host = queue_copy(is_bad, torch.device("cpu"))
         is_sharded = any(hasattr(gradient, "to_local") for gradient in gradients)
@@ -116,13 +115,6 @@ class GradientCheck:
             f"this site's gradients are NaN or infinite after {self._run.describe_position()}, "
             f"while other sites train on; if that recurs, check its data and its hardware"
         )
-
-
-def _values_of(gradient: Tensor) -> list[Tensor]:
-    """Return views of a gradient's numbers at this rank."""
-    if gradient.is_sparse:  # `dense_parts` would copy them
-        return [get_private(gradient, "_values")()]
-    return [part for part in dense_parts(gradient) if part.is_floating_point()]
 
 
 def _zero_if(condition: Tensor, parts: Sequence[Tensor]) -> None:

@@ -50,6 +50,13 @@ def dense_parts(tensor: Tensor) -> Iterator[Tensor]:
         yield tensor.data.as_subclass(Tensor).resolve_conj().resolve_neg()
 
 
+def gradient_views(gradient: Tensor) -> list[Tensor]:
+    """Return ordinary tensors that share their memory with this process's part of a gradient."""
+    if gradient.is_sparse:  # `dense_parts` would copy its values
+        return [gradient._values()]
+    return [part for part in dense_parts(gradient) if part.is_floating_point()]
+
+
 def overlapping(named: Mapping[str, Tensor]) -> Iterator[tuple[str, str]]:
     """Yield the names of each two tensors that have an element in common."""
     spans = sorted(
