@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import shutil
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +20,11 @@ from safetensors.torch import save_file
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.revised_model import adopt_revised
 from gossamer.cluster.storage.selection import select_newest
-from gossamer.launch.ssh import transfer
+from gossamer.launch.ssh import parallel_fetch, transfer
 from gossamer.launch.ssh.download import Download, billed
 from gossamer.launch.ssh.host import code_copy
 from gossamer.launch.ssh.host_list import parse_hosts
+from gossamer.launch.ssh.login import ConnectionLost
 from gossamer.launch.ssh.models import fetch_model
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
@@ -259,6 +262,55 @@ def test_a_fetch_after_the_programs_end_completes_the_early_one(
     assert files_below(copy) == files_below(worker / "model")
     assert (copy / "weights").read_text() == ("revised" if is_revised else "merged!")
     assert is_revised or (copy / "weights").stat().st_ino == inode
+
+
+@pytest.mark.parametrize("other", ["equal", "changed", "shorter", "missing", "stalled"])
+def test_a_delivered_model_comes_from_all_hosts_that_have_it(
+    run: Run, monkeypatch: pytest.MonkeyPatch, other: str
+) -> None:
+    weights = random.Random(0).randbytes(9_000_000)
+    names = [f"worker-00{index}/model/weights" for index in range(2)]
+    delivered = run.folder("a", "coordinator") / "run/delivered"
+    for worker in (delivered / "worker-000", delivered / "worker-001", run.worker("b")):
+        put(worker, {"summary.json": '{"rounds_completed": 6}', "model/config": ""})
+    (delivered / names[0]).write_bytes(weights)
+    (delivered / names[1]).hardlink_to(delivered / names[0])
+    at_site = run.worker("b") / "model/weights"
+    contents = {"equal": weights, "changed": weights[::-1], "shorter": weights[:1_500_000]}
+    if other in contents:
+        at_site.write_bytes(contents[other])
+
+    wire = run.root / "wire"  # of rsync
+    shell = transfer._remote_shell
+    monkeypatch.setattr(transfer, "_remote_shell", lambda n: f"{{ {shell(n)}; }} | tee -a {wire}")
+    shells = {host: parallel_fetch.shell_on(host) for host in "ab"}
+    if other in ("equal", "changed", "stalled"):  # one host never sends a piece
+        shells["b" if other == "stalled" else "a"] = ["sh", "-c", "while read line; do :; done"]
+    monkeypatch.setattr(parallel_fetch, "shell_on", shells.get)
+    home = run.root / "home"
+    home.mkdir()
+    assert fetch_model(home, run.nodes("a,b"), Download())
+    first, second = (home / "delivered" / name for name in names)
+    assert first.read_bytes() == weights
+    assert first.samefile(second)
+    assert files_below(home / "delivered") == files_below(delivered)
+    assert (wire.stat().st_size > 100_000) == (other == "changed")
+
+
+def test_a_parallel_fetch_that_breaks_is_continued(run: Run) -> None:
+    weights = random.Random(0).randbytes(9_000_000)
+    for host, site in zip("ab", ("site-0", "site-1"), strict=True):
+        (run.folder(host, site) / "run/weights").write_bytes(weights)
+    _, first, second = run.nodes("a,b")
+    copy = parallel_fetch.Copy(second, "run/weights")
+    fetch = partial(Download().fetch, first, "run", run.root / "home", ["weights"], lambda _: copy)
+    for host in "ab":
+        (run.root / host / "hidden").touch()
+    with pytest.raises(ConnectionLost, match="a, b: the connections have ended"):
+        fetch()
+    (run.root / "a/hidden").unlink()
+    fetch()
+    assert (run.root / "home/weights").read_bytes() == weights
 
 
 @pytest.mark.parametrize("has_ended", [False, True])

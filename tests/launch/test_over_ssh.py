@@ -295,10 +295,7 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_pauses")
-def test_the_model_is_fetched_while_a_finished_program_still_runs(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(monitor, "AFTER_LOOP_S", 0)
+def test_the_model_is_fetched_while_a_finished_program_still_runs() -> None:
     site = ScriptedNode(0, "running")
     site.outcome = "finished"
     after_loop = Mock(side_effect=lambda: setattr(site, "now", "finished"))

@@ -417,14 +417,14 @@ def test_a_broken_copy_continues_and_shows_its_progress(
 
 
 def test_progress_adds_up_the_files_of_any_rsync() -> None:
-    progress = transfer._Progress("")
+    progress = transfer.Progress("")
     lines = ["a", " 500  50% 1kB/s", "  1,000 100% 1kB/s 0:00:01 (xfr#1, to-chk=2/3)", "b"]
     progress.follow([*lines, "  2000 100% 1kB/s (xfer#2, to-check=1/3)", "c", "  30  1% 1kB/s"])
-    assert progress._moved_bytes == 3030
+    assert progress.moved_bytes == 3030
 
 
 def test_progress_has_the_total_and_the_time_left() -> None:
-    progress = transfer._Progress("a: fetching", total_bytes=4_000_000)
+    progress = transfer.Progress("a: fetching", total_bytes=4_000_000)
     progress.follow(["  1,000,000  25% 1kB/s"])
     assert progress.line(elapsed_s=10) == "a: fetching: 1 MB of 4 MB, about 30 s left"
 

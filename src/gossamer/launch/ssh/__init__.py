@@ -8,8 +8,8 @@ The `options` and their `host_list` make the run's `record`. `startup` checks th
 `gpu_use`, finds the coordinator's `address` or a route for `tunnels`, and gives the sites their
 `supplies`: the `working_folder`, the `data_paths`, and an environment with Gossamer's `own_wheel`.
 `monitor` follows the run, `growth` changes its sites, and `results` and `models` fetch what it
-leaves, in one `download`. Other commands get `access` to it, and `inventory` lists and removes a
-project's runs. The `console` shows the nodes' output.
+leaves, in one `download`, with a `parallel_fetch` of large files. Other commands get `access` to
+it, and `inventory` lists and removes a project's runs. The `console` shows the nodes' output.
 
 A command that changes a run takes the `run_lock`, and a `census` of what each host holds. When
 `host_watch` finds the first host lost, the launcher resumes the run on the others: a *move*.

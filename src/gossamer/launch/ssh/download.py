@@ -3,10 +3,13 @@
 A program saves the same weights that the run delivers, under other names and in other formats. So
 a file whose tensors have come already is first drafted from those. rsync then takes the draft for
 an interrupted copy: it fetches what differs, and checks the whole.
+
+A large file that several hosts have comes from all of them at once (`parallel_fetch`).
 """
 
+import os
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -15,13 +18,18 @@ from gossamer.errors import RunFailed
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import file_lists
 from gossamer.launch.ssh.host.file_lists import FileOutline
-from gossamer.launch.ssh.node import Node, times_since_end_s
+from gossamer.launch.ssh.node import LOGINS_MAX, Node, times_since_end_s
+from gossamer.launch.ssh.parallel_fetch import Copy, fetch_in_parallel
 from gossamer.notices import notify
 from gossamer.report import bill
 from gossamer.utils.units import format_bytes
 
 _ANNOUNCED_BYTES_MIN = 100_000_000
+_PARALLEL_BYTES_MIN = 1 << 23  # a smaller file is not worth further logins
 _BLOCK_BYTES = 1 << 20
+
+OtherCopy = Callable[[str], Copy | None]
+"""Returns where another node should have the file of this name too, if any."""
 
 
 @contextmanager
@@ -52,7 +60,14 @@ class Download:
         self.num_bytes = 0
         self._held: dict[str, tuple[Path, int]] = {}  # by fingerprint: a file here, and an offset
 
-    def fetch(self, node: Node, source: str, target: Path, names: Sequence[str]) -> None:
+    def fetch(
+        self,
+        node: Node,
+        source: str,
+        target: Path,
+        names: Sequence[str],
+        other_copy: OtherCopy = lambda _: None,
+    ) -> None:
         """Copy these files in a node's folder `source` to `target`, unless they are there."""
         outlines = node.call(file_lists.outlines, source, list(names))
         missing = {}
@@ -66,7 +81,7 @@ class Download:
         self._announce(node, target, missing)
         while missing:
             batch = self._next_batch(missing)
-            self._fetch_batch(node, source, target, batch)
+            self._fetch_batch(node, source, target, batch, other_copy)
             missing = {name: outline for name, outline in missing.items() if name not in batch}
 
     def _announce(self, node: Node, target: Path, files: Mapping[str, FileOutline]) -> None:
@@ -102,12 +117,22 @@ class Download:
         return {name: outline for name, outline in missing.items() if outline["inode"] in inodes}
 
     def _fetch_batch(
-        self, node: Node, source: str, target: Path, batch: Mapping[str, FileOutline]
+        self,
+        node: Node,
+        source: str,
+        target: Path,
+        batch: Mapping[str, FileOutline],
+        other_copy: OtherCopy,
     ) -> None:
         distinct = _without_links(batch)
+        total_bytes = 0
         for name, outline in distinct.items():
             self._draft(transfer.partial_of(target / name), outline)
-        total_bytes = sum(outline["size"] for outline in distinct.values())
+            links = (link for link in batch if batch[link]["inode"] == outline["inode"])
+            copies = [Copy(node, f"{source}/{name}"), *filter(None, map(other_copy, links))]
+            _fetch_from_all(_one_on_each_host(copies), target / name, outline)
+            if not _is_current(target / name, outline):
+                total_bytes += outline["size"]
         transfer.fetch(node, source, target, files=list(batch), total_bytes=total_bytes)
         self.num_bytes += self._new_bytes(distinct.values())
         for name, outline in distinct.items():
@@ -130,6 +155,28 @@ class Download:
                 for offset, size, mark in known:
                     file.seek(offset)
                     _copy_part(*self._held[mark], size, file)
+
+
+def _one_on_each_host(copies: Iterable[Copy]) -> list[Copy]:
+    by_host: dict[str, Copy] = {}
+    for copy in copies:
+        by_host.setdefault(copy.node.host, copy)
+    return list(by_host.values())[:LOGINS_MAX]
+
+
+def _fetch_from_all(copies: Sequence[Copy], path: Path, outline: FileOutline) -> None:
+    """Fetch a large file of which nothing is here; it stays a draft if the copies differ."""
+    draft = transfer.partial_of(path)
+    size = outline["size"]
+    if len(copies) == 1 or size < _PARALLEL_BYTES_MIN or os.path.lexists(draft):
+        return
+    progress = transfer.Progress(f"fetching {path.name} from {len(copies)} hosts", size)
+    with suppress(OSError), progress:  # rsync reports the full disk
+        draft.parent.mkdir(parents=True, exist_ok=True)
+        if fetch_in_parallel(copies, draft, size, progress):
+            os.utime(draft, (outline["modified_s"], outline["modified_s"]))
+            draft.replace(path)
+            draft.parent.rmdir()
 
 
 def _copy_part(source: Path, offset: int, size: int, target: BinaryIO) -> None:

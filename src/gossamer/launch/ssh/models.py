@@ -18,7 +18,8 @@ from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host import file_lists, storage
 from gossamer.launch.ssh.node import Node
-from gossamer.launch.ssh.results import Sources, fetch_records
+from gossamer.launch.ssh.parallel_fetch import Copy
+from gossamer.launch.ssh.results import Sources, fetch_run_folder
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.run_files import DELIVERED, ROUND_PREFIX, SUMMARY, WORKER_GLOB, worker_name
 
@@ -101,10 +102,18 @@ class _ChosenModels:
             source = f"run/{DELIVERED}"
             files = coordinator.call(file_lists.files_in, source)
             names = [name for name in files if Path(name).name != SUMMARY]  # these come last
-            self._download.fetch(coordinator, source, self._folder / DELIVERED, names)
+            target = self._folder / DELIVERED
+            self._download.fetch(coordinator, source, target, names, self._copy_at_site)
             if not self._is_early:
-                fetch_records(self._folder, coordinator, with_model=True)
+                fetch_run_folder(self._folder, coordinator, with_model=True)
         self._has_delivered = True
+
+    def _copy_at_site(self, name: str) -> Copy | None:
+        """Return the site's file from which the coordinator has a delivered one."""
+        for index, site in self._nodes.items():
+            if index is not None and Path(name).is_relative_to(worker_name(index)):
+                return Copy(site, f"run/{name}")
+        return None
 
     def _copy_from_site(self, model: SavedModel, site: Node) -> None:
         worker = worker_name(model.worker)

@@ -21,7 +21,6 @@ from gossamer.notices import notify
 POLL_S = 0.25
 RECONNECT_S = 3.0
 LINGER_S = 20.0  # in which the sites end by themselves after the coordinator, or it after them
-AFTER_LOOP_S = 2.0  # a program that ends so soon after its loop is not worth a fetch of its own
 
 
 class _Signal(NamedTuple):
@@ -46,7 +45,7 @@ class Monitor:
     ) -> None:
         self._host_watch = watch
         self._after_loop = after_loop
-        self._after_loop_due_s = math.inf
+        self._has_loop_ended = False
         self._change: Change | None = None
         self._first = nodes[0]
         self._sites = nodes[1:]
@@ -172,7 +171,7 @@ class Monitor:
         if self._after_loop is None or self._is_interrupted:
             return
         is_any_running = any(self.states[site] == "running" for site in self._sites)
-        if is_any_running and time.monotonic() >= self._after_loop_due_s:
+        if is_any_running and self._has_loop_ended:
             after_loop = self._after_loop
             self._after_loop = None
             after_loop()
@@ -300,9 +299,9 @@ class Monitor:
 
     def _note_loop_end(self, site: Node) -> None:
         """Note if a site has finished, which it says only after the delivery of its model."""
-        is_awaited = self._after_loop is not None and self._after_loop_due_s == math.inf
+        is_awaited = self._after_loop is not None and not self._has_loop_ended
         if is_awaited and results.ending_of(site) == "finished":
-            self._after_loop_due_s = time.monotonic() + AFTER_LOOP_S
+            self._has_loop_ended = True
 
     def _may_start(self) -> bool:
         is_over = self._is_interrupted or self._is_ending() or self._is_done

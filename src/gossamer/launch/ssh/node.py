@@ -22,7 +22,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 RETRY_PAUSES_S = (3.0, 10.0, 30.0, 60.0)
-_LOGINS_MAX = 8  # at a time: by default the sshd of a jump host drops those beyond ten
+LOGINS_MAX = 8  # at a time: by default the sshd of a jump host drops those beyond ten
 _NAME_LENGTH_MAX = 64
 _ROUTINE = (  # the notices of `gossamer start` that a launcher's user does not need
     "site_starts",
@@ -228,7 +228,7 @@ def failures_of(action: Callable[[Node], object], nodes: Sequence[Node]) -> list
             return str(error)
         return None
 
-    with ThreadPool(_LOGINS_MAX) as pool:
+    with ThreadPool(LOGINS_MAX) as pool:
         failures = [failure for failure in pool.map(attempt, nodes) if failure]
     return list(dict.fromkeys(failures))
 

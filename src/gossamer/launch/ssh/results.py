@@ -61,9 +61,14 @@ def end_bill(folder: Path, nodes: list[Node]) -> None:
     bill.enter(folder, "ended", 0, min(times_since_end_s(nodes), default=0.0))
 
 
-def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None:
-    """Copy a node's logs, journals and tapes here; from the coordinator also store and model."""
+def fetch_records(folder: Path, node: Node) -> None:
+    """Copy a node's logs, journals and tapes here; from the coordinator also its store."""
     transfer.fetch(node, ".", folder / node.name, files=[LOG])
+    fetch_run_folder(folder, node)
+
+
+def fetch_run_folder(folder: Path, node: Node, *, with_model: bool = False) -> None:
+    """Copy the records in a node's `run` here, and perhaps the model that was delivered there."""
     wanted = ["/syncer-*/", "/*/metrics*", f"/*/{TAPE}", f"/{node.name}/", "/*/*.log"]
     flags = []
     if node.index is None:

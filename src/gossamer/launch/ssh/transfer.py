@@ -49,7 +49,7 @@ def send(
     total_bytes: int | None = None,
 ) -> None:
     """Copy a folder, or its `files`, to a folder in the node's. Raises `RunFailed`."""
-    progress = _Progress(f"{node.host}: sending from {source}", total_bytes)
+    progress = Progress(f"{node.host}: sending from {source}", total_bytes)
     _copy(node, [*flags, f"{source.absolute()}/", f"_:{target}/"], files, progress)
 
 
@@ -62,7 +62,7 @@ def fetch(
     total_bytes: int | None = None,
 ) -> None:
     """Copy a folder in the node's, or its `files`, to this machine. Raises `RunFailed`."""
-    progress = _Progress(f"{node.host}: fetching into {target}", total_bytes)
+    progress = Progress(f"{node.host}: fetching into {target}", total_bytes)
     _copy(node, [*flags, f"_:{source}/", f"{target.absolute()}/"], files, progress)
 
 
@@ -71,7 +71,7 @@ def partial_of(path: Path) -> Path:
     return path.parent / _PARTS / path.name
 
 
-def _copy(node: Node, arguments: list[str], files: Sequence[str], progress: "_Progress") -> None:
+def _copy(node: Node, arguments: list[str], files: Sequence[str], progress: "Progress") -> None:
     choice = ["--from0", "--files-from=-"] if files else ["-r"]
     with tempfile.TemporaryFile() as names, tempfile.TemporaryFile() as errors:
         names.writelines(os.fsencode(f"./{name}\0") for name in files)
@@ -94,16 +94,16 @@ def _copy(node: Node, arguments: list[str], files: Sequence[str], progress: "_Pr
         raise kind(f"{node.host}: copying has failed: {said}")
 
 
-class _Progress:
+class Progress:
     """Tells the user now and then how much a copy has moved, and of how much if that is known."""
 
     def __init__(self, activity: str, total_bytes: int | None = None) -> None:
         self._total_bytes = total_bytes
         self._activity = activity
-        self._moved_bytes = 0
+        self.moved_bytes = 0
         self._has_ended = threading.Event()
 
-    def __enter__(self) -> "_Progress":
+    def __enter__(self) -> "Progress":
         threading.Thread(target=self._tell, daemon=True).start()
         return self
 
@@ -116,9 +116,9 @@ class _Progress:
         for line in lines:
             found = _PROGRESS.fullmatch(line.rstrip())
             if found:
-                self._moved_bytes = of_whole_files + int(re.sub(r"\D", "", found["bytes"]))
+                self.moved_bytes = of_whole_files + int(re.sub(r"\D", "", found["bytes"]))
                 if found["end"]:
-                    of_whole_files = self._moved_bytes
+                    of_whole_files = self.moved_bytes
 
     def _tell(self) -> None:
         began_s = time.monotonic()
@@ -127,14 +127,14 @@ class _Progress:
 
     def line(self, elapsed_s: float) -> str:
         """Return the copy's progress after so much time."""
-        moved = f"{self._activity}: {format_bytes(self._moved_bytes)}"
+        moved = f"{self._activity}: {format_bytes(self.moved_bytes)}"
         if self._total_bytes is None:
             return f"{moved} so far"
         moved += f" of {format_bytes(self._total_bytes)}"
-        missing_bytes = self._total_bytes - self._moved_bytes
-        if not self._moved_bytes or missing_bytes <= 0:
+        missing_bytes = self._total_bytes - self.moved_bytes
+        if not self.moved_bytes or missing_bytes <= 0:
             return moved
-        left_s = elapsed_s * missing_bytes / self._moved_bytes
+        left_s = elapsed_s * missing_bytes / self.moved_bytes
         return f"{moved}, about {format_duration(left_s)} left"
 
 
