@@ -144,6 +144,17 @@ def test_sites_of_any_speed_keep_near_the_count_of_examples(slowdown):
         assert [step for step, _ in run.sites[1].seen] == [*range(270)]
 
 
+@pytest.mark.parametrize("slowdown", [1, 2])
+@pytest.mark.parametrize("steps", [30, 60, 300])
+def test_sites_end_within_a_few_steps_of_each_other(steps, slowdown):
+    run = Run(steps)
+    while not any(site.is_over for site in run.sites.values()):
+        run.train(slowdown, slowdown)
+    assert 2 * steps - run.trained.total() / SIZE <= 2
+    run.train()
+    assert run.trained == run.each_once
+
+
 @pytest.mark.parametrize("pause", [100, 1000])
 def test_a_paused_site_sees_every_epoch_and_repeats_nothing(pause):
     run = Run(epochs=30)

@@ -19,6 +19,7 @@ from gossamer.order.shares import share, sharers
 from gossamer.order.stream_places import StreamSupply
 
 GRANT_STEPS_MAX = 16  # more would keep the others waiting for a slow site at the end
+_GRANTS_LEFT_LEAST = 8  # grants shrink towards the run's end, so that the sites end together
 _PARTS_LEAST = 32  # an enlarged grant is at most 1/32 of the run's remaining steps
 SLACK_LEAST = 4  # steps by which a site's count may always differ from the global step
 
@@ -298,8 +299,9 @@ class AsynchronousQueue(StepQueue):
         """Request data until the loader can prefetch past the first `beyond` queued steps."""
         run = self.settings
         most = max(1, run.division.batching.epoch_steps // 3)  # so that sites share a short epoch
-        steps = min(most, self._grant_steps)
-        steps_max = min(most, (run.last_step - self.step) // _PARTS_LEAST)
+        steps_left = run.last_step - self.step
+        steps = min(most, self._grant_steps, max(1, steps_left // _GRANTS_LEFT_LEAST))
+        steps_max = min(most, steps_left // _PARTS_LEAST)
         # After an empty grant only a site's failure frees data, so ask again just before the end.
         while len(self._queued) < beyond + (2 + run.prefetched if self._has_more else 1):
             grant = self._ask(DataRequest(run.last_step, run.size, steps, steps_max))
