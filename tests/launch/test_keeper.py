@@ -89,7 +89,7 @@ def test_a_wrapper_does_not_cut_saving_short(tmp_path: Path, script: str, signal
     with keeper(tmp_path, "sh", "-c", script.format(f"'{sys.executable}' joined.py")) as process:
         assert process.stdout is not None
         wrapper = int(process.stdout.readline())
-        wait_until(lambda: psutil.Process(process.pid).num_threads() == 4)  # with the connection's
+        wait_until(lambda: psutil.Process(process.pid).num_threads() == 5)  # with the connection's
         os.kill(wrapper if signalled == "wrapper" else process.pid, signal.SIGTERM)
         process.wait(PATIENCE_S)
     assert (tmp_path / "saved").exists()

@@ -49,7 +49,7 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
         control(PR_SET_PDEATHSIG, signal.SIGTERM)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    # Before the handlers are set, a signal would end the reaper and leave its program running.
+    # They stay blocked, for `take_signals`; otherwise one could end the reaper before its program.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:
         child = subprocess.Popen(
@@ -74,19 +74,22 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
         if child.returncode is None and not (is_srun and signal_tasks(child.pid, number)):
             _send(child.pid, number)
 
+    def take_signals() -> None:
+        while True:
+            _in_thread(pass_on, signal.sigwait(_SIGNALS))
+
     def await_joined() -> None:
         while relay.joined and launcher.is_alive():
             time.sleep(PAUSE_S)
 
     launcher = threading.Thread(target=_wait_for_launcher, args=(child.pid,), daemon=True)
     for number in _SIGNALS:
-        signal.signal(number, lambda received, _: _in_thread(pass_on, received))
-    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        signal.signal(number, lambda *_: None)  # some systems discard one that is set to be ignored
     launcher.start()
+    _in_thread(take_signals)
     _in_thread(relay.serve)
-    # A blocking wait would not run the handler of a signal that comes just before it.
-    while (code := child.poll()) is None:
-        time.sleep(2 * PAUSE_S)
+    code = child.wait()
+    time.sleep(PAUSE_S)  # a signal that has ended the program may be on its way here too
     if not relay.sent and code in (-signal.SIGTERM, 128 + signal.SIGTERM):
         relay.send(signal.SIGTERM)  # a scheduler signals all processes, a wrapper perhaps first
     if relay.sent:
@@ -158,7 +161,8 @@ def _exit_like(code: int) -> None:
     if code < 0:  # by a signal, which the launcher shall see
         if code != -signal.SIGKILL:
             signal.signal(-code, signal.SIG_DFL)
-        os.kill(os.getpid(), -code)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+        signal.raise_signal(-code)  # to this thread, or `take_signals` would take it
     sys.exit(code)
 
 
