@@ -25,6 +25,7 @@ from torch import Tensor
 from gossamer.errors import check
 from gossamer.utils.cores import on_threads, thread_shares
 from gossamer.utils.heartbeat import beat
+from gossamer.utils.host_turns import in_turn
 from gossamer.utils.profiling import profiled
 
 LARGE_VALUES = 1 << 23
@@ -36,6 +37,7 @@ BLOCK_MAX = 1 << 16
 _CALL_VALUES = 1 << 24  # between two heartbeats
 _THREAD_VALUES = 1 << 19  # that a thread takes at a time
 _DISTANCE_BLOCK = 512
+_COMPILING_S = 45.0  # the longest wait for another process that compiles
 
 Runs = Sequence[Tensor]
 """A vector that lies in several places, as its flat parts in order."""
@@ -111,7 +113,11 @@ class Kernels:
 
     def __init__(self, loops: Any, *, is_cached: bool) -> None:
         self._module = loops
-        self._loops = loops.compiled(is_cached=is_cached)
+        compiling = loops.compiled(is_cached=is_cached)
+        self._loops = dict([next(compiling)])  # with which Numba starts up, in each process
+        # One process of a machine compiles the rest, and the others find it in the cache.
+        with in_turn("kernels", _COMPILING_S if is_cached else 0.0):
+            self._loops.update(compiling)
 
     def encode(self, values: Runs, into: Sections) -> bool:
         """Write the payload of `values`; return false if the codec cannot hold a value."""

@@ -19,6 +19,7 @@ Numba's cache notices changes of this file only, so the loops use nothing from o
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -580,9 +581,8 @@ _ARGUMENTS = {
 }
 
 
-def compiled(*, is_cached: bool) -> dict[str, Any]:
-    """Return the compiled loops by name. They release the interpreter's lock."""
+def compiled(*, is_cached: bool) -> Iterator[tuple[str, Any]]:
+    """Yield each compiled loop with its name, the simplest first; none holds the interpreter."""
     options = {"nogil": True, "cache": is_cached, "no_cfunc_wrapper": True, "error_model": "numpy"}
-    return {
-        loop.__name__: njit(arguments, **options)(loop) for loop, arguments in _ARGUMENTS.items()
-    }
+    for loop in sorted(_ARGUMENTS, key=lambda loop: len(loop.__code__.co_code)):
+        yield loop.__name__, njit(_ARGUMENTS[loop], **options)(loop)
