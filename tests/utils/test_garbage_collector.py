@@ -14,7 +14,7 @@ from gossamer.methods import DiLoCo
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import PureNoise
-from gossamer.utils.gc_tuning import light_collector
+from gossamer.utils.gc_tuning import large_imports, light_collector
 
 
 @pytest.fixture(autouse=True)
@@ -34,6 +34,21 @@ class Knot:
 
     def __init__(self) -> None:
         self.me = self
+
+
+def test_large_imports_leave_the_collector_as_it_was() -> None:
+    gc.enable()
+    with large_imports():
+        knot = weakref.ref(Knot())
+        assert not gc.isenabled()
+    assert gc.isenabled()
+    gc.collect(1)
+    assert knot() is not None
+    gc.freeze()  # as a program may
+    with large_imports():
+        pass
+    gc.collect()
+    assert knot() is not None
 
 
 @pytest.mark.extended

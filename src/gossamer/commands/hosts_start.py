@@ -2,6 +2,8 @@
 
 import re
 import time
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,6 +18,7 @@ from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
 from gossamer.report import bill
+from gossamer.utils.gc_tuning import large_imports
 from gossamer.utils.shell import gossamer_command, print_note
 
 _SETTINGS = ("recipe", "method", "rounds")  # the options that go to `prepare_run`
@@ -53,8 +56,10 @@ class Start:
         began_s = time.time()
         source = supplies.current_of(record)
         self._nodes = nodes_of(record)
-        startup.check_hosts(self._nodes)
-        address = startup.find_address(self._nodes)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(_import_preparation)  # while this thread waits for the hosts
+            startup.check_hosts(self._nodes)
+            address = startup.find_address(self._nodes)
         folder = self._new_folder(record)
         bill.begin(folder, len(record.hosts), began_s)
         return self._supply(folder, address, source, former=[])
@@ -160,6 +165,11 @@ class Start:
         folder = Path(self._given["out"])
         claim_folder(folder)
         return folder
+
+
+def _import_preparation() -> None:
+    with large_imports():
+        import_module("gossamer.launch.preparation")
 
 
 def _project_of(record: HostsRecord) -> str:

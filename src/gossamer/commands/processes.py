@@ -48,6 +48,7 @@ from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unme
 from gossamer.report.event_lines import event_line, is_routine, job_line
 from gossamer.utils.debug_log import PrintableFormatter
 from gossamer.utils.files import refuse_url
+from gossamer.utils.gc_tuning import large_imports
 from gossamer.utils.run_files import SUMMARY
 from gossamer.utils.shell import gossamer_command, needs_extra, print_note, printable
 from gossamer.utils.signals import grace_period_s, signals_call
@@ -230,10 +231,11 @@ def coordinator(
     """
     log_with_times()
     require_cluster_extra()
-    from gossamer.cluster.coordinator.metrics_server import check_metrics_address
-    from gossamer.cluster.net.sockets import allow_many_sockets
-    from gossamer.deployment import coordinator_of
-    from gossamer.membership.protocol import PreparedRun
+    with large_imports():
+        from gossamer.cluster.coordinator.metrics_server import check_metrics_address
+        from gossamer.cluster.net.sockets import allow_many_sockets
+        from gossamer.deployment import coordinator_of
+        from gossamer.membership.protocol import PreparedRun
 
     check_metrics_address(metrics)
     allow_many_sockets()
@@ -483,15 +485,15 @@ def worker(
         gossamer worker cluster --join 127.0.0.1:7700
     """
     require_cluster_extra()
-    from gossamer.cluster.storage.remote import Home
+    with large_imports():
+        from gossamer.cluster.process.worker import WorkerProcess
+        from gossamer.cluster.storage.remote import Home
+        from gossamer.deployment import job_of
+        from gossamer.training.devices import auto_note
 
     give_name(name)
     loaded = prepare_process(recipe, changes or [], out=Home.of(out).folder)
     _check_index(loaded, index)
-    from gossamer.cluster.process.worker import WorkerProcess
-    from gossamer.deployment import job_of
-    from gossamer.training.devices import auto_note
-
     index, link = connection_of(
         loaded,
         "worker",

@@ -33,6 +33,7 @@ from gossamer.commands.processes import (
     log_with_times,
     require_cluster_extra,
 )
+from gossamer.utils.gc_tuning import large_imports
 from gossamer.utils.run_files import DELIVERED, SUMMARY
 from gossamer.utils.shell import gossamer_command, print_note
 
@@ -151,8 +152,9 @@ def start(
     """
     log_with_times()
     require_cluster_extra()
-    from gossamer.launch.site_programs import SiteOptions
-    from gossamer.launch.site_session import start_site
+    with large_imports():
+        from gossamer.launch.site_programs import SiteOptions
+        from gossamer.launch.site_session import start_site
 
     give_name(name)
     options = SiteOptions(

@@ -32,6 +32,7 @@ from gossamer.commands.processes import (
     wait_for_launcher,
 )
 from gossamer.errors import ConfigError, Interrupted
+from gossamer.utils.gc_tuning import large_imports
 from gossamer.utils.signals import signals_call
 
 if TYPE_CHECKING:
@@ -106,7 +107,11 @@ def syncer(
         gossamer syncer --join 127.0.0.1:7700
     """
     require_cluster_extra()
-    from gossamer.cluster.storage.remote import Home
+    with large_imports():
+        from gossamer.cluster.process.syncer import SyncerProcess
+        from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
+        from gossamer.cluster.storage.remote import Home
+        from gossamer.deployment import job_of, settings_of
 
     give_name(name)
     folder = Home.of(out).folder
@@ -117,10 +122,6 @@ def syncer(
         raise ConfigError("--method, --workers and --rounds are for runs without a RECIPE")
     else:
         loaded = prepare_process(recipe, changes or [], out=folder)
-    from gossamer.cluster.process.syncer import SyncerProcess
-    from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
-    from gossamer.deployment import job_of, settings_of
-
     index, link = connection_of(
         loaded,
         "syncer",

@@ -1,4 +1,4 @@
-"""Garbage collection that skips the objects from before a run."""
+"""Garbage collection that skips the objects of imports, and others from before a run."""
 
 from __future__ import annotations
 
@@ -9,6 +9,22 @@ from contextlib import contextmanager
 YOUNG_MAX = 10_000  # new objects between two collections; Python's default is 700
 # Python 3.12 counts some 400 immortal objects as frozen. A program that freezes has over 4,000.
 _IMMORTAL_MAX = 2_000
+
+
+@contextmanager
+def large_imports() -> Iterator[None]:
+    """Run imports without garbage collection, which takes a quarter of their time."""
+    was_collecting = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if gc.get_freeze_count() <= _IMMORTAL_MAX:
+            # This moves all objects to the oldest generation, without a look at any.
+            gc.freeze()
+            gc.unfreeze()
+        if was_collecting:
+            gc.enable()
 
 
 @contextmanager

@@ -31,7 +31,7 @@ from gossamer.runtime.syncer_start import postponed_weights
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 
-ASK_EVERY_S = 0.2
+ASK_EVERY_S = 0.5  # the coordinator shares its cores with a program that starts
 
 
 @dataclass(frozen=True)
