@@ -18,6 +18,7 @@ from race_hosts import ENVIRONMENT, RaceHosts, RunFailed, race_hosts
 from race_models import score, write_work_folder
 from race_runs import (
     ALONE,
+    CORES,
     DDP,
     DDP_STEPS,
     DISTURBED,
@@ -53,6 +54,7 @@ def _planned_s(run: Run, alone: Result) -> float:
         f"--step-time={alone['step_s']}s",
         f"--divided-step-time={max(alone['divided_step_s'], alone['step_s'] / HOSTS)}s",
         f"--hosts={HOSTS}",
+        f"--cores={CORES}",
         f"--link={run.mbit:g}Mbit/s,latency={1000 * LATENCY_S:g}ms",
     ]
     if run.job == "lora":

@@ -54,9 +54,23 @@ def test_a_part_of_a_step_does_not_shrink(gossamer: Any) -> None:
 
 def test_the_start_and_the_download_are_counted(gossamer: Any) -> None:
     plan = gossamer(*HEADLINE, "--json").json
-    assert plan["download_s"] == pytest.approx(32 * 8, rel=0.01)  # 32 GB at 1 Gbit/s
+    assert plan["start_s"] == pytest.approx(17 + 32, abs=1)  # with 32 GB from the disk
+    assert plan["download_s"] == pytest.approx(12 + 32 * 8 / 4, abs=1)  # over four links
     assert plan["total_s"] == pytest.approx(plan["start_s"] + plan["time_s"] + plan["download_s"])
-    assert "30 s for the start, and 4.3 min to fetch" in gossamer(*HEADLINE).out
+    assert "49.2 s for the start, and 1.3 min to fetch" in gossamer(*HEADLINE).out
+
+
+def test_hosts_with_few_cores_share_them_with_gossamer(gossamer: Any) -> None:
+    """In a real run of this job, a quarter of the CPU time was Gossamer's."""
+    job = ("plan", "--parameters=23M", "--steps=314", "--step-time=4s", "--hosts=4")
+    job += ("--link=10Mbit/s",)
+    few, many = (gossamer(*job, f"--cores={cores}", "--json").json for cores in (0.45, 32))
+    assert few["alone_s"] == many["alone_s"] == pytest.approx(314 * 4)
+    assert (few["start_s"], many["start_s"]) == pytest.approx((40, 17), abs=1)
+    assert 1.15 < few["time_s"] / 314 < 1.35
+    assert "4 hosts with 0.45 cores each" in gossamer(*job, "--cores=0.45").out
+    assert "leave out --gpus or --cores" in gossamer(*job, "--cores=1", "--gpus=1").err
+    assert "only for a site that trains on CPUs" in gossamer(*DETAILED, "--site=8xH100:cores=2").err
 
 
 def test_the_advice_names_each_kind_if_the_factors_differ(gossamer: Any, monkeypatch) -> None:

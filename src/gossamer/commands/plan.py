@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from gossamer.report.sweep_plot import Sweep
 
 # The command's parameters, by their names in Python.
-_OF_SHORT_PLAN = ("steps", "step_time", "divided_step_time", "hosts", "gpus")
+_OF_SHORT_PLAN = ("steps", "step_time", "divided_step_time", "hosts", "gpus", "cores")
 _OF_BOTH_PLANS = ("parameters", "lora", "fine_tuning", "links", "disk", "json")
 _SHORT_EXAMPLE = "--parameters 8B --steps 300 --step-time 4s --hosts gpu1,gpu2 --link 1Gbit/s"
 
@@ -81,6 +81,15 @@ GpusOption = Annotated[
         min=1,
         max=10**6,
         help="With --steps: GPUs of each host; default: a hostfile's slots, or 1.",
+    ),
+]
+CoresOption = Annotated[
+    float | None,
+    typer.Option(
+        metavar="N",
+        min=0.1,
+        max=10**6,
+        help="With --steps: cores of each host, such as 4 or 0.5, if it trains on its CPU.",
     ),
 ]
 KindOption = Annotated[
@@ -191,6 +200,7 @@ def plan(
     divided_step_time: DividedStepTimeOption = None,
     hosts: HostsOption = None,
     gpus: GpusOption = None,
+    cores: CoresOption = None,
     links: LinkOption = None,
     disk: DiskOption = None,
     sites: SiteOption = None,
@@ -242,6 +252,7 @@ def plan(
             divided_step_time=divided_step_time,
             hosts=hosts,
             gpus=gpus,
+            cores=cores,
             json=json,
         )
         return

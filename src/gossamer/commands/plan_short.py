@@ -15,7 +15,7 @@ from gossamer.commands.plan_answer import fewer_sites_line
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host_list import Host, parse_hosts
 from gossamer.measure.epoch_factor import why_unknown
-from gossamer.plan.by_steps import START_S, SameLoss, ShortPlan, question_by_steps, short_plan
+from gossamer.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
 from gossamer.plan.data_parallel import PowerSgd
 from gossamer.plan.evidence import is_long
 from gossamer.plan.network_costs import causes_in
@@ -49,6 +49,7 @@ def answer_shortly(
     divided_step_time: str | None,
     hosts: str,
     gpus: int | None,
+    cores: float | None,
     json: bool,
 ) -> None:
     """Print the short plan for the model and links in `values`. Raises `ConfigError`."""
@@ -58,13 +59,21 @@ def answer_shortly(
         hosts = f"gpu[1-{int(hosts)}]"
     parsed = parse_hosts(hosts)
     _check_count(len(parsed))
+    if gpus and cores:
+        raise ConfigError("--cores is for hosts that train on CPUs; leave out --gpus or --cores")
     gpus = gpus or _common_slots(parsed)
     names = [host.name for host in parsed]
     divided_s = None
     if divided_step_time is not None:
         divided_s = _parse_divided_step_time(divided_step_time, step_s, len(names))
     question = question_by_steps(
-        values, steps=steps, step_s=step_s, hosts=names, gpus=gpus, divided_step_s=divided_s
+        values,
+        steps=steps,
+        step_s=step_s,
+        hosts=names,
+        gpus=gpus,
+        divided_step_s=divided_s,
+        cores=cores,
     )
     plan = short_plan(question)
     command = _launch_command(hosts, gpus)
@@ -125,6 +134,8 @@ def _lines(question: Question, plan: ShortPlan) -> list[str]:
     run = plan.run
     gpus = question.sites[0].num_gpus
     each = "1 GPU" if gpus == 1 else f"{gpus} GPUs"
+    if cores := question.sites[0].cores:
+        each = "1 core" if cores == 1 else f"{cores:g} cores"
     lines = [
         f"One machine takes {format_duration(plan.alone_s)}. {question.num_sites} hosts with "
         f"{each} each take {format_duration(run.time_s)}, usually to a higher loss.",
@@ -144,8 +155,8 @@ def _lines(question: Question, plan: ShortPlan) -> list[str]:
     if "distance" not in causes_in(question):
         lines.append(_NO_LATENCY)
     lines.append(
-        f"On other hosts, add at least {format_duration(START_S)} for the start, and "
-        f"{format_duration(plan.download_s)} to fetch the model over such a link."
+        f"On other hosts, add at least {format_duration(plan.start_s)} for the start, and "
+        f"{format_duration(plan.download_s)} to fetch the model over their links together."
     )
     return [*lines, _evidence_line(question, plan), _start_line(question, plan)]
 
@@ -237,7 +248,7 @@ def _as_json(plan: ShortPlan) -> dict[str, Any]:
         "time_s": plan.run.time_s,
         "disk_bytes": plan.run.site_disk.disk,
         "least_disk_bytes": plan.run.site_disk.least_disk,
-        "start_s": START_S,
+        "start_s": plan.start_s,
         "download_s": plan.download_s,
         "total_s": plan.total_s,
         "merge_pattern": pattern and asdict(pattern),

@@ -7,13 +7,12 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from gossamer.measure.epoch_factor import KINDS, Kind
+from gossamer.plan import launch_times
 from gossamer.plan.data_parallel import PowerSgd, ddp_s, fastest_power_sgd, is_like_the_race
 from gossamer.plan.estimate import RunEstimate, alone
 from gossamer.plan.evidence import is_long
 from gossamer.plan.fewer_sites import FewerSites, Subset, default_run, fewer_sites, subsets_of
-from gossamer.plan.links import site_rates
 from gossamer.plan.question import Question, build_question
-from gossamer.sim.compute import BYTES_PER_VALUE
 from gossamer.utils.ranges import Range
 
 # With a measured step, tokens and GPUs cancel out; and the program is known to fit a host.
@@ -21,8 +20,6 @@ _STEP_TOKENS = 2**40
 _ANY_GPU = {"flops": 1e15, "memory": 1e18}
 # A plan takes the first site with the coordinator's address, as `launch` takes the first host.
 _ANY_ADDRESS = "host"
-START_S = 30.0
-"""The time from `launch --hosts` to the first step, with a model that loads at once."""
 
 
 class SameLoss(NamedTuple):
@@ -45,7 +42,7 @@ class ShortPlan(NamedTuple):
     Args:
         run: with the program's own epochs.
         same_loss: for the question's kind of training, or else for both.
-        download_s: for the final model, over the first host's link; no other time includes it.
+        start_s, download_s: see `launch_times`; no other time includes them.
     """
 
     alone_s: float
@@ -53,11 +50,12 @@ class ShortPlan(NamedTuple):
     run: RunEstimate
     same_loss: list[SameLoss]
     download_s: float = 0.0
+    start_s: float = 0.0
 
     @property
     def total_s(self) -> float:
         """The time from the command to the fetched model, with the program's own epochs."""
-        return START_S + self.run.time_s + self.download_s
+        return self.start_s + self.run.time_s + self.download_s
 
 
 def question_by_steps(
@@ -68,6 +66,7 @@ def question_by_steps(
     hosts: Sequence[str],
     gpus: int,
     divided_step_s: float | None = None,
+    cores: float | None = None,
 ) -> Question:
     """Return the question for hosts that divide a program's batch. Raises `ConfigError`.
 
@@ -75,11 +74,14 @@ def question_by_steps(
         values: the model and the links, as for `build_question`.
         step_s: the time of an optimizer step on one host alone.
         divided_step_s: that of a step on a host's part of the batch; by default in proportion.
+        cores: those of each host, if it trains on them.
     """
     overhead_s = 0.0
     if divided_step_s is not None:  # where the line through both times meets an empty batch
         overhead_s = max(0.0, (len(hosts) * divided_step_s - step_s) / (len(hosts) - 1))
     site = {"gpus": f"{gpus}xGPU", "host": _ANY_ADDRESS, **_ANY_GPU}
+    if cores is not None:
+        site |= {"gpus": f"{gpus}xCPU", "cores": cores}
     derived = {
         "sites": [{"name": host, **site} for host in hosts],
         "coordinator_host": _ANY_ADDRESS,
@@ -97,7 +99,6 @@ def short_plan(question: Question) -> ShortPlan:
     subsets = subsets_of(question)
     alone_s = alone(question, question.sites[0]).time_s
     plain_s = ddp_s(question)
-    first_rate, *_ = site_rates(question.network, question.num_sites)
 
     def faster_power_sgd(kind: Kind, times_s: Range | None) -> PowerSgd | None:
         if times_s is None or not is_like_the_race(question):
@@ -118,5 +119,6 @@ def short_plan(question: Question) -> ShortPlan:
         ddp_s=plain_s,
         run=whole.run,
         same_loss=[same_loss(kind) for kind in KINDS if question.kind in (kind, None)],
-        download_s=BYTES_PER_VALUE["fp32"] * question.num_trained / first_rate,
+        download_s=launch_times.download_s(question),
+        start_s=launch_times.start_s(question),
     )

@@ -44,8 +44,8 @@ from gossamer.plan.needs import (
     with_slices,
 )
 from gossamer.plan.question import PlannedSite, Question
-from gossamer.plan.rank_costs import METHOD_PAUSE_FACTORS, StateBytes, exchange_s
-from gossamer.plan.syncer import merge_cycle, num_fragments, resolved, wanted_interval
+from gossamer.plan.rank_costs import METHOD_PAUSE_FACTORS, STEADY_CORES, StateBytes, exchange_s
+from gossamer.plan.syncer import merge_cycle, resolved, training_lost_s, wanted_interval
 from gossamer.plan.transfers import WeightTransfers, weight_transfers
 from gossamer.runtime.bottlenecks import PERIODS
 from gossamer.runtime.host_budget import Needs
@@ -372,7 +372,7 @@ def estimate(
         sizes = with_slices(sizes)
     state = site_state(question, built, sizes)
     simulated = _simulated_share(built)
-    exchanges_s, copy_s = _pauses_s(question, name, built, state)
+    exchanges_s, copy_s = _pauses_s(question, name, built, state, cost.merge_size)
     pause_s = exchanges_s / (cost.rounds_per_merge * cost.merge_size)
     if of_slices:  # each round still copies the whole model, as with any overlapped average
         pause_s = METHOD_PAUSE_FACTORS["GlobalM1"] * exchanges_s
@@ -382,7 +382,7 @@ def estimate(
         pause_s += copy_s / saving.every
     round_s = cost.time_s + simulated * pause_s
     transfers = weight_transfers(question, built, network)
-    rounds_s = num_rounds * round_s * _failure_stretch(question, built)
+    rounds_s = num_rounds * round_s * _failure_stretch(question, built) * _steady_stretch(question)
     time_s = rounds_s + cost.end_s + transfers.writing_s + transfers.delivery_s
     steps = 1 if built.name in EACH_STEP else built.inner_steps
     effective_steps = steps * cost.rounds_per_merge
@@ -467,6 +467,11 @@ def _failure_stretch(question: Question, method: Method) -> float:
     if _waits_for_nobody(method):
         return 1 + max(lost)
     return 1 + sum(lost)
+
+
+def _steady_stretch(question: Question) -> float:
+    """Return the factor on a run's time for Gossamer's steady work, on sites with few cores."""
+    return 1 / fmean(1 - STEADY_CORES / (site.cores or math.inf) for site in question.sites)
 
 
 def least_time_s(question: Question, method: str, steps: int) -> float:
@@ -722,7 +727,7 @@ def _with_steps(method: Method, steps: int) -> Method:
 
 
 def _pauses_s(
-    question: Question, name: str, method: Method, state: StateBytes
+    question: Question, name: str, method: Method, state: StateBytes, merge_size: float = 1.0
 ) -> tuple[float, float]:
     """Return the seconds for which a round's exchanges stop training, and those of a checkpoint."""
     factor = METHOD_PAUSE_FACTORS.get(name, METHOD_PAUSE_FACTORS.get(method.name, 1.0))
@@ -732,8 +737,7 @@ def _pauses_s(
     ranks = [site.num_gpus for site in question.sites]
     exchanges = [factor * exchange_s(question.num_trained, n, has_codec=has_codec) for n in ranks]
     if merges_fragments(method):
-        count = num_fragments(question, method)
-        exchanges = [question.merge_pause_s(site, count) for site in question.sites]
+        exchanges = [training_lost_s(question, method, site, merge_size) for site in question.sites]
     copies = [state.checkpoint_s(n) for n in ranks]
     if _waits_for_nobody(method):
         return fmean(exchanges), fmean(copies)

@@ -32,6 +32,7 @@ from gossamer.plan.links import (
     without,
 )
 from gossamer.plan.model import PlannedModel, lora_count, planned_model
+from gossamer.plan.rank_costs import CPU_COPIES_S_PER_PARAMETER
 from gossamer.runtime.default_syncers import SITES_MIN
 from gossamer.settings import Settings
 from gossamer.sim.compute import BYTES_PER_VALUE, DISK_BYTES_PER_S, PayloadDtype, Timing
@@ -42,6 +43,7 @@ from gossamer.utils.limits import PLANNED_SITES_MAX
 from gossamer.utils.units import Count, Duration, Rate, Size, format_count
 
 YEAR_S = 365.0 * 86400.0
+_CORES_MIN = 0.1
 _GPUS_OF_A_MACHINE = 8
 _RESTART_BYTES = 12  # that a restart reads for each trained parameter: it and AdamW's two moments
 _STEPS_MIN = 1000  # a short run gets smaller batches rather than fewer steps
@@ -87,6 +89,12 @@ class PlannedSite(Settings):
     memory: Size | None = Field(
         None, gt=0, description="memory of one GPU; if unset: from the table of known GPUs"
     )
+    cores: float | None = Field(
+        None,
+        ge=_CORES_MIN,
+        description="number of cores of a site that trains on CPUs, which its steps then share "
+        "with its syncer and its messages; if unset: those have cores of their own",
+    )
     inbound: bool = Field(
         True,
         description="whether it accepts inbound connections; two sites that both accept none "
@@ -104,6 +112,8 @@ class PlannedSite(Settings):
                 f"gpus: {name!r} is not in the table; give its flops and memory, or one that is "
                 f"there ({nearest(name.upper(), GPUS)})"
             )
+        if self.cores is not None and not self.trains_on_cpu:
+            raise ValueError(f"cores: only for a site that trains on CPUs; got {self.gpus}")
         for key, value, unit in (("flops", self.flops, "TFLOPS"), ("memory", self.memory, "GB")):
             if value is not None and value < _UNITLESS_MAX:
                 notify_once(
@@ -128,6 +138,11 @@ class PlannedSite(Settings):
     def trains_on_cpu(self) -> bool:
         """Return whether the site has processes on CPUs in place of GPUs."""
         return self._parts()[1].upper() == "CPU"
+
+    @property
+    def thread_speed(self) -> float:
+        """Return the share of a core that one of its threads can get."""
+        return min(1.0, self.cores or 1.0)
 
     @property
     def machines(self) -> tuple[int, int]:
@@ -467,8 +482,8 @@ class Question(Settings):
         return costs_with(self.payload_dtype, self.num_trained)
 
     def merge_pause_s(self, site: PlannedSite, num_fragments: int) -> float:
-        """Return the seconds that such a merge takes from a site's training."""
-        return merge_cost_s(
+        """Return the seconds that such a merge takes from a site's training, as its loop sees."""
+        seconds = merge_cost_s(
             self.num_trained,
             num_fragments,
             ranks=site.num_gpus,
@@ -476,6 +491,10 @@ class Question(Settings):
             plain_bf16=self.plain_bf16,
             costs=self.merge_costs(),
         )
+        if site.cores is not None:
+            copies_s = CPU_COPIES_S_PER_PARAMETER * self.num_trained / site.num_gpus
+            seconds += copies_s / site.thread_speed
+        return seconds
 
     def timing(self) -> Timing:
         """Return the simulator's settings for the sites."""

@@ -32,6 +32,18 @@ DIRECTED_PARAMETERS_MAX = PLAIN_VALUES_MAX * SEGMENT_MESSAGES_MAX // 2
 CHECKPOINT_COPY_BYTES_PER_S = 0.8e9
 """The rate at which one core copies state for a checkpoint, which is written beside training."""
 
+CPU_COPIES_S_PER_PARAMETER = 5e-9
+"""One core's time for the copies of a merge, for which a loop on CPUs stops."""
+
+SITE_HANDLING_S_PER_PARAMETER = 11e-9
+"""A site's CPU time for a merge beside its arithmetic: those copies, messages and the log."""
+
+SYNCER_HANDLING_S_PER_PARAMETER = 5e-9
+"""Likewise for a syncer, and for each site (`benchmarks/merge_costs.py`)."""
+
+STEADY_CORES = 0.025
+"""The cores that a host spends on reports and supervision, with its share of the coordinator."""
+
 NUMBA_BYTES = 160e6
 """The memory that Numba and the compiled kernels add to a process."""
 

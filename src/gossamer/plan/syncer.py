@@ -23,8 +23,9 @@ from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 from gossamer.migrations.tuning import tuning_of
-from gossamer.mixing.costs import MergeCosts, partial_costs, syncer_threads
-from gossamer.plan.question import Question
+from gossamer.mixing.costs import FRAGMENT_S, MergeCosts, partial_costs, syncer_threads
+from gossamer.plan.question import PlannedSite, Question
+from gossamer.plan.rank_costs import SITE_HANDLING_S_PER_PARAMETER, SYNCER_HANDLING_S_PER_PARAMETER
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
@@ -116,6 +117,25 @@ def cpu_times(question: Question, method: Method, costs: MergeCosts | None = Non
     )
 
 
+def training_lost_s(question: Question, method: Method, site: PlannedSite, size: float) -> float:
+    """Return the training time that a merge of this size costs a site.
+
+    On few cores that is all the CPU time of the merge on its host, whichever thread spends it.
+    """
+    count = num_fragments(question, method)
+    pause_s = question.merge_pause_s(site, count)
+    if site.cores is None:
+        return pause_s
+    costs = question.merge_costs()
+    if size < 1:
+        costs = partial_costs(costs, RANK_MAX, SLICES_MAX)
+    values = question.num_trained
+    sites = question.num_sites
+    site_s = costs.learner_s(values) + SITE_HANDLING_S_PER_PARAMETER * values + count * FRAGMENT_S
+    syncers_s = costs.syncer_s(values, sites) + SYNCER_HANDLING_S_PER_PARAMETER * values * sites
+    return max(pause_s, (site_s + syncers_s / sites) / site.cores)
+
+
 def _syncer_hosts(question: Question, method: Method) -> list[int]:
     """Return the peer whose link each syncer uses: a site, or the syncer's own machine."""
     if method.spreads_syncers:
@@ -205,9 +225,9 @@ def merge_cycle(
     is_precise = deserves_precision(
         steps, usual_steps=steps, wanted_steps=wanted, run_steps=math.ceil(question.num_steps)
     )
-    is_quick = is_worth_waiting(
-        steps, step_s=step_s, transfer_s=transfer_s, size_ratio=precise_size
-    )
+    # A learner judges the links by its round trips, and takes the interval for those of many steps.
+    judged_s = max(transfer_s, steps * step_s) if opened * transfer_s > step_s else transfer_s
+    is_quick = is_worth_waiting(steps, step_s=step_s, transfer_s=judged_s, size_ratio=precise_size)
     last_size = precise_size if is_precise and is_quick else 1.0
     size = 1.0
     if encoding.has_partial_merges:

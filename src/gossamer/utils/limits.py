@@ -105,3 +105,10 @@ def parse_nested(parse: Callable[[Any], Any], text: object) -> Any:
 def shortened(text: str, length: int = 80) -> str:
     """Return the beginning of a text that is too long to be quoted in a message."""
     return text if len(text) <= length else text[:length] + "..."
+
+
+LOGINS_MAX = 8
+"""The launcher's logins at a time: by default the sshd of a jump host drops those beyond ten."""
+
+PARALLEL_FETCH_BYTES_MIN = 1 << 23
+"""The size from which a file is worth further logins, to fetch it from several hosts."""

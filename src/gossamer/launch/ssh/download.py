@@ -18,14 +18,14 @@ from gossamer.errors import RunFailed
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import file_lists
 from gossamer.launch.ssh.host.file_lists import FileOutline
-from gossamer.launch.ssh.node import LOGINS_MAX, Node, times_since_end_s
+from gossamer.launch.ssh.node import Node, times_since_end_s
 from gossamer.launch.ssh.parallel_fetch import Copy, fetch_in_parallel
 from gossamer.notices import notify
 from gossamer.report import bill
+from gossamer.utils.limits import LOGINS_MAX, PARALLEL_FETCH_BYTES_MIN
 from gossamer.utils.units import format_bytes
 
 _ANNOUNCED_BYTES_MIN = 100_000_000
-_PARALLEL_BYTES_MIN = 1 << 23  # a smaller file is not worth further logins
 _BLOCK_BYTES = 1 << 20
 
 OtherCopy = Callable[[str], Copy | None]
@@ -168,7 +168,7 @@ def _fetch_from_all(copies: Sequence[Copy], path: Path, outline: FileOutline) ->
     """Fetch a large file of which nothing is here; it stays a draft if the copies differ."""
     draft = transfer.partial_of(path)
     size = outline["size"]
-    if len(copies) == 1 or size < _PARALLEL_BYTES_MIN or os.path.lexists(draft):
+    if len(copies) == 1 or size < PARALLEL_FETCH_BYTES_MIN or os.path.lexists(draft):
         return
     progress = transfer.Progress(f"fetching {path.name} from {len(copies)} hosts", size)
     with suppress(OSError), progress:  # rsync reports the full disk

@@ -17,12 +17,12 @@ from gossamer.launch.ssh.host import agent, authorized_keys, folders, gpus, proc
 from gossamer.launch.ssh.login import ConnectionLost, Login
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
+from gossamer.utils.limits import LOGINS_MAX
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 RETRY_PAUSES_S = (3.0, 10.0, 30.0, 60.0)
-LOGINS_MAX = 8  # at a time: by default the sshd of a jump host drops those beyond ten
 _NAME_LENGTH_MAX = 64
 _ROUTINE = (  # the notices of `gossamer start` that a launcher's user does not need
     "site_starts",
