@@ -9,6 +9,7 @@ import pytest
 from gossamer.measure.costs import Bill, RunCosts, Setup, SiteCosts, Span, Tally, Workload
 from gossamer.measure.pauses import LoopPauses
 from gossamer.measure.verdict import Verdict, verdict_of
+from gossamer.report.tables import table_cells
 
 EPOCHS, EPOCH_EXAMPLES, BATCH, SITES = 3, 1600, 16, 2
 EXAMPLES = EPOCHS * EPOCH_EXAMPLES
@@ -83,6 +84,20 @@ def test_a_step_that_does_not_shrink_is_the_cost_of_a_run_that_does_not_pay() ->
         "The 2 sites took 30 s, and the fastest alone would take about 30 s: together they are no "
         "faster."
     )
+
+
+def test_whole_batches_save_what_they_do_at_the_fastest_site() -> None:
+    fast = Program(fixed_s=0.3)
+    run = fast.together(2)
+    slow_site, _ = Program(example_s=0.1).together(2).sites
+    verdict = verdict_of(run._replace(sites=[slow_site, run.sites[0]]))
+    assert verdict.alone_s == pytest.approx(fast.alone_s())
+
+
+def test_the_table_of_a_report_has_the_verdicts_traffic() -> None:
+    verdict = verdict_of(Program().together()).model_dump() | {"bytes_sent": 500e6}
+    row = {"label": "a", "workers": 2, "bytes_sent": 371e6, "verdict": verdict}
+    assert table_cells([row]) == (["method", "MB sent\n/ worker"], [["a", "250"]])
 
 
 def test_a_reason_stands_in_place_of_a_wide_range() -> None:

@@ -70,6 +70,13 @@ def test_the_speed_of_a_program_is_that_of_its_own_steps() -> None:
     assert run.row()[4] == "1.0 steps/s"
 
 
+def test_the_speeds_of_all_sites_have_one_unit() -> None:
+    status = status_of(Watched().members, 0).model_dump(mode="json")
+    for row, steps_per_s in zip(status["workers"], [0.8, 1.25], strict=True):
+        row["steps_per_s"] = steps_per_s
+    assert [row[4] for row in site_rows(status)] == ["1.2 s/step", "0.8 s/step"]
+
+
 def test_a_name_stays_text(capsys: pytest.CaptureFixture[str]) -> None:
     run = Watched()
     run.members.seats[1].machine = "[/b]:smile:\x1b[2J"

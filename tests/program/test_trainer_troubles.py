@@ -23,8 +23,10 @@ from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.attach import attach_to
 from gossamer.integrations.best_checkpoint import is_seen_by_all
 from gossamer.launch.tracebacks import lasting_exception
-from gossamer.program.trainer_best import TRAINER_BEST
+from gossamer.program.ranks.site import ALONE
+from gossamer.program.trainer_best import TRAINER_BEST, StoredBest
 from gossamer.program.trainer_gradients import SKIPPED_MAX
+from gossamer.runtime.guard import updates
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
 from harnesses.notices import noticed
 
@@ -199,6 +201,15 @@ def test_sites_whose_weights_turn_nan_end_with_their_best_checkpoint(tmp_path, f
     assert math.isfinite(saved(tmp_path, "norm.running_mean"))
 
 
+def test_nan_weights_are_restored_where_a_round_reads_only_the_sent_ones(tmp_path, monkeypatch):
+    monkeypatch.setattr(updates, "_ESTIMATED_MIN", 1)  # as for a large model
+    with noticed("weights_restored"):
+        method = gm.DecoupledDiLoCo(inner_steps=5)
+        summaries = train_sites(hugging_face, [Ruined(), Ruined()], tmp_path, method=method)
+    assert not any(summary["failure"] for summary in summaries)
+    assert math.isfinite(saved(tmp_path))
+
+
 def test_a_site_whose_loss_alone_turns_nan_fails_and_the_other_trains_on(tmp_path):
     def fit(run, model, out, **options):
         if model is sound:
@@ -219,6 +230,28 @@ def test_one_bad_batch_is_skipped(tmp_path):
     with noticed("step_skipped"):
         train_sites(hugging_face, [model], tmp_path, epochs=2)
     assert model.evaluated[-1] == pytest.approx(10 * (1 - 0.96**19))
+
+
+def test_bad_batches_between_good_ones_never_stop_a_trainer(tmp_path):
+    model = Model(lambda step: math.inf if step > 10 and step % 2 else 1.0)
+    with noticed("step_skipped"):
+        train_sites(hugging_face, [model], tmp_path, epochs=4)
+    assert model.steps == 40
+
+
+@pytest.mark.parametrize("run_id", ["this run", "an earlier run"])
+def test_a_stored_best_checkpoint_is_only_taken_up_by_its_own_run(tmp_path, run_id):
+    def stored_best(run_id):
+        process = SimpleNamespace(result_home=SimpleNamespace(folder=tmp_path), run_id=run_id)
+        run = SimpleNamespace(
+            network=SimpleNamespace(process=process), site=ALONE, worker=0, steps_completed=0,
+            engine=SimpleNamespace(values=SimpleNamespace(names=["weight"])),
+            sites=SimpleNamespace(planned_sites=lambda: 1),
+        )  # fmt: skip
+        return StoredBest(run)
+
+    stored_best(run_id).replace({"weight": torch.ones(1)}, {"best": "a"}, is_whole=True)
+    assert stored_best("this run").restore() == ({"best": "a"} if run_id == "this run" else {})
 
 
 def test_a_rank_that_cannot_see_the_best_checkpoint_checks_its_gradients_too(tmp_path, monkeypatch):

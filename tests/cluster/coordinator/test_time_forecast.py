@@ -63,6 +63,15 @@ def test_a_run_that_will_not_pay_is_warned_with_the_cause(caplog: pytest.LogCapt
     assert "does not shrink with its batch" in record.message
 
 
+def test_one_machine_is_not_charged_the_examples_of_an_undivided_batch() -> None:
+    forecast = TimeForecast()
+    for steps in range(1, 100):
+        run = costs(steps, whole_s=SITES)
+        work = run.workload.model_copy(update={"surplus": SITES, "batch_divisor": 1})
+        forecast.look(run._replace(workload=work), SITES)
+    assert forecast.outlook.alone.estimate_s == pytest.approx(STEPS)
+
+
 def test_without_a_measurement_it_says_why(notices: Notices) -> None:
     follow(whole_s=None)
     (text,) = notices.texts("expected_time")
