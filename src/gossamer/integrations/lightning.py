@@ -28,6 +28,7 @@ from gossamer.integrations.lightning_weights import (
 )
 from gossamer.integrations.trainer_files import lightning_files
 from gossamer.integrations.trainer_schedules import setup_optimizers
+from gossamer.notices import notify
 from gossamer.program.loaders.streams import nodes_of
 from gossamer.program.run import Run
 from gossamer.program.schedule.hyperparameters import values_in, warn_of_restored
@@ -135,8 +136,8 @@ class LightningCallback:
     def on_train_start(self, trainer: Any, pl_module: nn.Module) -> None:
         """Join, after the Trainer has moved the module and loaded its own checkpoint.
 
-        Raises `ConfigError` without a length, for a `BaseFinetuning` callback, and where a
-        checkpoint has left the schedule too few steps for a new run.
+        Raises `ConfigError` without a length, and where a checkpoint has left the schedule too few
+        steps for a new run.
         """
         run = self._run
         part = self._part
@@ -152,13 +153,13 @@ class LightningCallback:
         last_step, epochs = self._length(trainer)
         tokenizer = getattr(pl_module, "tokenizer", None)
         with part.all_trainable(trainer.optimizers):
-            _refuse_finetuning(part, trainer)
             run.use(pl_module, optimizer=trainer.optimizers, scheduler=schedulers)
             part.start(last_step, epochs, tokenizer=tokenizer, files=lightning_files(trainer))
         if not run.is_alone:
             part.schedule.check(last_step, is_constant=not schedulers or trainer.max_steps < 0)
             _share_decisions(part, trainer, partial(self._report, trainer))
             share_lightning_best(part, trainer)
+            _warn_of_finetuning(part, trainer)
             validate_shared_model(part, trainer)
             if part.data.is_ordered:
                 self._follower = LoopFollower(part, trainer)
@@ -295,19 +296,15 @@ class LightningCallback:
             )
 
 
-def _refuse_finetuning(part: TrainerRun, trainer: Any) -> None:
-    """Raise `ConfigError` for a `BaseFinetuning` callback, which would end the run much later."""
-    if part.run.is_alone or part.began_before("0.11.0"):
-        return
-    if all(parameter.requires_grad for parameter in trainer.lightning_module.parameters()):
-        return
+def _warn_of_finetuning(part: TrainerRun, trainer: Any) -> None:
+    """Warn at the start of a `BaseFinetuning` callback, which would end the run much later."""
     for callback in trainer.callbacks:
-        if hasattr(callback, "unfreeze_and_add_param_group"):
-            raise ConfigError(
-                f"{type(callback).__name__} adds layers to the optimizer during the run, and "
-                f"sites share only those that it begins with. Remove that callback, give the "
-                f"optimizer all layers that will train, and freeze and unfreeze them with "
-                f"`requires_grad_` from `on_train_start` on"
+        if part.is_leader and hasattr(callback, "unfreeze_and_add_param_group"):
+            notify(
+                "unfreezing_will_fail",
+                f"the run will end with an error if {type(callback).__name__} unfreezes a layer "
+                f"that the optimizer does not have yet. Give the optimizer all layers, and freeze "
+                f"and unfreeze them with `requires_grad_` from `on_train_start` on",
             )
 
 
