@@ -13,6 +13,7 @@ from torch import Tensor
 from gossamer.runtime.host_budget import copies_fit
 from gossamer.runtime.memory import free_host_bytes
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, on_ranks
+from gossamer.training.layout import new_like
 from gossamer.utils.forks import private
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import return_unused_memory
@@ -107,7 +108,8 @@ def _form(tensor: Tensor) -> tuple[object, ...]:
 def _new_buffer(like: Tensor) -> Tensor:
     if isinstance(like, ShardedTensor):
         return call(like.group, _new_shard, like).view(like.shape)
-    return private(torch.empty(like.shape, dtype=like.dtype, device="cpu"))
+    shaped = torch.empty((), dtype=like.dtype, device="cpu").expand(like.shape)
+    return private(new_like(shaped))
 
 
 def _copy(source: Tensor, target: Tensor) -> None:
