@@ -31,13 +31,14 @@ def push(
     rate_of: Callable[[int], float],
     *,
     shared_line: float | None = None,
+    has_queue: bool = False,
 ) -> list[int]:
     """Return the counts, step by step. Other paths get the rest of `shared_line`."""
     counts = []
     for _ in range(round(seconds / STEP_S)):
         rate = rate_of(search.count)
         others = 0.0 if shared_line is None else shared_line - rate
-        search.note_moved(round(rate * STEP_S), STEP_S, round(others * STEP_S))
+        search.note_moved(round(rate * STEP_S), STEP_S, round(others * STEP_S), lambda: has_queue)
         counts.append(search.count)
     return counts
 
@@ -103,6 +104,12 @@ def test_what_is_taken_from_other_paths_is_no_gain() -> None:
     assert counts[-1] == 1 and max(counts) == 4
 
 
+@pytest.mark.parametrize(("rate", "adds"), [(250e3, False), (LINE / 10, True)])
+def test_a_slow_link_with_a_queue_gets_no_more_connections(rate: float, adds: bool) -> None:
+    counts = push(search_on(), 100.0, lambda count: rate * min(count, 4), has_queue=True)
+    assert (max(counts) > 1) == adds
+
+
 def test_a_path_that_gets_worse_gets_more_and_one_that_heals_fewer() -> None:
     search = search_on()
     push(search, 5.0, needing(3))
@@ -130,16 +137,17 @@ def test_a_connection_sends_ahead_in_proportion_to_its_rate() -> None:
         assert window.num_bytes == pytest.approx(0.4 * rate, rel=1e-3)
 
 
-def test_a_thin_line_gets_chunks_until_it_is_measured_again() -> None:
+def test_a_thin_line_gets_small_payloads_pushed_only_if_it_is_clear() -> None:
     thin = PathState(1, True, TRIP_S, 250e3, 250e3)
     threshold = PushThreshold()
     threshold.note_round_trip(TRIP_S)
     threshold.note_path(thin, link_rate=LINE, now=0.0)
-    assert threshold.factor(0.0) == 1  # it only shares its link
+    assert threshold.factor(0.0, is_clear=True) == 1  # it only shares its link
     threshold.note_path(thin, link_rate=250e3, now=0.0)
     threshold.note_chunks(5.0, now=5.0)
-    assert threshold.factor(5.0) > 1
-    assert threshold.factor(3600.0) == 1
+    assert threshold.factor(5.0, is_clear=True) < 1 < threshold.factor(5.0, is_clear=False)
+    assert threshold.factor(3600.0, is_clear=True) == 1
+    assert threshold.is_thin(5.0) and not threshold.is_thin(3600.0)
 
 
 @pytest.mark.parametrize(
@@ -153,6 +161,6 @@ def test_small_payloads_are_pushed_once_they_are_slow_on_a_long_path(
     threshold.note_round_trip(round_trip_s)
     threshold.note_chunks(seconds, now=0.0)
     threshold.note_path(PathState(1, False, TRIP_S, None, None), 0.0, now=1.0)
-    assert (threshold.factor(1.0) < 1) == is_tried
+    assert (threshold.factor(1.0, is_clear=True) < 1) == is_tried
     threshold.note_path(PathState(8, True, TRIP_S, 1e6, 1e5), 1e6, now=2.0)
-    assert threshold.factor(3600.0) < 1
+    assert threshold.factor(3600.0, is_clear=True) < 1

@@ -17,6 +17,7 @@ from gossamer.cluster.transport import pool, pusher
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.growth import ConnectionSearch, PathState
 from gossamer.cluster.transport.limits import Limits
+from gossamer.cluster.transport.threshold import FACTOR
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.testing.harness import numbers, same_bits
@@ -46,7 +47,7 @@ class Found(ConnectionSearch):
     def note_round_trip(self, seconds: float) -> None:
         pass
 
-    def note_moved(self, num_bytes: int, seconds: float, other_bytes: int = 0) -> None:
+    def note_moved(self, num_bytes: int, seconds: float, *others: Any) -> None:
         pass
 
 
@@ -202,6 +203,24 @@ async def test_a_long_path_gets_room_for_what_it_holds_and_small_payloads_too() 
         await until(lambda: sum(each.is_done for each in transfers) >= fitting)
         assert second.inbox.untaken_bytes(0) == fitting * small.nbytes
         assert sum(wire.passed for wire in path.wires) > PAYLOAD.nbytes + fitting * small.nbytes
+
+
+async def test_a_thin_line_is_searched_only_with_huge_payloads() -> None:
+    """Its search has since come to want more connections, as by a payload that was under way."""
+    chunked_max = PAYLOAD.nbytes / (2 * FACTOR)
+    small = numbers(len(PAYLOAD) // (4 * FACTOR))
+    async with path_of(COUNT, chunked_max=chunked_max) as (first, second, path):
+        (route,) = first.routes
+        thin = PathState(1, True, TRIP_S, 250e3, 250e3)
+        route.threshold.note_path(thin, 250e3, asyncio.get_running_loop().time())
+        for step in range(3):
+            await first.send(1, Tag("mix2", 0, step=step), small).delivered()
+            assert same_bits(await second.recv(0, Tag("mix2", 0, step=step), PATIENCE_S), small)
+        assert len(path.unused) == COUNT - 1
+        assert path.wires[0].passed > 3 * small.nbytes
+        first.send(1, TAG, PAYLOAD)
+        assert await arrives(second)
+        await until(lambda: not path.unused)
 
 
 async def test_a_long_path_without_tcp_of_its_own_is_tried_with_more(

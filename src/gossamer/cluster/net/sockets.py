@@ -16,6 +16,8 @@ from gossamer.cluster.net.tcp_usage import TcpUsage, tcp_usage
 
 _PROBES_MAX = 6  # unanswered in a row, after which an idle connection has broken
 _PROBE_MAX_S = 600
+_QUEUE_SHARE = 0.5  # of the shortest round trip, by which a queue lengthens it at least
+_QUEUE_S_LEAST = 0.01  # delayed acknowledgements may add as much
 _RECORD_BYTES = 1 << 14  # of TLS, which would keep the rest of one where no poll sees it
 _NOT_READY = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
@@ -64,6 +66,9 @@ class Connection:
         tls: None: plain text.
         peer: the name that the certificate of the other end must have; None: this end has accepted
             the connection, and any certificate of the authority will do.
+
+    Attributes:
+        is_tcp: false for the end of a tunnel.
     """
 
     def __init__(
@@ -80,7 +85,7 @@ class Connection:
             connected.close()
             raise
         self._socket = connected
-        self._is_tcp = connected.family in (socket.AF_INET, socket.AF_INET6)
+        self.is_tcp = connected.family in (socket.AF_INET, socket.AF_INET6)
 
     def handshake(self, timeout_s: float) -> Identity | None:
         """Set the timeout, and return who is at the other end; None in plain text."""
@@ -98,10 +103,18 @@ class Connection:
         None if there is none, or if the other end is on this machine and so may be a forwarder.
         """
         usage = tcp_usage(self._socket)
-        if usage is None or not self._is_tcp:
+        if usage is None or not self.is_tcp:
             return None
         peer = self._socket.getpeername()[0].removeprefix("::ffff:")  # IPv4 at a port for both
         return None if is_loopback(peer) else usage.least_round_trip_s or None
+
+    def has_queue(self) -> bool:
+        """Return whether the kernel's recent round trips show a queue on the path."""
+        shortest_s = self.shortest_round_trip_s()
+        usage = self.usage()
+        if shortest_s is None or usage is None:
+            return False
+        return usage.round_trip_s - shortest_s > max(_QUEUE_SHARE * shortest_s, _QUEUE_S_LEAST)
 
     def grown(self, timeout_s: float) -> float:
         """Return a timeout, lengthened for the delay of this connection or the process's others."""
@@ -110,7 +123,7 @@ class Connection:
 
     def keep_alive(self, period_s: float) -> None:
         """Have the kernel probe the idle connection, so that no NAT or firewall forgets it."""
-        if not self._is_tcp:
+        if not self.is_tcp:
             return  # a tunnel has pings of its own
         seconds = int(min(max(period_s, 1), _PROBE_MAX_S))
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -128,7 +141,7 @@ class Connection:
 
     def _set_tcp_option(self, name: str, value: int) -> None:
         """Set an option if this system has it; sandboxes lack some."""
-        if self._is_tcp and hasattr(socket, name):
+        if self.is_tcp and hasattr(socket, name):
             with contextlib.suppress(OSError):
                 self._socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
@@ -184,9 +197,26 @@ class Connection:
                 raise ConnectionError("the other end has closed the connection")
         return data
 
-    def await_bytes(self, num_bytes: int, timeout_s: float) -> None:
-        """Sleep until most of so many bytes have come, in place of waking for each packet."""
-        if self._is_tcp and num_bytes > 2 * _RECORD_BYTES:
+    def read_gathered(self, memory: memoryview, gather_s: float) -> int:
+        """Do `read_some`, after its bytes have had up to `gather_s` to gather in the kernel.
+
+        On a slow link, a thread that woke for each packet would take most of a transfer's CPU time.
+        """
+        self._await_bytes(len(memory), gather_s)
+        count = self.read_some(memory)
+        if count == len(memory):
+            return count
+        timeout_s = self._socket.gettimeout()
+        self._socket.settimeout(0)
+        with contextlib.suppress(*_NOT_READY):
+            while count < len(memory):
+                count += self.read_some(memory[count:])
+        self._socket.settimeout(timeout_s)
+        return count
+
+    def _await_bytes(self, num_bytes: int, timeout_s: float) -> None:
+        """Sleep until most of so many bytes have come."""
+        if self.is_tcp and num_bytes > 2 * _RECORD_BYTES:
             readable = select.poll()
             readable.register(self._socket, select.POLLIN)
             most = num_bytes - _RECORD_BYTES  # TLS may have taken some already

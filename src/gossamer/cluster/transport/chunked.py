@@ -18,7 +18,7 @@ from gossamer.cluster.transport.copier import Copy
 from gossamer.cluster.transport.inbox import IncomingMessage
 from gossamer.cluster.transport.pacing import Meter, RateLimiter, WriteTurn
 from gossamer.cluster.transport.route import Route
-from gossamer.cluster.transport.stream import PROGRESS_S, WAITS, ReceivingStream, SendingStream
+from gossamer.cluster.transport.stream import WAITS, ReceivingStream, SendingStream, progress_s
 from gossamer.cluster.transport.wire import (
     CHUNK_BYTES_MAX,
     EAGER_BYTES,
@@ -34,7 +34,7 @@ from gossamer.cluster.transport.wire import (
 from gossamer.utils.tensors import raw_bytes
 
 _LEAST_CHUNK_BYTES = 1 << 14  # a record of TLS, which is only read as a whole too
-_CHUNK_S = 0.125  # a chunk takes about so long, as the receiver sees progress in whole chunks only
+_CHUNKS_PER_REPLY = 2  # as the receiver sees progress in whole chunks only
 _LEAST_PACED_BYTES = 1 << 10
 _PACED_CHUNK_S = 0.01  # the duration of a chunk on a rate-limited link
 
@@ -100,7 +100,7 @@ class ChunkWriter:
         """Send bytes, and return the updated checksum."""
         position = 0
         while position < raw.numel():
-            end = min(raw.numel(), position + self._next_chunk_bytes())
+            end = min(raw.numel(), position + self._next_chunk_bytes(stream))
             await self._pace(stream, end - position)
             chunk = chunk_of(raw, position, end)
             checksum = zlib.crc32(chunk, checksum)
@@ -108,10 +108,11 @@ class ChunkWriter:
             position = end
         return checksum
 
-    def _next_chunk_bytes(self) -> int:
+    def _next_chunk_bytes(self, stream: SendingStream) -> int:
         """Return a size that fits the confirmed rate; writes are quick until buffers are full."""
         rate = self._route.sent.recent_bytes(asyncio.get_running_loop().time())
-        fitting = min(max(rate * _CHUNK_S, _LEAST_CHUNK_BYTES), CHUNK_BYTES_MAX)
+        chunk_s = progress_s(stream.period_s) / _CHUNKS_PER_REPLY
+        fitting = min(max(rate * chunk_s, _LEAST_CHUNK_BYTES), CHUNK_BYTES_MAX)
         paced = max(self._limiter.piece_bytes(_PACED_CHUNK_S), _LEAST_PACED_BYTES)
         return int(min(fitting, paced))
 
@@ -193,7 +194,7 @@ class ChunkReader:
             self.connection.add(len(chunk), loop.time())
             if not entry.header.goes_first:
                 stream.route.received.add(len(chunk), loop.time())
-            is_due = loop.time() - reported_at >= PROGRESS_S
+            is_due = loop.time() - reported_at >= progress_s(stream.period_s)
             has_doubled = entry.received > 2 * reported_bytes
             if is_due or has_doubled:
                 reported_at = loop.time()

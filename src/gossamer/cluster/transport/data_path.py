@@ -29,6 +29,7 @@ from gossamer.cluster.transport.lane import OnPushed
 from gossamer.cluster.transport.pusher import Cut, cuts_of
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.stream import Waiting
+from gossamer.cluster.transport.threshold import FACTOR
 from gossamer.cluster.transport.wire import (
     EAGER_BYTES,
     Header,
@@ -132,7 +133,11 @@ class DataPath:
     def pushes(self, header: Header, route: Route) -> bool:
         """Return whether a message's payload is to be pushed, and not sent in chunks."""
         now = asyncio.get_running_loop().time()
-        factor = math.inf if now < route.chunks_until else route.threshold.factor(now)
+        is_direct = all(each.is_tcp for each in self.ends.connections(route.name))
+        is_clear = is_direct and not route.keepalive.has_full_queue
+        factor = route.threshold.factor(now, is_clear=is_clear)
+        if now < route.chunks_until:
+            factor = math.inf
         if factor != route.logged_factor:
             route.logged_factor = factor
             most = factor * self.ends.limits.chunked_max
@@ -141,6 +146,12 @@ class DataPath:
 
     def _is_large(self, header: Header, factor: float = 1) -> bool:
         return header.num_bytes > factor * self.ends.limits.chunked_max and not header.goes_first
+
+    def _searches(self, num_bytes: int, route: Route) -> bool:
+        """Return whether a pushed payload takes part in the search for its path's connections."""
+        now = asyncio.get_running_loop().time()
+        is_huge = num_bytes > FACTOR * self.ends.limits.chunked_max
+        return is_huge or not route.threshold.is_thin(now)
 
     def manifest(self, header: Header, payload: Tensor, route: Route) -> Manifest:
         """Return the manifest of a payload in host memory, with a new token."""
@@ -175,7 +186,14 @@ class DataPath:
         try:
             pusher = self.ends.pusher()
             pusher.start(
-                token, memory, cuts, server=route.server, grant=grant, share=share, report=report
+                token,
+                memory,
+                cuts,
+                server=route.server,
+                grant=grant,
+                share=share,
+                report=report,
+                searches=self._searches(len(memory), route),
             )
         except OSError as error:
             report(Refused(Reason.UNREACHABLE, str(error)))
@@ -184,9 +202,10 @@ class DataPath:
             partial(pusher.release, token), lambda had_go: pusher.end(token, was_admitted=had_go)
         )
 
-    def note_delivered(self, route: Route) -> None:
-        """Note that a pushed payload has been accepted, and so has measured its path."""
-        if (path := self.ends.path(route.name)) is not None:
+    def note_delivered(self, num_bytes: int, route: Route) -> None:
+        """Note that a pushed payload has been accepted, and so may have measured its path."""
+        path = self.ends.path(route.name)
+        if path is not None and self._searches(num_bytes, route):
             now = asyncio.get_running_loop().time()
             route.threshold.note_path(path, self.ends.pusher().rate(), now)
 

@@ -4,16 +4,21 @@ One TCP connection moves a window in each round trip, and the kernel's buffers a
 limit that window. So a long path may need many. Only a trial tells such a path from one whose link
 is full: the count is multiplied for as long as the rate follows. Nothing here has a clock or a
 thread, or needs the kernel's counts, which do not cover the whole of a path through a tunnel.
+
+On a slow link, other traffic moves the rate more than a trial does. So there a queue, where the
+kernel sees one, counts as proof that the link is full.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
 CONNECTIONS_MAX = 64  # of one path
 SHORT_S = 0.005  # a shorter round trip limits no connection: 4 MB in this time are 6 Gbit/s
+SLOW_RATE = 2.5e6  # bytes per second, below which a path or link is slow
 
 _STEPS_OF_FOUR_UNTIL = 16  # connections; from there on they double
 _GAIN_LEAST = 0.25  # of the rate; a smaller rise may be noise
@@ -64,6 +69,7 @@ class _Level(NamedTuple):
     connections: int
     rate: float
     other_rate: float
+    is_link_full: bool = False
 
     def gain_over(self, other: _Level) -> float:
         """Return by how much the rate is higher, without what was taken from other paths."""
@@ -123,13 +129,20 @@ class ConnectionSearch:
         if seconds > self.round_trip_s + _SAMPLE_S_LEAST:
             self._warm_s = 0.0
 
-    def note_moved(self, num_bytes: int, seconds: float, other_bytes: int = 0) -> None:
+    def note_moved(
+        self,
+        num_bytes: int,
+        seconds: float,
+        other_bytes: int = 0,
+        has_queue: Callable[[], bool] = lambda: False,
+    ) -> None:
         """Note what has arrived in a time in which all connections had work.
 
         Args:
             other_bytes: the bytes on the sender's other paths. More connections take a larger share
                 of a link that is full, and paths that counted that as a gain would outbid each
                 other.
+            has_queue: returns whether the path's packets are known to wait in a queue.
         """
         if self._warm_s < _WARM_ROUND_TRIPS * self.round_trip_s:
             self._warm_s += seconds
@@ -141,7 +154,8 @@ class ConnectionSearch:
         if self._sample_s < needed_s or self._sample_bytes < _SAMPLE_BYTES_LEAST:
             return
         self._rate = self._sample_bytes / self._sample_s
-        level = _Level(self.count, self._rate, self._other_bytes / self._sample_s)
+        is_link_full = self._rate < SLOW_RATE and has_queue()
+        level = _Level(self.count, self._rate, self._other_bytes / self._sample_s, is_link_full)
         self._sample_bytes = self._other_bytes = 0
         self._sample_s = 0.0
         if self.is_short:
@@ -195,6 +209,8 @@ class ConnectionSearch:
 
         Where the processor is, the rate varies widely, and each fall would add to their number.
         """
+        if level.is_link_full:
+            return False
         capacity = level.connections * (self._connection_rate() or 0.0)
         return self.count < CONNECTIONS_MAX and level.rate >= _USED_LEAST * capacity
 

@@ -42,7 +42,8 @@ _FAILURES_MAX = 5  # connections in a row that delivered nothing
 _BACKOFF_S = 0.05
 _GATHER_ROUND_TRIPS = 1 / 16  # to serve several connections in one waking
 _GATHER_S_MAX = 0.01
-_LOOK_S = 0.05  # between a busy pool's looks at its timeouts
+_LOOKS = 8  # of a busy pool at its timeouts, in each keepalive
+_LOOK_S_MAX = 0.5
 
 
 @dataclass(eq=False)
@@ -65,6 +66,7 @@ class Pool:
         moved_bytes: the bytes that the port has confirmed so far.
         used_at: when it last got work or a receipt.
         busy_window_bytes: the total window of all its connections; None while it has no work.
+        searches: while false, it uses one connection and measures nothing.
 
     Raises `OSError` if the process has no more sockets.
     """
@@ -84,6 +86,7 @@ class Pool:
         self.moved_bytes = 0
         self.used_at = -math.inf
         self.busy_window_bytes: float | None = None
+        self.searches = True
         self._queue: deque[Piece] = deque()
         self._most = 1
         self._dialling = 0
@@ -160,7 +163,7 @@ class Pool:
 
     @property
     def _wanted(self) -> int:
-        return min(self.growth.count, self._most)
+        return min(self.growth.count, self._most) if self.searches else 1
 
     def _deal(self) -> bool:
         """Give a few blocks to the connections that deliver them soonest; return whether any."""
@@ -206,7 +209,8 @@ class Pool:
         if may_wait and len(self.lanes) > 1 and self._uplink.limiter.rate is None:
             time.sleep(min(_GATHER_ROUND_TRIPS * self.growth.round_trip_s, _GATHER_S_MAX))
         now = time.monotonic()
-        wait_s = _LOOK_S if may_wait else 0.0
+        look_s = self._uplink.keepalive_s / _LOOKS if self.lanes else _BACKOFF_S
+        wait_s = min(look_s, _LOOK_S_MAX) if may_wait else 0.0
         sockets = select.poll()
         sockets.register(self._bell, select.POLLIN)
         for lane in self.lanes:
@@ -248,11 +252,11 @@ class Pool:
         now = time.monotonic()
         all_bytes = sum(pool.moved_bytes for pool in self._uplink.pools)
         count = self.growth.count
-        if self._full_since is not None:
+        if self._full_since is not None and self.searches:
             since, own_before, all_before = self._full_since
             own_bytes = self.moved_bytes - own_before
             other_bytes = max(all_bytes - all_before - own_bytes, 0)
-            self.growth.note_moved(own_bytes, now - since, other_bytes)
+            self.growth.note_moved(own_bytes, now - since, other_bytes, self._has_queue)
         if count != self.growth.count:
             state = self.growth.state()
             _log.debug("pool for %s had %d connections: %s", self._address, count, state)
@@ -263,6 +267,12 @@ class Pool:
         window_bytes = sum(lane.window.num_bytes for lane in self.lanes)
         is_busy = is_full or self._is_busy()
         self.busy_window_bytes = window_bytes if is_busy else None
+
+    def _has_queue(self) -> bool:
+        try:
+            return bool(self.lanes) and self.lanes[0].connection.has_queue()
+        except OSError:  # it has just broken, which the next poll shows
+            return False
 
     # -------------------------------------------------------------- opening and losing connections
 

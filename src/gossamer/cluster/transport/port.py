@@ -28,7 +28,8 @@ from gossamer.cluster.transport.wire import ID_BYTES, Refused
 _log = logging.getLogger(__name__)
 
 _RECEIPT_S = 0.05  # within a block, so that a slow link shows progress
-_GATHER_S = 0.15  # for which a block may gather in the kernel; it comes in a burst each round trip
+_GATHERS = 8  # in each keepalive: the waits in which a block's packets gather in the kernel
+_GATHER_S_MAX = 0.5
 _SILENT_S = 60.0  # within a block, beyond the keepalive; the sender gives up long before
 _CONNECTIONS_LEAST = 1024  # each rank of each peer may have one, and more on a long path
 _ACCEPT_S = 0.5  # not every system wakes a thread whose listening socket is shut down
@@ -113,7 +114,10 @@ class PortServer:
                 raise ConnectionError("another program calls")
             connection.write(self.port_id)
             connection.set_timeout(_SILENT_S + 2 * limits.keepalive)
-            reader = _BlockReader(connection, caller, self._arrivals, self._limiter, self._closed)
+            gather_s = min(limits.keepalive / _GATHERS, _GATHER_S_MAX)
+            reader = _BlockReader(
+                connection, caller, self._arrivals, self._limiter, self._closed, gather_s
+            )
             while True:
                 reader.read_block()
         except OSError:
@@ -135,6 +139,7 @@ class _BlockReader:
     arrivals: Arrivals
     limiter: RateLimiter
     closed: threading.Event
+    gather_s: float
     read_bytes: int = 0
 
     def read_block(self) -> None:
@@ -166,11 +171,10 @@ class _BlockReader:
         limiter = self.limiter.unless(slot is not None and is_unlimited(slot.block.token))
         is_paced = limiter.rate is not None
         step = block_bytes(limiter.rate)
-        self.connection.await_bytes(min(len(memory), step), _GATHER_S)
         due_at = time.monotonic() + _RECEIPT_S
         filled = 0
         while filled < len(memory):
-            count = self.connection.read_some(memory[filled : filled + step])
+            count = self.connection.read_gathered(memory[filled : filled + step], self.gather_s)
             filled += count
             now = time.monotonic()
             wait_s = 0.0

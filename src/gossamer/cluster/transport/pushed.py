@@ -26,11 +26,11 @@ from gossamer.cluster.transport.data_path import Arrival, DataPath, Departure
 from gossamer.cluster.transport.inbox import IncomingMessage
 from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
 from gossamer.cluster.transport.stream import (
-    PROGRESS_S,
     WAITS,
     Counters,
     ReceivingStream,
     SendingStream,
+    progress_s,
 )
 from gossamer.cluster.transport.wire import (
     DAMAGES,
@@ -40,8 +40,6 @@ from gossamer.cluster.transport.wire import (
     check_trailer,
     pack_trailer,
 )
-
-_FIRST_LOOK_S = 0.06  # at a payload's progress; the waits double up to `PROGRESS_S`
 
 
 class PushWriter:
@@ -217,15 +215,12 @@ class PushReader:
         """Wait for all blocks, and report progress to the sender; a fast link needs no report."""
         stream = self.stream
         loop = asyncio.get_running_loop()
-        period_s = min(PROGRESS_S, stream.period_s / 2)
-        wait_s = min(_FIRST_LOOK_S, period_s)
         reported_at = loop.time()
-        while not (await asyncio.wait([arrival.over], timeout=wait_s))[0]:
-            wait_s = min(2 * wait_s, period_s)
+        while not (await asyncio.wait([arrival.over], timeout=progress_s(stream.period_s)))[0]:
             self._count(arrival)
             if trailer.done():
                 _present(trailer.result())
-            if stream.watchdog.fed_at > reported_at and loop.time() - reported_at >= period_s:
+            if stream.watchdog.fed_at > reported_at:
                 reported_at = loop.time()
                 await stream.reply(Reply("progress", self.entry.received))
         self._count(arrival)

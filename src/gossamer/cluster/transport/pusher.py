@@ -93,17 +93,21 @@ class Pusher:
         grant: Grant,
         share: float,
         report: OnPushed,
+        searches: bool = True,
     ) -> None:
         """Begin to push `memory`, which `cuts` cover, until `end`. Raises `OSError`.
 
         Args:
             server: the peer's gRPC server.
             share: the fraction of the bytes that leaves now; the rest waits for `release`.
+            searches: see `Pool`.
         """
         with self._lock:
             ranks = dict.fromkeys(cut.rank for cut in cuts)
             pools = {rank: self._pool(server, grant, rank) for rank in ranks}
             self._share_connections()
+        for pool in pools.values():
+            pool.searches = searches
         departure = self._departures[token] = _Departure(Push(token, len(memory), report))
         first: dict[Pool, list[Piece]] = {}
         left = int(share * len(memory))

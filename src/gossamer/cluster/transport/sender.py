@@ -431,7 +431,7 @@ class Sending:
         """Note what an accepted message says about the path."""
         now = asyncio.get_running_loop().time()
         if self._writer.is_pushed:
-            self._sender.data_path.note_delivered(self._route)
+            self._sender.data_path.note_delivered(self.header.num_bytes, self._route)
         elif not (self._control or self._route.keepalive.has_full_queue):  # no push is faster there
             self._route.threshold.note_chunks(now - self._attempted_at, now)
 

@@ -13,10 +13,15 @@ from gossamer.comm.syncers.messages import Weights
 from gossamer.utils.throughput import MEASURED_BYTES_LEAST
 
 WAITS = b""  # an empty chunk: the sender is alive, but copies the payload or waits its turn
-PROGRESS_S = 0.2  # between progress replies
+_PROGRESS_S_MAX = 1.0
 
 Waiting = tuple[float, Callable[[], Awaitable[None]]]
 """A period, and what to call after each one of a long wait, to show the peer a sign of life."""
+
+
+def progress_s(period_s: float) -> float:
+    """Return the time between two progress replies, each of which wakes threads at both ends."""
+    return min(period_s, _PROGRESS_S_MAX)
 
 
 @dataclass
