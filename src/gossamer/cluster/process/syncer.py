@@ -302,7 +302,8 @@ class SyncerProcess(Process):
         seen = 0
         while True:
             held = self._held(state)
-            if held:
+            saving = self._client.saving
+            if held and (held, self._room) != (saving.held, saving.room):
                 self._tell(held=held, room=self._room)
             if held and not any(held):  # a later merge must not be kept for these rounds
                 self._note_rounds()

@@ -83,7 +83,7 @@ class SyncerState(MethodState):
 
     def held(self) -> tuple[bool, ...]:
         """Return for each fragment whether this state has its weights."""
-        return tuple((self.versions != LOST).tolist())
+        return tuple(version != LOST for version in self.versions.tolist())
 
     def release(self, part: Fragment) -> None:
         """Give up a fragment's weights and momentum, and their memory."""
