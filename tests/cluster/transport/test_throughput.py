@@ -10,8 +10,10 @@ import pytest
 import torch
 
 from gossamer.cluster.process.rate_log import RateLog
+from gossamer.cluster.transport import chunked
 from gossamer.cluster.transport.limits import Limits
-from gossamer.cluster.transport.wire import EAGER_BYTES
+from gossamer.cluster.transport.pacing import Meter
+from gossamer.cluster.transport.wire import EAGER_BYTES, chunk_of
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.utils.throughput import Throughput
@@ -58,6 +60,32 @@ async def test_a_receiver_measures_payload_and_not_the_pauses(chunked_max: float
         assert achieved.num_bytes == 2 * payload.nbytes
         assert achieved.num_bytes / rate / 2 < achieved.seconds <= sending_s
         assert sender.routes[0].achieved.recent_rate is None
+
+
+def test_a_fitting_chunk_is_at_most_the_payload_that_has_shown_it() -> None:
+    assert chunked.fitting_chunk_bytes(600_000, seconds=0.001, period_s=1.0) == 600_000
+    assert chunked.fitting_chunk_bytes(600_000, seconds=3.0, period_s=1.0) == 100_000
+
+
+async def test_a_payload_begins_with_the_chunks_that_the_last_has_shown_to_fit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sizes = []
+
+    def noted_chunk(raw: torch.Tensor, start: int, end: int) -> bytes:
+        sizes.append(end - start)
+        return chunk_of(raw, start, end)
+
+    monkeypatch.setattr(chunked, "chunk_of", noted_chunk)
+    monkeypatch.setattr(chunked, "_chunk_s", lambda period_s: PATIENCE_S)
+    payload = torch.zeros(500_000, dtype=torch.uint8)
+    async with connected(Limits(keepalive=PATIENCE_S)) as (sender, _):
+        await sender.send(1, Tag("mix", 0, 0), payload).delivered()
+        assert len(sizes) > 1
+        sizes.clear()
+        sender.routes[0].sent = Meter()  # as after a pause
+        await sender.send(1, Tag("mix", 0, 1), payload).delivered()
+        assert sizes == [payload.nbytes]
 
 
 async def test_the_wait_for_room_and_what_came_meanwhile_do_not_count() -> None:

@@ -1,7 +1,8 @@
 """A payload that travels in its message's stream, in chunks: the writer and the reader.
 
 The size of chunks follows the rate that the receiver confirms, so that a slow link still shows
-progress. After a broken stream, the next one goes on where that has ended.
+progress. A payload begins with the size that the last one has shown to fit, as on a fast link it
+has left before any confirmation. After a broken stream, the next one goes on where that has ended.
 """
 
 from __future__ import annotations
@@ -39,6 +40,16 @@ _LEAST_PACED_BYTES = 1 << 10
 _PACED_CHUNK_S = 0.01  # the duration of a chunk on a rate-limited link
 
 
+def fitting_chunk_bytes(num_bytes: int, seconds: float, period_s: float) -> float:
+    """Return the size of chunks that suits a link on which a payload has taken `seconds`."""
+    chunk_s = _chunk_s(period_s)
+    return num_bytes * chunk_s / max(seconds, chunk_s)
+
+
+def _chunk_s(period_s: float) -> float:
+    return progress_s(period_s) / _CHUNKS_PER_REPLY
+
+
 class ChunkWriter:
     """Writes one payload in chunks; implements `sender.Writer`."""
 
@@ -50,6 +61,7 @@ class ChunkWriter:
         self._limiter = limiter
         self._turn = WriteTurn(route.turn)
         self._eager_bytes = 0  # of the route's, until the receiver's "go"
+        self._fitting_bytes = 0.0  # of a chunk, in this attempt
 
     async def write(self, stream: SendingStream, payload: Tensor | Copy) -> None:
         """Write the chunks that the receiver lacks, and the checksum of all."""
@@ -58,6 +70,8 @@ class ChunkWriter:
                 payload = await payload.made(*stream.waiting)
             if not stream.header.goes_first:
                 await self._turn.take(*stream.waiting)
+                self._fitting_bytes = self._route.chunk_bytes
+                self._route.chunk_bytes = 0.0  # if the link is slower now, a retry begins small
             raw = raw_bytes(payload)
             if stream.header.retry:
                 position = await stream.go
@@ -111,10 +125,9 @@ class ChunkWriter:
     def _next_chunk_bytes(self, stream: SendingStream) -> int:
         """Return a size that fits the confirmed rate; writes are quick until buffers are full."""
         rate = self._route.sent.recent_bytes(asyncio.get_running_loop().time())
-        chunk_s = progress_s(stream.period_s) / _CHUNKS_PER_REPLY
-        fitting = min(max(rate * chunk_s, _LEAST_CHUNK_BYTES), CHUNK_BYTES_MAX)
+        fitting = max(rate * _chunk_s(stream.period_s), self._fitting_bytes, _LEAST_CHUNK_BYTES)
         paced = max(self._limiter.piece_bytes(_PACED_CHUNK_S), _LEAST_PACED_BYTES)
-        return int(min(fitting, paced))
+        return int(min(fitting, paced, CHUNK_BYTES_MAX))
 
     async def _pace(self, stream: SendingStream, num_bytes: int) -> None:
         """Wait until the rate limit lets `num_bytes` pass."""

@@ -60,6 +60,7 @@ class Route:
         bytes_under_way: the bytes in flight that keep the path from the peer full, as it has
             measured.
         chunks_until: the time until which large payloads go in chunks, as one could not be pushed.
+        chunk_bytes: a size of chunks that the last payload has shown to fit, until the next begins.
         threshold: decides which payloads are large.
         turn: held by the message whose payload is being written, so that one comes after the other.
         slots: limit the messages in flight, by whether they are control messages.
@@ -89,6 +90,7 @@ class Route:
         self.grant: Grant | None = None
         self.early_bytes = 0
         self.bytes_under_way = 0
+        self.chunk_bytes = 0.0
         self.threshold = PushThreshold()
         self.logged_factor: float | None = None  # of `threshold`, so that only changes are logged
         self.turn = asyncio.Lock()

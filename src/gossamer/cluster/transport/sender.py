@@ -17,7 +17,7 @@ from grpc import aio
 from torch import Tensor
 
 from gossamer.cluster.net.channels import cancellable
-from gossamer.cluster.transport.chunked import ChunkWriter
+from gossamer.cluster.transport.chunked import ChunkWriter, fitting_chunk_bytes
 from gossamer.cluster.transport.copier import Copy
 from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.pacing import RateLimiter, Watchdog
@@ -377,7 +377,7 @@ class Sending:
             verdict = await self._read(call, stream)
             if verdict.kind == "accepted":
                 self._confirm(header.num_bytes)
-                self._note_accepted()
+                self._note_accepted(stream)
                 self._sender.background(asyncio.get_running_loop().create_task(_hang_up(call)))
             return verdict
         finally:
@@ -427,13 +427,18 @@ class Sending:
             self._sender.data_path.fall_back(self._route, self._why_chunks)
             self._why_chunks = None
 
-    def _note_accepted(self) -> None:
+    def _note_accepted(self, stream: SendingStream) -> None:
         """Note what an accepted message says about the path."""
         now = asyncio.get_running_loop().time()
+        route = self._route
+        num_bytes = self.header.num_bytes
         if self._writer.is_pushed:
-            self._sender.data_path.note_delivered(self.header.num_bytes, self._route)
-        elif not (self._control or self._route.keepalive.has_full_queue):  # no push is faster there
-            self._route.threshold.note_chunks(now - self._attempted_at, now)
+            self._sender.data_path.note_delivered(num_bytes, route)
+        elif not (self._control or route.keepalive.has_full_queue):  # no push is faster there
+            seconds = now - self._attempted_at
+            route.threshold.note_chunks(seconds, now)
+            if not stream.header.retry:  # which may have sent only a rest
+                route.chunk_bytes = fitting_chunk_bytes(num_bytes, seconds, stream.period_s)
 
     def _confirm(self, num_bytes: int) -> None:
         """Record that the receiver has `num_bytes` of the payload."""
