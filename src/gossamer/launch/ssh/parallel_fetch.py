@@ -12,6 +12,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Generator, Sequence
 from contextlib import ExitStack, closing, suppress
+from io import BufferedReader
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from queue import SimpleQueue
@@ -56,7 +57,8 @@ def fetch_in_parallel(copies: Sequence[Copy], target: Path, size: int, progress:
                 file.write(piece.content)
                 digests[piece.number] = piece.digest
                 progress.moved_bytes += len(piece.content)
-        return pieces.combined(digests[number] for number in sorted(digests)) == expected.get()
+        checksum: str = expected.get()
+    return pieces.combined(digests[number] for number in sorted(digests)) == checksum
 
 
 def _pieces_of(copies: Sequence[Copy], size: int) -> Generator[_Piece, None, None]:
@@ -125,7 +127,7 @@ class _Sender:
             self._ssh.stdin.flush()
 
     def _receive(self) -> None:
-        assert self._ssh.stdout
+        assert isinstance(self._ssh.stdout, BufferedReader)
         with self._ssh.stdout as output:
             for line in output:  # a login shell may print anything
                 if line.endswith(f"{MARK}\n".encode()):
