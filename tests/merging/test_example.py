@@ -94,7 +94,7 @@ def change_of(model: nn.Module) -> Tensor:
 
 def test_the_example_ends_near_the_simulator(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without momentum on one side, the losses are 4 % apart."""
-    as_example = Tuning(extrapolates=False, detects_relearning=False)
+    as_example = Tuning(detects_relearning=False)
     monkeypatch.setitem(TUNINGS, NEWEST, as_example)
     product = simulated()
     example = by_example()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import fields
+from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,7 @@ from gossamer.errors import ConfigError
 from gossamer.merging.outer_step import Coefficients, IntervalRule, MergeKind, Occasion
 from gossamer.merging.plan import MergeFacts, MergePlan, plan_merge
 from gossamer.merging.rounding import Rounding
-from gossamer.migrations.tuning import Tuning
+from gossamer.migrations.tuning import Tuning, tuning_of
 from gossamer.recipe.loading import parse_method
 from gossamer.tasks.toy import TinyMLP
 from harnesses.decoupled_runs import QUIET, run
@@ -35,15 +35,27 @@ def planned(merge: tuple[Occasion, MergeFacts], **switches: Any) -> MergePlan:
 def test_a_slice_gets_nesterovs_step_for_the_steps_of_a_sweep() -> None:
     step = planned(PARTIAL).step
     assert step.coefficients == pytest.approx((1, 0.5, 0.5 / (13 * 16), 13 * 16))
-    assert step.extrapolation_max == pytest.approx(1 / 0.7)
+
+
+@pytest.mark.parametrize(("release", "limit"), [("0.9.0", 1), ("0.10.0", 1 / 0.7), ("0.11.0", 1)])
+def test_only_runs_of_0_10_0_extrapolate(release, limit: float) -> None:
+    plan = planned(PARTIAL, **asdict(tuning_of(release)))
+    assert plan.extrapolation_max == pytest.approx(limit)
+
+
+@pytest.mark.parametrize(
+    ("release", "batch_divisor", "momentum"),
+    [("0.10.0", 1, 0.8), ("0.11.0", 1, 0), ("0.11.0", 2, 0.8)],
+)
+def test_new_runs_have_momentum_only_with_a_divided_batch(release, batch_divisor, momentum) -> None:
+    rule = IntervalRule(0.8).tuned(tuning_of(release), batch_divisor)
+    assert rule.outer_values(40).outer_momentum == momentum
 
 
 @pytest.mark.parametrize(
     ("switch", "merge", "decision", "on", "off"),
     [
         ("has_momentum", PARTIAL, lambda plan: plan.step.coefficients.uses_momentum, True, False),
-        ("lowers_rate", PARTIAL, lambda plan: plan.step.extrapolation_max > 1, True, False),
-        ("extrapolates", PARTIAL, lambda plan: plan.step.extrapolation_max > 1, True, False),
         ("unshortens", LAST, lambda plan: plan.rounding, Rounding.UNSHORTENED, Rounding.USUAL),
         ("scales_last_merge", LAST, lambda plan: plan.share, 0.25, 1),
         ("favours_one_replica", AFTER_OUTAGE, lambda plan: plan.may_be_apart, True, False),
@@ -59,6 +71,12 @@ def test_a_slice_gets_nesterovs_step_for_the_steps_of_a_sweep() -> None:
 def test_the_record_switches_a_rule_off(switch, merge, decision, on, off) -> None:
     assert decision(planned(merge)) == on
     assert decision(planned(merge, **{switch: False})) == off
+
+
+def test_the_record_switches_the_lower_rate_off() -> None:
+    rule = IntervalRule(0.5, lowers_inner_rate=True)
+    assert rule.tuned(Tuning(), 4).inner_share(13) == 0.7
+    assert rule.tuned(Tuning(lowers_rate=False), 4).inner_share(13) == 1
 
 
 def test_each_field_of_the_record_is_read() -> None:
@@ -89,13 +107,14 @@ def test_merge_momentum_changes_only_the_momentum(monkeypatch: pytest.MonkeyPatc
         lambda *given: plans.append(given[-1]) or take_step(*given),
     )
 
-    def plans_with(momentum: float | None) -> list[MergePlan]:
+    def plans_with(momentum: float | None, batch: str = "keep") -> list[MergePlan]:
         plans.clear()
         gm.simulate(
             method=gm.build_method("recommended", {"merge_momentum": momentum}),
             task=TinyMLP(128, 128, 72),
             workers=2,
             rounds=4,
+            training=gm.Training(global_batch=batch),
             numerics="none",
             measure=QUIET,
             network=gm.Network(bandwidth="50Mbit/s"),
@@ -109,6 +128,8 @@ def test_merge_momentum_changes_only_the_momentum(monkeypatch: pytest.MonkeyPatc
     assert usual[-1].step.coefficients.uses_momentum
     assert {plan.step.coefficients for plan in without} == {Coefficients()}
     assert given[-1].step.coefficients.decay == 0.8
+    assert plans_with(None, "grow")[-1].step.coefficients == Coefficients()
+    assert plans_with(0.8, "grow")[-1].step.coefficients.decay == 0.8
 
 
 @pytest.mark.parametrize(

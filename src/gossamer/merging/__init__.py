@@ -14,10 +14,11 @@ each matrix low-rank factors, and rounds one slice of what they miss.
 
 - `interval`: how often the sites merge; `sizes`: whether a merge is partial, and how small.
 - `plan`: all decisions about one merge, as a frozen value, and each answer's weight.
-- `outer_step`: the step, with its momentum and rates; `former_outer_step`: that of old runs.
+- `outer_step`: the step, with its momentum and rates.
 - `rounding`: C and e in a dense merge; `partial`: a partial merge of one matrix.
 - `relearning`: the detection of models that partial merges suit badly.
 - `last_merge`: the rules of a site's last merge, and of the first after an outage.
+- `former_outer_step`, `former_extrapolation`: rules that only stored runs have.
 
 The switches and constants are fields of `gossamer.migrations.tuning.Tuning`. A site's learning rate
 is in `gossamer.training.step_factor`, and C's bytes are in `gossamer.codec`. The whole algorithm is

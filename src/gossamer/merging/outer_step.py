@@ -5,9 +5,10 @@ kernels all apply that step's `Coefficients`, so the default's step is `Interval
 
 Frequent merges arrive late by most of their interval. Any momentum then overshoots, harms a GAN, or
 moves weights that the program no longer trains, so they are plain averages. In a long interval the
-sites drift apart, and their mean moves less far than each of them; Nesterov's momentum makes up for
-that. Momentum needs a lower rate, as in DiLoCo's 0.7. The noisy steps of a divided batch cause most
-of the drift, so there the inner steps get the lower rate, and otherwise the outer step does.
+noisy steps of a divided batch drift apart, and their mean moves less far than each of them;
+Nesterov's momentum makes up for that. Whole batches get momentum only from `merge_momentum`.
+Momentum needs a lower rate, as in DiLoCo's 0.7. Divided batches get it in their inner steps, unless
+learning-rate scaling is off; otherwise the outer step has it.
 """
 
 from __future__ import annotations
@@ -18,10 +19,8 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
-import torch
 from torch import Tensor
 
-from gossamer.codec.factors import Factors
 from gossamer.migrations.tuning import Tuning
 from gossamer.outer.fused import fused_add_
 from gossamer.outer.nesterov import nesterov_step_on_
@@ -37,9 +36,6 @@ WHOLE_RUN = 1_000_000
 _RARE_STEPS = 30  # the interval for which `outer_rule` chooses the momentum
 _NOISY_DIVISOR = 4  # with half a batch, momentum at 12 steps ends worse than plain averages
 _DIVIDED_MOMENTUM = 0.5  # the most for a divided batch, unless the run is long
-_SLICES_LEAST = 2  # of a partial merge
-_RARE_SLICES = 8  # from which the slices' momentum adds little
-_SAMPLED_COLUMNS = 32  # not rows, as a few of an embedding's dominate
 
 
 class MergeKind(IntEnum):
@@ -104,14 +100,12 @@ class OuterStep:
         coefficients: for all values of a dense merge, and the slices of a partial one.
         clears_momentum: v is out of date, and becomes zero.
         plain_rate: for a partial merge's factors and thin tensors, which get no momentum.
-        extrapolation_max: the limit on a partial merge's `extrapolation`.
         nesterov: the same step as `coefficients`, which keeps the bits of stored runs without FMA.
     """
 
     coefficients: Coefficients = field(default_factory=Coefficients)
     clears_momentum: bool = False
     plain_rate: float = 1.0
-    extrapolation_max: float = 1.0
     nesterov: OuterValues | None = None
 
 
@@ -167,9 +161,10 @@ class IntervalRule:
     def tuned(self, tuning: Tuning, batch_divisor: int) -> IntervalRule:
         """Return this rule for merges through a syncer, whose updates come soon."""
         is_noisy = self.lowers_inner_rate and batch_divisor >= _NOISY_DIVISOR
+        has_momentum = tuning.has_momentum if batch_divisor > 1 else tuning.has_undivided_momentum
         return replace(
             self,
-            momentum=self.momentum if tuning.has_momentum else 0.0,
+            momentum=self.momentum if has_momentum else 0.0,
             rare_steps=tuning.noisy_rare_steps if is_noisy else tuning.rare_steps,
             lowers_rate=tuning.lowers_rate,
         )
@@ -200,10 +195,7 @@ class IntervalRule:
             intake=(1 - momentum) / steps,
             momentum_rate=self.rate * share * gain * momentum * steps,
         )
-        # The extrapolation may undo the lower inner rate, within the limit on the gain.
-        spare_gain = max(0.0, occasion.gain_max - gain)
-        extrapolation_max = min(1 / self.inner_share(steps), 1 + spare_gain)
-        return OuterStep(coefficients, plain_rate=self.rate, extrapolation_max=extrapolation_max)
+        return OuterStep(coefficients, plain_rate=self.rate)
 
     def outer_values(self, steps: float) -> OuterValues:
         """Return lr and mu for a merge of so many steps."""
@@ -246,41 +238,6 @@ class FixedRule:
             return OuterStep(coefficients, nesterov=self.values)
         blended_rate = 1 + share * (rate - 1)
         return OuterStep(Coefficients(blended_rate, momentum, 1.0, share * rate * momentum))
-
-
-# ------------------------------------------------------------------------------------ extrapolation
-
-
-def extrapolation(answers: Sequence[Factors], shares: Sequence[float], limit: float) -> float:
-    """Return the multiple of a matrix's mean change in a partial merge, from 1 to `limit`.
-
-    Sites lower their learning rate for a momentum that factors do not get. A longer step makes up
-    for that where noise dominates, as the mean is then far shorter than each answer. Where the
-    answers a agree, it would overshoot. The multiple is FedExP's (Jhunjhunwala et al. 2023):
-
-        mean(|a|^2) / (2 |mean(a)|^2)
-    """
-    samples = torch.stack([_sample(factors) for factors in answers]).double()
-    weights = samples.new_tensor(shares)
-    mean_square = float(weights @ torch.linalg.vector_norm(samples, dim=1).square())
-    square_of_mean = float((weights @ samples).square().sum())
-    if not square_of_mean:
-        return 1.0
-    return min(limit, max(1.0, mean_square / (2 * square_of_mean)))
-
-
-def limit_for_sweep(limit: float, num_slices: int) -> float:
-    """Return the part of the limit on the extrapolation that the slices' momentum leaves.
-
-    In the shortest sweep, the momentum alone makes up for the lower rate, as in dense merges.
-    """
-    share = (num_slices - _SLICES_LEAST) / (_RARE_SLICES - _SLICES_LEAST)
-    return min(limit, 1 + max(0.0, share) * (limit - 1))
-
-
-def _sample(factors: Factors) -> Tensor:
-    stride = max(1, factors.right.shape[1] // _SAMPLED_COLUMNS)
-    return (factors.right[:, ::stride].T @ factors.left).flatten()
 
 
 # ------------------------------------------------------------------------------------ taking a step

@@ -27,7 +27,8 @@ from gossamer.codec.masks import NOTHING
 from gossamer.codec.tile_passes import take_sent
 from gossamer.codec.tile_values import TilePayload, add_products
 from gossamer.codec.tiles import TileKind
-from gossamer.merging.outer_step import Coefficients, extrapolation
+from gossamer.merging.former_extrapolation import extrapolation
+from gossamer.merging.outer_step import Coefficients
 from gossamer.merging.plan import MergePlan
 from gossamer.merging.relearning import Overlap
 from gossamer.training.layout import as_one_piece, in_one_piece
@@ -81,10 +82,10 @@ def merge_tile(
 ) -> MergedTile:
     """Merge a tile's answers into the syncer's state, and write the update's bytes to `body`.
 
-    With the means F of the answers' factors and S of their slices, and the extrapolation x:
+    With the means F of the answers' factors and S of their slices:
 
-        e += x F
-        on the slice:  e += the outer step of S and v, plus (x - 1) S
+        e += F
+        on the slice:  e += the outer step of S and v
         u = C(e);  e -= u;  Theta -= u
 
     Args:
@@ -97,16 +98,17 @@ def merge_tile(
     step.copy_(state.error)
 
     rate = outer.plain_rate
-    if codec.rank and outer.extrapolation_max > 1:
+    if codec.rank and plan.extrapolation_max > 1:
         factors = [answer.factors for answer in answers]
-        rate *= extrapolation(factors, shares, outer.extrapolation_max)
+        rate *= extrapolation(factors, shares, plan.extrapolation_max)
     free_by_mask = _add_factors(step, answers, [rate * share for share in shares], state.weights)
 
     mean = _mean_of_slices(answers, shares)
     of_slice = outer.coefficients
     if codec.tile.kind == TileKind.THIN:  # it is in each merge, and so merged frequently
         of_slice = Coefficients(outer.plain_rate)
-    of_slice = of_slice._replace(rate=of_slice.rate + (rate - outer.plain_rate))
+    extrapolated = rate - outer.plain_rate
+    of_slice = of_slice._replace(rate=of_slice.rate + extrapolated)
     _add_slice(step, codec.dense, mean, of_slice, state.momentum)
 
     overlap = None

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from gossamer.codec.partial import PartialFormat
+from gossamer.merging.former_extrapolation import extrapolation_max
 from gossamer.merging.last_merge import rounding_for
-from gossamer.merging.outer_step import MergeKind, Occasion, OuterRule, OuterStep, limit_for_sweep
+from gossamer.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterRule, OuterStep
 from gossamer.merging.relearning import Relearning
 from gossamer.merging.rounding import Rounding
 from gossamer.migrations.tuning import Tuning
@@ -43,6 +44,7 @@ class MergePlan:
         rounding: that of a dense update.
         share: a factor of the mean.
         may_be_apart: the answers' weights are those of `gossamer.mixing.merge.weights_if_apart`.
+        extrapolation_max: above 1 only in runs of 0.10.0; see `former_extrapolation`.
     """
 
     occasion: Occasion = field(default_factory=Occasion)
@@ -51,6 +53,7 @@ class MergePlan:
     rounding: Rounding = Rounding.USUAL
     share: float = 1.0
     may_be_apart: bool = False
+    extrapolation_max: float = 1.0
     tuning: Tuning = field(default_factory=Tuning)
 
 
@@ -76,10 +79,13 @@ def _plan_partial(
     # A slice has the steps of a whole sweep, so it is a rare merge, and gets momentum.
     occasion = occasion._replace(steps=occasion.steps * form.num_slices)
     occasion = relearning.limited(occasion)
+    limit = 1.0
+    if tuning.extrapolates and isinstance(rule, IntervalRule):
+        limit = extrapolation_max(rule, occasion, form.num_slices)
     step = rule.step(occasion)
-    limit = limit_for_sweep(step.extrapolation_max, form.num_slices)
-    step = replace(step, extrapolation_max=limit if tuning.extrapolates else 1.0)
-    return MergePlan(occasion=occasion, step=step, form=form, tuning=tuning)
+    return MergePlan(
+        occasion=occasion, step=step, form=form, extrapolation_max=limit, tuning=tuning
+    )
 
 
 def answer_weight(tokens: int, steps: int, data_weight: float | None) -> float:

@@ -173,7 +173,7 @@ class DecoupledDiLoCo(OuterMethod):
         description='with merge_every = "auto": the outer momentum of merges that are many steps '
         "apart, as on slow links; unlike `outer_momentum`, it leaves the merges' interval and size "
         "as they are; 0: plain averages, without a lower learning rate; if unset: by the run's "
-        "length",
+        "length if the sites divide the batch, and otherwise 0",
         examples=[0.0],
     )
     fragments: int | None = Field(
@@ -485,9 +485,10 @@ class DecoupledDiLoCo(OuterMethod):
             share_of_long_run=ctx.num_rounds / tuning.merges_per_run,
             is_divided=batch_divisor > 1 and self.scales_steps,
         )
+        rule = rule.tuned(tuning, batch_divisor)
         if self.merge_momentum is not None:
             rule = replace(rule, momentum=self.merge_momentum)
-        return replace(rule, rate=self.outer_learning_rate).tuned(tuning, batch_divisor)
+        return replace(rule, rate=self.outer_learning_rate)
 
     @property
     def always_scales(self) -> bool:

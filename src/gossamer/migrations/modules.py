@@ -109,7 +109,7 @@ MOVED = {
     "comm.syncers.catch_up": "comm.syncers.timing.catch_up",
     "comm.syncers.default_learner": "comm.syncers.learners.default_learner",
     "comm.syncers.downlink": "comm.syncers.updates.downlink",
-    "comm.syncers.extrapolation": "merging.outer_step",
+    "comm.syncers.extrapolation": "merging.former_extrapolation",
     "comm.syncers.former_merge_policy": "comm.syncers.timing.former_merge_policy",
     "comm.syncers.former_outer_step": "merging.former_outer_step",
     "comm.syncers.fragment_record": "comm.syncers.updates.fragment_record",

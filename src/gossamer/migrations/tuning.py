@@ -5,9 +5,8 @@ releases. A new rule is a field whose default is today's value, and a line with 
 the record of the last release. A constant that only tunes one formula stands beside that formula,
 until a release changes it.
 
-An ablation replaces today's record, in each process of its run:
-
-    TUNINGS[NEWEST] = dataclasses.replace(TUNINGS[NEWEST], extrapolates=False)
+A new rule needs a reason of correctness, or a win with three seeds on two tasks.
+`benchmarks/same_model/ablations.py` measures that, by replacing today's record.
 
 The rules that a replay takes from its tape, and not from the run's settings, are in `tapes`.
 """
@@ -52,12 +51,13 @@ class Tuning:
     # The outer step (`gossamer.merging.outer_step`, `gossamer.merging.relearning`).
     has_interval_rule: bool = True  # else frequent merges have `FormerRule`
     trend: float = 0.0  # of that rule
-    has_momentum: bool = True
+    has_momentum: bool = True  # with a divided batch
+    has_undivided_momentum: bool = False
     rare_steps: int = 24  # from which a merge has the whole momentum: a long run's interval
     noisy_rare_steps: int = 12  # likewise with a small part of a batch, whose steps drift sooner
     lowers_rate: bool = True  # a merge with momentum has a lower inner or outer rate
     limits_gain: bool = True  # by the inner learning rate
-    extrapolates: bool = True
+    extrapolates: bool = False
     detects_relearning: bool = True
 
     # Last and overdue merges (`gossamer.merging.last_merge`).
@@ -83,6 +83,8 @@ class Tuning:
 _0_11_0 = Tuning()
 _0_10_0 = replace(
     _0_11_0,
+    has_undivided_momentum=True,
+    extrapolates=True,
     models_disk_time=False,
     pulls_buffers=False,
     paces_log=False,

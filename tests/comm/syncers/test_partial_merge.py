@@ -23,7 +23,8 @@ from gossamer.comm.syncers.vectors.partial_merge import (
 )
 from gossamer.comm.syncers.vectors.tile_ranks import owners_of
 from gossamer.errors import PayloadCorrupt
-from gossamer.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState, extrapolation
+from gossamer.merging.former_extrapolation import extrapolation
+from gossamer.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
 from gossamer.merging.plan import MergeFacts, plan_merge
 from gossamer.merging.sizes import budget_for
 from gossamer.migrations.tuning import Tuning
