@@ -108,3 +108,12 @@ def test_the_example_learns_its_own_task(capsys: pytest.CaptureFixture[str]) -> 
         runpy.run_path(EXAMPLE, run_name="__main__")
     *_, before, _, after = capsys.readouterr().out.split()
     assert float(after) < 0.6 * float(before)
+
+
+@pytest.mark.standard
+def test_the_examples_last_merge_sends_the_syncers_error() -> None:
+    syncer = runpy.run_path(EXAMPLE)["Syncer"](torch.zeros(4))
+    syncer.error += 0.5
+    # Three levels hold equal values exactly.
+    final = syncer.last_merge([torch.full((4,), 1.0), torch.full((4,), 3.0)])
+    torch.testing.assert_close(final, torch.full((4,), 2 - 0.5))

@@ -13,6 +13,7 @@ import gossamer as gm
 from gossamer.comm.syncers.learners.default_learner import DefaultLearner
 from gossamer.comm.syncers.learners.link_estimates import observed_interval
 from gossamer.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
+from gossamer.methods.auto_outer import resolve_outer
 from gossamer.migrations.tuning import tuning_of
 from gossamer.outer.rule import OuterValues
 from gossamer.outer.zero_pages import lazy_zeros_like
@@ -64,6 +65,19 @@ def test_steps_that_are_not_scaled_get_no_earlier_momentum_for_a_divided_batch()
     rule = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=False).tuned(tuning_of(), 4)
     assert rule.outer_values(12) == PLAIN
     assert rule.outer_values(24) != PLAIN
+
+
+@pytest.mark.parametrize(
+    ("step_factor", "inner_share", "outer_rate"), [("auto", 0.7, 1), ("off", 1, 0.7)]
+)
+def test_without_scaling_the_outer_step_has_the_lower_rate(
+    step_factor: str, inner_share: float, outer_rate: float
+) -> None:
+    method = gm.build_method("recommended", {"step_factor": step_factor})
+    method = resolve_outer(method, num_workers=4, num_rounds=100)
+    rule = method._outer_rule(SimpleNamespace(num_workers=4, num_rounds=100, batch_divisor=4))
+    assert rule.inner_share(40) == inner_share
+    assert rule.outer_values(40).outer_learning_rate == outer_rate
 
 
 def test_the_momentum_grows_with_the_run_up_to_dilocos() -> None:

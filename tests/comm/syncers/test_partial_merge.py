@@ -192,6 +192,19 @@ def test_sites_with_different_frozen_weights_get_each_others_factors(kind: str) 
             assert missing.square().sum() < 0.5 * wanted.square().sum()
 
 
+def test_answers_with_different_masks_keep_their_own_shares() -> None:
+    anchor = START.flatten()
+    change = normal(SIDE, 2).outer(normal(SIDE, 3)) / 100
+    changes = [change * ~FROZEN["a block"], change.T]
+    answers = [encode_answer(anchor, SQUARE, anchor + each.flatten(), FORM, {}) for each in changes]
+    assert [num_masked_values(SQUARE, answer) for answer in answers] == [SQUARE.numel, 0]
+    outer = Syncer(anchor.clone(), 0)
+    error = torch.zeros(SQUARE.numel)
+    outer.merge(SQUARE, answers, [0.75, 0.25], error)
+    first, second = (merged_weights(anchor, SQUARE, answer)[0] for answer in answers)
+    torch.testing.assert_close(outer.weights - error, 0.75 * first + 0.25 * second)
+
+
 def test_values_that_have_changed_once_need_no_mask() -> None:
     anchor = START.flatten()
     residuals: dict[str, Tensor] = {}
