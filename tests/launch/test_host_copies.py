@@ -306,7 +306,7 @@ def test_a_parallel_fetch_that_breaks_is_continued(run: Run) -> None:
     fetch = partial(Download().fetch, first, "run", run.root / "home", ["weights"], lambda _: copy)
     for host in "ab":
         (run.root / host / "hidden").touch()
-    with pytest.raises(ConnectionLost, match="a, b: the connections have ended"):
+    with pytest.raises(ConnectionLost):
         fetch()
     (run.root / "a/hidden").unlink()
     fetch()

@@ -163,12 +163,13 @@ def test_a_stopped_run_exports_what_partial_merges_have_not_sent(
                     stop(address)
 
     def share_in(weights: torch.Tensor) -> float:
-        return float(weights.flatten() @ slope.flatten() / slope.square().sum() / steps)
+        # Unlike a product of vectors, this sum does not depend on a mapped file's alignment.
+        return float((weights.view_as(slope) * slope).sum() / slope.square().sum() / steps)
 
     export_run(tmp_path, tmp_path / "out")
     exported = share_in(load_file(tmp_path / "out/model.safetensors")["weight"])
     merged = share_in(newest(tmp_path / "worker-000")["state.anchor"])
-    assert 0.85 < exported < 1.5  # the slices get outer momentum
+    assert 0.85 < exported < 1.5
     assert (merged < exported) == by_signal
     assert bool(notices.texts("last_merge_skipped")) == by_signal
     assert bool(notices.texts("long_last_merge")) != by_signal

@@ -134,7 +134,7 @@ def test_the_lines_of_a_host_that_is_far_ahead_stand_for_the_leads() -> None:
     assert [(host, line[:6]) for host, line in lines] == [
         ("b", "step 1"),
         ("b", "step 2"),
-        ("a", "step 3"),
+        ("b", "step 3"),
     ]
 
 

@@ -53,7 +53,7 @@ class Watched(Rig):
 
 def test_a_sleeping_site_is_silent_and_then_lost_until_it_is_drained() -> None:
     run = Watched(step_s=2)
-    assert run.row()[:5] == ["gpu-1", "worker 1", "running", "8 x H100", "2.0 s/step"]
+    assert run.row()[:5] == ["gpu-1", "worker 1", "running", "8 x H100", "2.00 s/step"]
     run.hang(1)
     assert run.after(4) == []
     assert run.after(4) == [("worker 1 (gpu-1) is silent", 8)]
@@ -74,7 +74,7 @@ def test_the_speeds_of_all_sites_have_one_unit() -> None:
     status = status_of(Watched().members, 0).model_dump(mode="json")
     for row, steps_per_s in zip(status["workers"], [0.8, 1.25], strict=True):
         row["steps_per_s"] = steps_per_s
-    assert [row[4] for row in site_rows(status)] == ["1.2 s/step", "0.8 s/step"]
+    assert [row[4] for row in site_rows(status)] == ["1.25 s/step", "0.80 s/step"]
 
 
 def test_a_name_stays_text(capsys: pytest.CaptureFixture[str]) -> None:

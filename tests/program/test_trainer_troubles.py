@@ -26,7 +26,7 @@ from gossamer.launch.tracebacks import lasting_exception
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.trainer_best import TRAINER_BEST, StoredBest
 from gossamer.program.trainer_gradients import SKIPPED_MAX
-from gossamer.runtime.guard import updates
+from gossamer.runtime.guard import judge, updates
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
 from harnesses.notices import noticed
 
@@ -199,6 +199,12 @@ def test_sites_whose_weights_turn_nan_end_with_their_best_checkpoint(tmp_path, f
         model.evaluated = list(filter(math.isfinite, model.evaluated))
     assert saved(tmp_path) == pytest.approx(best_of(*models))
     assert math.isfinite(saved(tmp_path, "norm.running_mean"))
+
+
+def test_a_site_whose_weights_keep_turning_nan_fails(tmp_path, monkeypatch):
+    monkeypatch.setattr(judge, "RUINED_ROUNDS_MAX", 1)
+    with pytest.raises(NonFiniteError), noticed("weights_restored"):
+        train_sites(hugging_face, [Ruined()], tmp_path, method=gm.DiLoCo(inner_steps=2))
 
 
 def test_nan_weights_are_restored_where_a_round_reads_only_the_sent_ones(tmp_path, monkeypatch):

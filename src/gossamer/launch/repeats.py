@@ -115,11 +115,13 @@ class RepeatFilter(Generic[N]):
         return shown
 
     def _add_leading(self, node: N, line: str, now_s: float) -> list[tuple[N, str]]:
-        num_ahead = self._recent_form(node, line, now_s).num_ahead
-        self._keep_form(line, _Form(node, now_s, max(0, num_ahead - 1)))
-        if num_ahead and not _WARNING.search(line):
+        form = self._recent_form(node, line, now_s)
+        if form.num_ahead and not _WARNING.search(line):
+            # The node that is ahead stays the owner, or nobody's lines would be shown.
+            self._keep_form(line, form._replace(num_ahead=form.num_ahead - 1))
             self.num_hidden += 1
             return []
+        self._keep_form(line, _Form(node, now_s))
         return self._unless_shown(node, line)
 
     def _decide(self, waiting: _Waiting[N], now_s: float) -> list[tuple[N, str]]:

@@ -301,7 +301,7 @@ class AsynchronousQueue(StepQueue):
         most = max(1, run.division.batching.epoch_steps // 3)  # so that sites share a short epoch
         steps_left = run.last_step - self.step
         steps = min(most, self._grant_steps, max(1, steps_left // _GRANTS_LEFT_LEAST))
-        steps_max = min(most, steps_left // _PARTS_LEAST)
+        steps_max = min(most, max(self._grant_steps, steps_left // _PARTS_LEAST))
         # After an empty grant only a site's failure frees data, so ask again just before the end.
         while len(self._queued) < beyond + (2 + run.prefetched if self._has_more else 1):
             grant = self._ask(DataRequest(run.last_step, run.size, steps, steps_max))

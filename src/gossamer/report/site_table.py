@@ -42,7 +42,7 @@ def _speed(steps_per_s: float | None, *, is_slow: bool) -> str:
     """Return a speed in its column's one unit, which is a time if any site `is_slow`."""
     if not steps_per_s:
         return "-"
-    return f"{1 / steps_per_s:.1f} s/step" if is_slow else f"{steps_per_s:.1f} steps/s"
+    return f"{1 / steps_per_s:.2f} s/step" if is_slow else f"{steps_per_s:.1f} steps/s"
 
 
 def _age(age: Mapping[str, float] | None) -> str:

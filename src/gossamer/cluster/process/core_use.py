@@ -28,7 +28,12 @@ def core_wait_s(thread_id: int) -> float:
 
 def unhindered_clock() -> float:
     """Return the seconds of a clock that stands still while this thread waits for a core."""
-    return time.perf_counter() - core_wait_s(threading.get_native_id())
+    thread_id = threading.get_native_id()
+    while True:
+        waited_s = core_wait_s(thread_id)
+        now_s = time.perf_counter()
+        if core_wait_s(thread_id) == waited_s:  # or else the time may lack a wait that is counted
+            return now_s - waited_s
 
 
 def _python_threads() -> list[int]:

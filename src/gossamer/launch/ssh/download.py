@@ -18,6 +18,7 @@ from gossamer.errors import RunFailed
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import file_lists
 from gossamer.launch.ssh.host.file_lists import FileOutline
+from gossamer.launch.ssh.login import ConnectionLost
 from gossamer.launch.ssh.node import Node, times_since_end_s
 from gossamer.launch.ssh.parallel_fetch import Copy, fetch_in_parallel
 from gossamer.notices import notify
@@ -171,7 +172,7 @@ def _fetch_from_all(copies: Sequence[Copy], path: Path, outline: FileOutline) ->
     if len(copies) == 1 or size < PARALLEL_FETCH_BYTES_MIN or os.path.lexists(draft):
         return
     progress = transfer.Progress(f"fetching {path.name} from {len(copies)} hosts", size)
-    with suppress(OSError), progress:  # rsync reports the full disk
+    with suppress(OSError, ConnectionLost), progress:  # rsync follows, and reports a true fault
         draft.parent.mkdir(parents=True, exist_ok=True)
         if fetch_in_parallel(copies, draft, size, progress):
             os.utime(draft, (outline["modified_s"], outline["modified_s"]))

@@ -42,6 +42,7 @@ REJECTIONS_MAX, WITHIN_ROUNDS = 3, 5  # with which a worker leaves
 _GROWN = 3.0  # a factor between norms that is more than noise
 _TRIAL_SHARE_MAX = 0.25  # of the weights' norm; a longer update is not risked
 _PATIENCE_MAX_S = 10.0
+RUINED_ROUNDS_MAX = 12  # by then a Trainer whose gradients stay NaN has stopped by itself
 
 
 def is_guarded(method: Method, replica: Replica) -> bool:
@@ -114,6 +115,7 @@ class Judge:
             self.history, board, method.inner_steps, spec.num_rounds, has_own_data=has_own_data
         )
         replica.rate_sum = 0.0
+        self._ruined_rounds = 0
         self._weights_norm: float | None = None  # before the first update
         self.round_norm: float | None = None
         self.pending_rate: float | None = None
@@ -200,10 +202,15 @@ class Judge:
             return False
         return loss < history.last_loss or norm <= await weights_norm()
 
-    def drop_ruined(self) -> None:
-        """Note that an update is dropped as it is not finite, which no peer has to confirm."""
+    def drops_ruined(self) -> bool:
+        """Return whether an update that is not finite is dropped, which no peer has to confirm.
+
+        If that has happened in many rounds, the worker is to fail, and not to idle unnoticed.
+        """
+        self._ruined_rounds += not self._round.is_ruined
         self.history.is_fresh = True
         self._round.is_ruined = True
+        return self._ruined_rounds <= RUINED_ROUNDS_MAX
 
     def accept(self, norm: float) -> None:
         """Add the norm of an update, or of a part of one, that is no outlier."""

@@ -270,8 +270,7 @@ class UpdateGuard:
     async def _rejects(self, measure: Callable[[], float], weights: Tensor) -> int:
         assert self._judge is not None
         norm = await self._ctx.compute_untaped(measure) / self._replica.update_scale
-        if math.isnan(norm) and self._replica.has_fallback:
-            self._judge.drop_ruined()
+        if math.isnan(norm) and self._replica.has_fallback and self._judge.drops_ruined():
             self._ctx.warn_once("weights restored", _RUINED.format(self._replica.steps_completed))
             return 1
         if math.isnan(norm):  # the trainer's check ends the worker, or else the method's
