@@ -33,6 +33,10 @@ class Settings:
     safe_rate: float = 1e-4
     clip_norm: float = 1.0
 
+    def __post_init__(self) -> None:
+        if not 0 <= self.delay < self.interval:
+            raise ValueError(f"delay: 0 to {self.interval - 1} expected; got {self.delay}")
+
 
 class Message(NamedTuple):
     """A compressed tensor: the product of its factors, and one slice of what they miss."""

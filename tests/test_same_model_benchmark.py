@@ -59,6 +59,11 @@ def test_the_pages_have_the_tables_for_slow_links() -> None:
     assert alternatives in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
 
 
+def test_a_page_has_the_table_of_ablations() -> None:
+    table = output_of(str(FOLDER / "ablations.py"), "--show").strip()
+    assert table in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
+
+
 def test_a_page_has_the_table_of_the_presets_on_slow_links() -> None:
     table = output_of(str(FOLDER / "presets.py"), "--show").strip()
     assert "bert_w128" in table

@@ -150,6 +150,12 @@ def with_trained_vocabulary(neox: Any, tokens: Tensor, length: int) -> nn.Module
     return nn.Sequential(nn.Embedding.from_pretrained(rows, freeze=False), decoder)
 
 
+def perceptron(width: int, layers: int) -> nn.Module:
+    """Return linear layers of one width, with a tanh between each two."""
+    hidden = [part for _ in range(layers - 1) for part in (nn.Linear(width, width), nn.Tanh())]
+    return nn.Sequential(*hidden, nn.Linear(width, width))
+
+
 def cnn() -> nn.Module:
     """Return a convolution and two dense layers, for 14 x 14 grey pixels in ten classes."""
     return nn.Sequential(

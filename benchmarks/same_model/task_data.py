@@ -9,7 +9,7 @@ from __future__ import annotations
 import csv
 import lzma
 import os
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -191,3 +191,12 @@ def points(noise: int, count: int) -> Data:
     drawn = torch.randn(2, count, noise + 2, generator=torch.Generator().manual_seed(0))
     real = 1 + drawn[..., noise:] * torch.tensor([1.0, 0.5])
     return Data(*map(TensorDataset, drawn[..., :noise], real))
+
+
+@cache
+def noisy_map(width: int, count: int) -> Data:
+    """Return normal vectors, and their images under a matrix of full rank, with noise."""
+    normal = partial(torch.randn, generator=torch.Generator().manual_seed(0))
+    inputs = normal(count + 1000, width)
+    targets = inputs @ normal(width, width) / width**0.5 + 0.3 * normal(count + 1000, width)
+    return _split(inputs, targets, count)

@@ -133,6 +133,18 @@ class GanTask(Task):
         return {"loss": round(float(functional.l1_loss(made, wanted.expand_as(made))), 4)}
 
 
+class RegressionTask(Task):
+    """A program with real-valued targets, and the mean squared error as its loss."""
+
+    def loss(self, model: nn.Module, batch: tuple[Tensor, ...]) -> Tensor:
+        inputs, targets = batch
+        return functional.mse_loss(model(inputs), targets)
+
+    @torch.no_grad()
+    def score(self, model: nn.Module) -> dict[str, float]:
+        return {"loss": round(float(self.loss(model, self.data().held_out.tensors)), 4)}
+
+
 def _intents(name: str, layers: int, count: int) -> partial[Task]:
     def network() -> nn.Module:
         return networks.Classifier(pretrained(name), layers, INTENTS)
@@ -221,4 +233,13 @@ GANS = GanTask(
     optimizer_type=partial(ADAMW, betas=(0.5, 0.999), weight_decay=0.0),
     job="C",
 )
-TASKS = USUAL | WIDE | QUICK | VOCABULARY | {"gans": GANS}
+REGRESSIONS = {
+    f"regression_{layers}": RegressionTask(
+        network=partial(networks.perceptron, width, layers),
+        data=partial(task_data.noisy_map, width, 9600),
+        learning_rate=4e-3,
+        **_LIKE_REAL_JOBS,
+    )
+    for layers, width in ((1, 640), (2, 448))  # a narrower fragment would get no factors
+}
+TASKS = USUAL | WIDE | QUICK | VOCABULARY | REGRESSIONS | {"gans": GANS}

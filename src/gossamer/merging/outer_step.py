@@ -133,7 +133,7 @@ class IntervalRule:
         lowers_inner_rate: the inner steps get the momentum's lower rate, and not the outer step.
         rare_steps: see `rarity`.
         lowers_rate: false if neither gets it.
-        rate: a factor of the whole step; `outer_learning_rate`.
+        rate: a factor of the whole step; an `outer_learning_rate` beside `merge_every = "auto"`.
     """
 
     momentum: float
