@@ -56,7 +56,7 @@ def follow(
         tunnels.introduce(nodes)
         if unlock:
             unlock()
-        print_note(f"the run in {folder} goes on if this machine disconnects; Ctrl-C stops it")
+        print_note(f"the run (in {folder}) goes on if this machine disconnects; Ctrl-C stops it")
 
     watch = HostWatch(folder, nodes)
     monitor = Monitor(nodes, watch, after_loop=partial(_fetch_early, folder, nodes))

@@ -10,7 +10,7 @@ import math
 from gossamer.plan.links import site_rates
 from gossamer.plan.question import Question
 from gossamer.sim.compute import BYTES_PER_VALUE
-from gossamer.utils.limits import LOGINS_MAX, PARALLEL_FETCH_BYTES_MIN
+from gossamer.utils.limits import LOGINS_AT_ONCE, PARALLEL_FETCH_BYTES_MIN
 
 _FIRST_LOGINS_S = 5.0  # which check the hosts, and bring them the code
 _LAST_LOGINS_S = 10.0  # which fetch the small files and the logs, one after the other
@@ -35,7 +35,7 @@ def start_s(question: Question) -> float:
 def download_s(question: Question) -> float:
     """Return the time from the final model to the command's end, if the launcher's link is fast."""
     num_bytes = _model_bytes(question)
-    num_senders = LOGINS_MAX if num_bytes >= PARALLEL_FETCH_BYTES_MIN else 1
+    num_senders = LOGINS_AT_ONCE if num_bytes >= PARALLEL_FETCH_BYTES_MIN else 1
     rates = site_rates(question.network, question.num_sites)[:num_senders]
     delivery_s = _DELIVERY_CPU_S / question.sites[0].thread_speed
     return delivery_s + num_bytes / sum(rates) + _LAST_LOGINS_S

@@ -107,7 +107,7 @@ def shortened(text: str, length: int = 80) -> str:
     return text if len(text) <= length else text[:length] + "..."
 
 
-LOGINS_MAX = 8
+LOGINS_AT_ONCE = 8
 """The launcher's logins at a time: by default the sshd of a jump host drops those beyond ten."""
 
 PARALLEL_FETCH_BYTES_MIN = 1 << 23

@@ -23,7 +23,7 @@ from gossamer.launch.ssh.node import Node, times_since_end_s
 from gossamer.launch.ssh.parallel_fetch import Copy, fetch_in_parallel
 from gossamer.notices import notify
 from gossamer.report import bill
-from gossamer.utils.limits import LOGINS_MAX, PARALLEL_FETCH_BYTES_MIN
+from gossamer.utils.limits import LOGINS_AT_ONCE, PARALLEL_FETCH_BYTES_MIN
 from gossamer.utils.units import format_bytes
 
 _ANNOUNCED_BYTES_MIN = 100_000_000
@@ -162,7 +162,7 @@ def _one_on_each_host(copies: Iterable[Copy]) -> list[Copy]:
     by_host: dict[str, Copy] = {}
     for copy in copies:
         by_host.setdefault(copy.node.host, copy)
-    return list(by_host.values())[:LOGINS_MAX]
+    return list(by_host.values())[:LOGINS_AT_ONCE]
 
 
 def _fetch_from_all(copies: Sequence[Copy], path: Path, outline: FileOutline) -> None:

@@ -17,7 +17,7 @@ from gossamer.launch.ssh.host import agent, authorized_keys, folders, gpus, proc
 from gossamer.launch.ssh.login import ConnectionLost, Login
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
-from gossamer.utils.limits import LOGINS_MAX
+from gossamer.utils.limits import LOGINS_AT_ONCE
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -228,7 +228,7 @@ def failures_of(action: Callable[[Node], object], nodes: Sequence[Node]) -> list
             return str(error)
         return None
 
-    with ThreadPool(LOGINS_MAX) as pool:
+    with ThreadPool(LOGINS_AT_ONCE) as pool:
         failures = [failure for failure in pool.map(attempt, nodes) if failure]
     return list(dict.fromkeys(failures))
 
