@@ -11,8 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
+from results import RESULTS
 from runs import DEFAULT, Run
-from table import OUTCOME, Cells, outcome, parse_options, print_head, print_row
+from table import OUTCOME, Cells, option_parser, outcome, parse_with, print_head, print_row
 
 from tasks import VOCABULARY, WIDE
 
@@ -51,7 +52,10 @@ def print_gans(cells: Cells) -> None:
 
 
 def main() -> None:
-    cells, names = parse_options(__doc__, [*WIDE, HARD["SGD"].task, GANS.task])
+    parser = option_parser(__doc__, [*WIDE, HARD["SGD"].task, GANS.task])
+    parser.set_defaults(results=RESULTS.with_name("slow_links.jsonl"))
+    cells, options = parse_with(parser)
+    names = options.tasks
     print_runs(cells, "link", _runs(cells, names))
     hard = [(label, run) for label, run in HARD.items() if run.task in names]
     print_runs(cells, "case at 200 Mbit/s", hard)
