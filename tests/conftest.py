@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -28,6 +28,11 @@ import pytest
 import torch
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+from torch.utils._python_dispatch import (
+    TorchDispatchMode,
+    _get_current_dispatch_mode_stack,
+    is_in_torch_dispatch_mode,
+)
 
 from gossamer.codec import kernels
 from gossamer.notices import StderrHandler, _current
@@ -177,6 +182,20 @@ def _accumulation_is_by_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep Trainers in threads apart: with one shared state, each would skip the other's steps."""
     if (state := sys.modules.get("accelerate.state")) is not None:
         monkeypatch.setattr(state.GradientState, "_shared_state", state.ThreadLocalSharedDict())
+
+
+@pytest.fixture(autouse=True)
+def _dispatch_flags_are_cleared() -> None:
+    """Clear PyTorch's global flags of dispatch modes, which modes in two threads can leave set.
+
+    `torch.compile` would then compile a function in each of its calls under a later test's mode.
+    """
+    if not is_in_torch_dispatch_mode() or _get_current_dispatch_mode_stack():
+        return
+    with TorchDispatchMode() as mode:
+        for restored in vars(mode).values():
+            if isinstance(restored, deque):
+                restored[-1] = False
 
 
 @pytest.fixture(autouse=True)
