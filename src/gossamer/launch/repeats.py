@@ -58,7 +58,7 @@ class _Waiting(NamedTuple, Generic[N]):
 
 @dataclass
 class _Counts(Generic[N]):
-    """How often a text was shown, and how often each node has printed it."""
+    """The counts of one text: its lines that were shown, and those that each node has printed."""
 
     shown: int = 0
     printed: Counter[N] = field(default_factory=Counter)

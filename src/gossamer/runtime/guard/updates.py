@@ -50,7 +50,7 @@ _OVERFLOW = 1e19  # the norm whose square fp32 can just hold
 _ESTIMATED_MIN = 1 << 22  # values, from which checked copies give a round's norm
 _RUINED = (
     "the weights are NaN or infinite after {} steps, so this site returns to those of its last "
-    "exchange, as it will at any further time. Lower the learning rate, or check the data"
+    "exchange; if that keeps recurring, it fails. Lower the learning rate, or check the data"
 )
 
 
