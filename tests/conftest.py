@@ -35,7 +35,7 @@ from torch.utils._python_dispatch import (
 )
 
 from gossamer.codec import kernels
-from gossamer.notices import StderrHandler, _current
+from gossamer.notices import StderrHandler, _current, notify_once
 from gossamer.utils.gc_tuning import YOUNG_MAX
 from harnesses import tiers
 from harnesses import warm_python as warm
@@ -251,9 +251,10 @@ def _engines_are_closed(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def pytest_runtest_setup() -> None:
-    """Give a test that sets no seed the same weights in every run, whatever ran before it."""
+    """Give a test the same weights and notices in every run, whatever ran before it."""
     torch.default_generator.manual_seed(0)
     _current.set(None)  # an earlier `gm.join` that was never entered would count the repeats
+    notify_once.cache_clear()
 
 
 def pytest_runtest_teardown() -> None:

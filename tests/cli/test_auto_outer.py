@@ -19,7 +19,6 @@ from gossamer.errors import ConfigError
 from gossamer.launch import program_session
 from gossamer.launch.program_recipe import of_user_loops
 from gossamer.measure.overshoot import overshoot_warning
-from gossamer.notices import notify_once
 from gossamer.outer.rule import outer_rule, outer_values_in
 from gossamer.recipe.loading import load_recipe, variant, with_changes
 from gossamer.report.run_folder import RunFolder
@@ -43,7 +42,6 @@ def simulate(method: gm.Method, rounds: int, **more: Any) -> gm.SimulationResult
 
 @pytest.fixture
 def recipe(folder: Path) -> Path:
-    notify_once.cache_clear()
     (folder / "auto.toml").write_text(RECIPE)
     return folder / "auto.toml"
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,7 +12,6 @@ from hypothesis import strategies as st
 from gossamer.errors import ConfigError
 from gossamer.experiments.tuning import TunedRange
 from gossamer.methods import METHODS, PRESETS, find_method
-from gossamer.notices import notify_once
 from gossamer.recipe.loading import (
     build_recipe,
     dump_recipe,
@@ -50,13 +48,6 @@ VALUES = st.recursive(
     ),
     max_leaves=4,
 )
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _forget_notices() -> Iterator[None]:
-    """Let later tests see the notices that a process logs only once."""
-    yield
-    notify_once.cache_clear()
 
 
 @st.composite

@@ -16,17 +16,11 @@ from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
 from gossamer.methods import AcceleratedGASLoC, GASLoC
 from gossamer.methods.gasloc_first import FirstGASLoC
-from gossamer.notices import notify_once
 from gossamer.recipe.loading import Recipe, dump_recipe, load_recipe, variant, with_changes
 from gossamer.tasks.toy import TinyMLP
 
 REAL = '[task]\nname = "least_squares"\n[method]\nname = "diloco"\n[run]\nworld = "cluster"\n'
 THEN = AcceleratedGASLoC(topology="random_pairs", alpha=1.0, gamma=0.5, eta=0.6)
-
-
-@pytest.fixture(autouse=True)
-def _nothing_was_told() -> None:
-    notify_once.cache_clear()
 
 
 def load(folder: Path, text: str, *changes: str) -> Recipe:

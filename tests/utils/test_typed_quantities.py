@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError
-from gossamer.notices import notify_once
 from gossamer.plan.hardware import GPUS, parse_gpus
 from gossamer.plan.links import changed, network_of
 from gossamer.plan.question import PlannedSite
@@ -34,13 +33,6 @@ from gossamer.utils.units import (
 Parser = Callable[[object], float]
 PARSERS = (parse_count, parse_duration, parse_latency, parse_rate, parse_size)
 seeded = settings(derandomize=True, max_examples=100, deadline=None, database=None)
-
-
-@pytest.fixture(autouse=True)
-def _nothing_told_yet() -> Iterator[None]:
-    notify_once.cache_clear()
-    yield
-    notify_once.cache_clear()
 
 
 @pytest.mark.parametrize(
