@@ -17,7 +17,7 @@ sys.path.append(str(ROOT / "benchmarks" / "real_race"))
 from cpu_shares import process_kind
 from race_figures import divided_step_s, own_share, times_of
 from race_runs import DDP, DISTURBED, GOSSAMER, POWER_SGD, TORCHFT, Result, Run, Stored
-from race_search import runs_of
+from race_search import beside_one_machine, runs_of
 from race_table import COLUMNS, link_line, rows_of
 
 HEAT = Run("minilm")
@@ -37,14 +37,16 @@ def result_of(run: Run, needed_epochs: float, step_s: float) -> Result:
     return times | {"loss": loss, "accuracy": 0.5, "parameters": 25e6}
 
 
-def make(stored: Stored, runs: Iterable[Run], outcome: Callable[[Run], Result]) -> list[Run]:
+def make(
+    stored: Stored, runs: Iterable[Run], outcome: Callable[[Run], Result], held_epochs: float = 0.7
+) -> list[Run]:
     """Store the missing runs, of which one machine's take 420 s; return the other systems'."""
     made = []
     for run in runs:
         if run in stored.results:
             continue
         if run.system == "alone":
-            stored.add(run, result_of(run, 0.7 if run.holds_peak else 1, step_s=4))
+            stored.add(run, result_of(run, held_epochs if run.holds_peak else 1, step_s=4))
         else:
             stored.add(run, outcome(run))
             made.append(run)
@@ -92,7 +94,8 @@ def test_a_rival_is_tuned_for_time_on_steady_hosts(stored: Stored, likes_held_pe
         return result_of(run, needed, step_s={2: 1, 4: 1.2}[run.size])
 
     heat = replace(HEAT, condition=DISTURBED)
-    made = make(stored, runs_of(stored, replace(heat, system=POWER_SGD), [0]), outcome)
+    runs = runs_of(stored, replace(heat, system=POWER_SGD), [0])
+    made = make(stored, runs, outcome, held_epochs=0.7 if likes_held_peak else 1.1)
     assert [run.epochs for run in made if run.condition == DISTURBED] == [1.25, 1]
     settings = "rank 4, held peak" if likes_held_peak else "rank 4"
     assert last_row(stored, heat)["settings"] == settings
@@ -105,6 +108,13 @@ def test_ddp_gets_the_better_schedule_of_one_machine(stored: Stored) -> None:
     assert row["settings"] == "held peak"
     assert row["seconds"] == str(20 + 75 * 50 + 2 * 10)  # with two restarts
     assert [row[3] for row in rows_of(stored, HEAT)] == ["", "held peak"]
+
+
+def test_one_machine_trains_what_the_jobs_lack_side_by_side(stored: Stored) -> None:
+    make(stored, [Run("gpt2", holds_peak=True, epochs=0.75)], lambda run: {})
+    runs = beside_one_machine(stored, Run("lora"), ["gpt2", "lora"])
+    lengths = [(run.job, run.epochs) for run in runs]
+    assert lengths == [("lora", 1), ("gpt2", 1), ("lora", 0.75), ("gpt2", 0.5), ("lora", 0.5)]
 
 
 def test_a_link_that_does_not_fit_the_machine_is_named() -> None:

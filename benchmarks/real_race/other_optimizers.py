@@ -156,7 +156,7 @@ def main() -> None:
     for job in options.jobs:
         with tempfile.TemporaryDirectory() as folder:
             work = Path(folder)
-            write_work_folder(job, work, options.data)
+            write_work_folder([job], work, options.data)
             epochs = options.length * JOBS[job].epochs
             cpu_s = run(job, Site, work, epochs, None)
             for kind in FlatteningSite, MuonSite:

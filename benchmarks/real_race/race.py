@@ -26,7 +26,6 @@ from race_runs import (
     DISTURBED,
     GOSSAMER,
     JOBS,
-    MBIT,
     RESULTS,
     STEADY,
     SYSTEMS,
@@ -66,12 +65,12 @@ def parse_options() -> argparse.Namespace:
     add("--epochs", type=positive, help="no search: run this multiple of one machine's epochs")
     add("--minutes", type=positive, default=math.inf, help="begin no run after this time")
     add("--length", type=positive, default=1, help="multiplies the jobs' epochs, for all systems")
-    add("--mbit", type=positive, default=MBIT, help="each host's link, each way")
+    add("--mbit", type=positive, help="each host's link, each way; by default the job's")
     add("--keep", action="store_true", help="keep each run's folder, with its logs")
     add("--results", type=Path, default=RESULTS)
     options = parser.parse_args()
     options.heats = [
-        Run(job, condition=condition, length=options.length, mbit=options.mbit)
+        Run(job, condition=condition, length=options.length, mbit=options.mbit or JOBS[job].mbit)
         for condition in options.conditions
         for job in options.jobs
         if condition in JOBS[job].conditions
@@ -120,7 +119,7 @@ def add_missing(stored: Stored, options: argparse.Namespace) -> int:
     from race_launches import Launcher
 
     torchft = options.torchft and Path(shutil.which(options.torchft) or "").absolute()
-    launcher = Launcher(stored, options.data, torchft, options.keep)
+    launcher = Launcher(stored, options.heats, options.data, torchft, options.keep)
     last_start_s = time.monotonic() + 60 * options.minutes
     failed = set()
     for row in rows_to_run(stored, options):

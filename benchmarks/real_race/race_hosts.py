@@ -59,6 +59,9 @@ class RaceHosts:
         *whole_lines, _ = text.split("\n")
         return [json.loads(line) for line in whole_lines]
 
+    def clear_marks(self, host: int) -> None:
+        (self.ssh.root / f"steps-{host}").write_text("")
+
     def wait(self, commands: Sequence[Command], kills: Mapping[int, float]) -> list[float]:
         """Return the times at which the commands end. Raises `RunFailed`.
 

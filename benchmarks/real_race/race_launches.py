@@ -9,9 +9,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from multiprocessing.pool import ThreadPool
 from pathlib import Path
+from queue import SimpleQueue
 
 from race_figures import costs_of, divided_step_s, times_of
 from race_hosts import ENVIRONMENT, RaceHosts, RunFailed, race_hosts
@@ -31,6 +33,7 @@ from race_runs import (
     Run,
     Stored,
 )
+from race_search import beside_one_machine
 
 from gossamer.codec.kernels import LARGE_VALUES, load_kernels
 from harnesses.ssh_hosts import ACTIVATE, Command
@@ -68,45 +71,63 @@ class Launcher:
     """Makes runs, and stores each as it ends.
 
     Attributes:
+        heats: the race's jobs and links; one machine's runs of several may train side by side.
         banking: the folder with Banking77.
         torchft: the interpreter that has torchft.
         keeps_files: a run's folder stays also after a success.
     """
 
     stored: Stored
+    heats: Sequence[Run]
     banking: Path
     torchft: str | None = None
     keeps_files: bool = False
 
     def make(self, run: Run) -> None:
-        """Make and store a run; with one machine, also other seeds. Raises `RunFailed`."""
+        """Make and store a run; with one machine, also its other ones. Raises `RunFailed`."""
         root = Path(tempfile.mkdtemp(prefix="real-race-"))
         print(f"in {root}: {run}", file=sys.stderr, flush=True)
         launch = {ALONE: self._alone, GOSSAMER: self._gossamer}.get(run.system, self._rival)
         with race_hosts(root, run) as hosts:
-            write_work_folder(run.job, hosts.ssh.work, self.banking)
+            jobs = self._jobs_on_link_of(run) if run.system == ALONE else [run.job]
+            write_work_folder(jobs, hosts.ssh.work, self.banking)
             for made, result in launch(hosts, run):
                 if made not in self.stored.results:
                     self.stored.add(made, result)
                 outcome = f"{result['seconds']:.0f} s, loss {result['loss']}"
-                print(f"seed {made.seed}: {outcome}", file=sys.stderr, flush=True)
+                print(f"{made}: {outcome}", file=sys.stderr, flush=True)
         if not self.keeps_files:
             shutil.rmtree(root)
 
     def _alone(self, hosts: RaceHosts, run: Run) -> Iterator[tuple[Run, Result]]:
-        """Train a seed on each host, so that the cores are as busy as in the other runs."""
-        first_seed = run.seed - run.seed % HOSTS
-        runs = [replace(run, seed=first_seed + host) for host in range(HOSTS)]
-        began_s = time.time()
-        commands = [self._start(hosts, host, runs[host], fetches=True) for host in range(HOSTS)]
-        for host, ended_s in enumerate(hosts.wait(commands, {})):
-            times = times_of([hosts.marks(host)], began_s, ended_s)
-            times["divided_step_s"] = divided_step_s(hosts.marks(host))
-            yield runs[host], times | _score(hosts, run, f"model-{host}")
+        """Make one machine's missing runs on all hosts, which keeps the cores about as busy."""
+        runs = beside_one_machine(self.stored, run, self._jobs_on_link_of(run))
+        free_hosts: SimpleQueue[int] = SimpleQueue()
+        for host in range(HOSTS):
+            free_hosts.put(host)
+
+        def train(run: Run) -> Result:
+            host = free_hosts.get()
+            hosts.clear_marks(host)
+            began_s = time.time()
+            command = self._start(hosts, host, run, f"model-{runs.index(run)}")
+            (ended_s,) = hosts.wait([command], {})
+            marks = hosts.marks(host)
+            free_hosts.put(host)
+            return times_of([marks], began_s, ended_s) | {"divided_step_s": divided_step_s(marks)}
+
+        with ThreadPool(HOSTS) as pool:
+            times = pool.map(train, runs, chunksize=1)
+        for number, made in enumerate(runs):  # only now, as scoring would slow the others
+            yield made, times[number] | _score(hosts, made, f"model-{number}")
+
+    def _jobs_on_link_of(self, run: Run) -> list[str]:
+        return list(dict.fromkeys(heat.job for heat in self.heats if heat.mbit == run.mbit))
 
     def _rival(self, hosts: RaceHosts, run: Run) -> Iterator[tuple[Run, Result]]:
         began_s = time.time()
-        commands = [self._start(hosts, host, run, fetches=host == 0) for host in range(HOSTS)]
+        commands = [self._start(hosts, 0, run, "model-0")]
+        commands += [self._start(hosts, host, run) for host in range(1, HOSTS)]
         (ended_s,) = hosts.wait(commands[:1], _kills(run))
         times = times_of([hosts.marks(host) for host in range(HOSTS)], began_s, ended_s)
         yield run, times | _score(hosts, run, "model-0")
@@ -131,16 +152,16 @@ class Launcher:
         }
         yield run, result
 
-    def _start(self, hosts: RaceHosts, host: int, run: Run, *, fetches: bool) -> Command:
-        """Copy the work folder to a host, train there, and perhaps fetch the model."""
+    def _start(self, hosts: RaceHosts, host: int, run: Run, model: str = "") -> Command:
+        """Copy the work folder to a host, train there, and perhaps fetch its `model`."""
         address = hosts.addresses[host]
         work = f"{address}:{hosts.home(host)}/work"
         commands = [
             ["rsync", "-az", "--exclude=model-*", "./", work],
             ["ssh", address, self._script(hosts, host, run)],
         ]
-        if fetches:
-            commands.append(["rsync", "-a", f"{work}/out/final/", f"model-{host}"])
+        if model:
+            commands.append(["rsync", "-a", f"{work}/out/final/", model])
         return hosts.start("sh", "-c", " && ".join(map(shlex.join, commands)))
 
     def _script(self, hosts: RaceHosts, host: int, run: Run) -> str:
@@ -165,7 +186,8 @@ class Launcher:
         if run == run.unchanged:
             words = [python, *_program(run)]
         attempts = [shlex.join(["env", *variables, *words])] * (1 + len(_kills(run)))
-        return f". ~/{shlex.quote(ENVIRONMENT)} && cd ~/work && ({' || '.join(attempts)})"
+        preparation = f". ~/{shlex.quote(ENVIRONMENT)} && cd ~/work && rm -rf out"
+        return f"{preparation} && ({' || '.join(attempts)})"
 
 
 def _score(hosts: RaceHosts, run: Run, model: str) -> Result:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import lzma
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 import torch
@@ -21,26 +22,35 @@ TEST_CHARACTERS = 25_000
 _BATCH = 16
 
 
-def write_work_folder(job: str, folder: Path, banking: Path) -> None:
-    """Write the program and a job's data, and fetch its model, as the hosts have no internet."""
+def write_work_folder(jobs: Sequence[str], folder: Path, banking: Path) -> None:
+    """Write the program and these jobs' data; fetch their models, as hosts have no internet."""
     for script in Path(train.__file__).parent.glob("*.py"):
         shutil.copy(script, folder)
     data = folder / "data"
     data.mkdir()
-    if job == "minilm":
-        shutil.copy(banking / "train.csv", data)
-        with (banking / "test.csv").open(encoding="utf-8", newline="") as file:
-            header, *rows = csv.reader(file)
-        with (data / "test.csv").open("w", encoding="utf-8", newline="") as file:
-            csv.writer(file).writerows([header, *rows[::2]])
-    else:
-        plays = lzma.decompress(shipped_text().read_bytes()).decode()
-        (data / "train.txt").write_text(plays[:TRAIN_CHARACTERS], "utf-8")
-        (data / "test.txt").write_text(plays[-TEST_CHARACTERS:], "utf-8")
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
-    train.tokenizer_of(job)
-    train.first_model(job, data)
+    for job in jobs:
+        if job == "minilm":
+            _write_queries(data, banking)
+        else:
+            _write_plays(data)
+        train.tokenizer_of(job)
+        train.first_model(job, data)
+
+
+def _write_queries(data: Path, banking: Path) -> None:
+    shutil.copy(banking / "train.csv", data)
+    with (banking / "test.csv").open(encoding="utf-8", newline="") as file:
+        header, *rows = csv.reader(file)
+    with (data / "test.csv").open("w", encoding="utf-8", newline="") as file:
+        csv.writer(file).writerows([header, *rows[::2]])
+
+
+def _write_plays(data: Path) -> None:
+    plays = lzma.decompress(shipped_text().read_bytes()).decode()
+    (data / "train.txt").write_text(plays[:TRAIN_CHARACTERS], "utf-8")
+    (data / "test.txt").write_text(plays[-TEST_CHARACTERS:], "utf-8")
 
 
 def _load(job: str, folder: Path) -> torch.nn.Module:

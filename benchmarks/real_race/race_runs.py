@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 RESULTS = Path(__file__).parents[1] / "results" / "real_race.jsonl"
 HOSTS = 4
-MBIT = 10.0
 LATENCY_S = 0.02  # one way
 CORES = 0.45  # of a host; the links and the launcher need the rest of two
 SLOW_SPEED = 0.5  # of the last host in a disturbed run
@@ -39,20 +38,22 @@ class Job(NamedTuple):
 
     Attributes:
         epochs: those of the unchanged program.
+        mbit: each host's link, each way.
         sizes: the rivals' grids of `Run.size`, with the likeliest winner first.
         seeds: those of Gossamer on steady hosts; the other rows have the first.
     """
 
     epochs: float
+    mbit: float
     sizes: dict[str, tuple[int, ...]]
     conditions: tuple[str, ...] = (STEADY,)
     seeds: tuple[int, ...] = (0,)
 
 
 JOBS = {
-    "minilm": Job(2, {POWER_SGD: (2, 4), TORCHFT: (64, 32)}, (STEADY, DISTURBED), (0, 1, 2)),
-    "gpt2": Job(1, {POWER_SGD: (4, 2), TORCHFT: (64, 32)}),
-    "lora": Job(1, {POWER_SGD: (4, 2), TORCHFT: (16, 8)}),
+    "minilm": Job(2, 10, {POWER_SGD: (2, 4), TORCHFT: (64, 32)}, (STEADY, DISTURBED), (0, 1, 2)),
+    "gpt2": Job(1, 16, {POWER_SGD: (4, 2), TORCHFT: (64, 32)}),
+    "lora": Job(1, 16, {POWER_SGD: (4, 2), TORCHFT: (16, 8)}),
 }
 
 
@@ -77,7 +78,7 @@ class Run:
     momentum: float = 0
     holds_peak: bool = False
     length: float = 1
-    mbit: float = MBIT
+    mbit: float = 10
 
     @property
     def unchanged(self) -> Run:

@@ -14,10 +14,24 @@ from race_runs import ALONE, DDP, GOSSAMER, JOBS, STEADY, TORCHFT, Result, Run, 
 
 EPOCHS = (0.5, 0.75, 1, 1.25, 1.5, 2, 3, 4)
 MOMENTA = (0.5, 0)
+_HELD_EPOCHS = (0.75, 0.5)  # which usually enclose the target
 
 
 def reaches(result: Result, target: Result) -> bool:
     return bool(result["loss"] <= target["loss"])
+
+
+def _held(run: Run) -> Run:
+    """Return one machine's first run with a held peak, for this run's job."""
+    return replace(run.unchanged, seed=0, holds_peak=True, epochs=_HELD_EPOCHS[0])
+
+
+def beside_one_machine(stored: Stored, run: Run, jobs: Sequence[str]) -> list[Run]:
+    """Return one machine's run, and then the others that these jobs will likely need."""
+    firsts = [replace(run.unchanged, job=job, seed=0) for job in jobs]
+    wanted = [replace(first, seed=seed) for first in firsts for seed in JOBS[first.job].seeds]
+    wanted += [replace(_held(first), epochs=epochs) for epochs in _HELD_EPOCHS for first in firsts]
+    return [run, *(each for each in wanted if each != run and each not in stored.results)]
 
 
 def search_epochs(stored: Stored, run: Run) -> Iterator[Run]:
@@ -43,7 +57,9 @@ def search_epochs(stored: Stored, run: Run) -> Iterator[Run]:
 def _likely_epochs(stored: Stored, run: Run) -> float:
     """Return the epochs for the target, if doubling them gains as much as on one machine."""
     target = stored.results[run.unchanged]["loss"]
-    gain = stored.results[replace(run.unchanged, epochs=0.5)]["loss"] - target
+    held = stored.by_epochs(_held(run))
+    shortest, longest = min(held), max(held)
+    gain = (held[shortest]["loss"] - held[longest]["loss"]) / math.log2(longest / shortest)
     doublings = (stored.results[run]["loss"] - target) / max(gain, 1e-9)
     if math.isnan(doublings):
         return math.inf
@@ -57,13 +73,19 @@ def _likely_seconds(stored: Stored, run: Run) -> float:
 
 
 def tune(stored: Stored, run: Run) -> Generator[Run, None, Run]:
-    """Yield a rival's trials, which change one setting each; return the best, at likely epochs."""
-    yield run.unchanged
-    yield replace(run.unchanged, epochs=0.5)
-    choices = {"holds_peak": (True, False), "size": JOBS[run.job].sizes[run.system]}
+    """Yield a rival's trials, which change one setting each; return the best, at likely epochs.
+
+    It holds the peak learning rate if one machine then reaches the target in no more epochs.
+    """
+    yield from search_epochs(stored, _held(run))
+    target = stored.results[run.unchanged]
+    held = stored.by_epochs(_held(run))
+    holds_peak = any(reaches(result, target) for epochs, result in held.items() if epochs <= 1)
+    choices: dict[str, Sequence[float]] = {"size": JOBS[run.job].sizes[run.system]}
     if run.system == TORCHFT:
         choices["momentum"] = MOMENTA
-    best = replace(run, **{name: values[0] for name, values in choices.items()})
+    likeliest = {name: values[0] for name, values in choices.items()}
+    best = replace(run, holds_peak=holds_peak, **likeliest)
     for name, values in choices.items():
         trials = [replace(best, **{name: value}) for value in values]
         yield from trials
@@ -79,6 +101,8 @@ def runs_of(stored: Stored, run: Run, seeds: Sequence[int]) -> Iterator[Run]:
     if run.system == DDP:
         yield from (run.unchanged, run)
         return
+    if run.system == ALONE and run.holds_peak:
+        run = _held(run)
     if run.system not in (ALONE, GOSSAMER):
         best = yield from tune(stored, replace(run, condition=STEADY))
         run = replace(best, condition=run.condition)
