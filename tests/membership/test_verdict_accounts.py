@@ -170,7 +170,7 @@ def test_a_wait_for_weights_at_the_end_is_not_blamed_on_the_seed() -> None:
         ("abab", 75, 66, 150),  # under a quota, of which merges take a quarter
         ("abab", 10, 0, 200),  # with spare cores
         ("aaaa", 25, 50, 100),  # both sites on one core
-        ("abcd", 75, 66, 180),  # the syncers have machines of their own
+        ("abcd", 90, 66, 180),  # the syncers have machines of their own
     ],
 )
 def test_one_site_alone_has_the_cores_that_the_run_has_taken(

@@ -76,12 +76,13 @@ def whole_batch_share(run: RunCosts) -> float | None:
 
 
 def crowded_share(run: RunCosts) -> float:
-    """Return the share of the fastest site's time that is `SiteCosts.crowded_s`."""
+    """Return the share of the fastest site's time that the run's other work on its host takes."""
     fastest = max(run.sites, key=lambda site: site.tally.speed)
     working_s = fastest.tally.stepping_s + fastest.tally.own_work_s
-    if run.workload.has_imitated_steps or fastest.crowded_s >= working_s:
+    crowded_s = fastest.tally.crowded_s(working_s, fastest.machine_cpu_s)
+    if run.workload.has_imitated_steps or crowded_s >= working_s:
         return 0.0
-    return fastest.crowded_s / working_s
+    return crowded_s / working_s
 
 
 def other_work_alone_s(run: RunCosts) -> float:

@@ -82,7 +82,7 @@ class Tally(BaseModel):
         epoch_work_s: the part of these two that more steps would not repeat: between two epochs,
             and in the first step.
         timed_step_s, timed_alone_s: the `WholeStep` that each process has measured.
-        cpu_s, training_cpu_s: its CPU time and the training's part, divided by its usable cores.
+        cpu_s, training_cpu_s: its CPU time, and the training's part.
         core_wait_s: in which the training has waited for a core; see `CoreUse`.
         bytes_sent: to other machines; on a single machine, to all processes.
         transfer_s: for which its link has carried payloads.
@@ -136,6 +136,20 @@ class Tally(BaseModel):
         """The time of the program's other work, declared or not."""
         return self.own_work_s + self.pauses_s
 
+    def crowded_s(self, span_s: float, all_cpu_s: float) -> float:
+        """Return the part of a span by which other work has delayed the training.
+
+        With spare cores the training does not wait. Under a quota it would wait alone too, so it
+        loses only the other work's share of the CPU time. A process cannot always see its quota.
+
+        Args:
+            all_cpu_s: the CPU time of the training and of that work.
+        """
+        if all_cpu_s <= self.training_cpu_s:
+            return 0.0
+        other_share = 1 - self.training_cpu_s / all_cpu_s
+        return min(self.core_wait_s, other_share * span_s)
+
 
 class SiteCosts(NamedTuple):
     """A site's use of its time; `time_s` and `useful_s` are those of `membership.goodput`.
@@ -153,15 +167,6 @@ class SiteCosts(NamedTuple):
     tally: Tally
     unheard: float = 0.0
     machine_cpu_s: float = 0.0
-
-    @property
-    def crowded_s(self) -> float:
-        """The time by which the rest of the run has delayed its training, by taking its cores.
-
-        With spare cores the training does not wait. Under a quota it would wait alone too.
-        """
-        taken_s = max(0.0, self.machine_cpu_s - self.tally.training_cpu_s)
-        return min(self.tally.core_wait_s, taken_s)
 
     @property
     def useful_examples(self) -> float:

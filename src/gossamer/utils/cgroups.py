@@ -49,11 +49,6 @@ def cores_within_quota(cores: int) -> int:
     return min([cores, *(max(1, round(quota)) for quota in _cpu_quotas())])
 
 
-def cpu_capacity() -> float:
-    """Return the CPU seconds that this process may use in a second; a quota may be below 1."""
-    return min([visible_cores(), *_cpu_quotas()])
-
-
 def _cpu_quotas() -> Iterator[float]:
     for group in _groups("cpu"):
         files = ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")  # v2 has both in the first

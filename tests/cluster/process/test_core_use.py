@@ -21,8 +21,7 @@ def compute(seconds: float) -> None:
         pass
 
 
-def test_other_threads_are_no_training_even_after_their_end(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(core_use, "cpu_capacity", lambda: 0.5)
+def test_other_threads_are_no_training_even_after_their_end() -> None:
     with ThreadPoolExecutor(1) as merges:
         merges.submit(compute, 0.05).result()
         use = CoreUse()
@@ -31,8 +30,8 @@ def test_other_threads_are_no_training_even_after_their_end(monkeypatch: pytest.
         merges.submit(compute, 0.1).result()
         use.tally()
     tally = use.tally()
-    assert tally.training_cpu_s >= 0.05 / 0.5
-    assert tally.cpu_s - tally.training_cpu_s == pytest.approx(0.1 / 0.5, abs=0.05)
+    assert tally.training_cpu_s >= 0.05
+    assert tally.cpu_s - tally.training_cpu_s == pytest.approx(0.1, abs=0.025)
 
 
 def test_only_the_loops_waits_since_the_start_count(

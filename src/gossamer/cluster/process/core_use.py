@@ -12,7 +12,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from gossamer.measure.costs import Tally
-from gossamer.utils.cgroups import cpu_capacity
 
 _THREADS = Path("/proc/self/task")
 
@@ -63,7 +62,7 @@ class CoreUse:
     """
 
     def __init__(self) -> None:
-        self._capacity = cpu_capacity()
+        self._began_s = time.monotonic()
         self._first_process_s = time.process_time()
         self._first_cpu_s = _cpu_s_by_thread()
         self._cpu_s: dict[int, float] = {}  # also of threads that have ended
@@ -89,7 +88,7 @@ class CoreUse:
         )
         training_s = max(0.0, process_s - background_s) if loops else 0.0
         return Tally(
-            cpu_s=process_s / self._capacity,
-            training_cpu_s=training_s / self._capacity,
+            cpu_s=process_s,
+            training_cpu_s=training_s,
             core_wait_s=sum(self._waits_s[thread] for thread in loops),
         )
