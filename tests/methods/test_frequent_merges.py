@@ -14,7 +14,7 @@ from gossamer.merging.outer_step import WHOLE_RUN, Occasion, OuterState
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.migrations.tuning import tuning_of
-from gossamer.mixing.costs import MergeCost
+from gossamer.mixing.costs import FRAGMENT_S, MergeCost
 from gossamer.outer.rule import OuterValues
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
@@ -47,7 +47,8 @@ def test_a_small_model_merges_as_the_one_that_it_is_timed_as(ranks: int | None, 
 def test_a_measured_cost_replaces_the_estimate() -> None:
     class Measuring(DecoupledDiLoCo):
         async def run(self, ctx, state):
-            ctx.progress.overhead_s = count(0, 0.49).__next__  # nearly a twentieth of ten steps
+            totals = count(0, 0.49)  # nearly a twentieth of ten steps
+            ctx.progress.overhead_s = lambda _: next(totals)
             await super().run(ctx, state)
 
     method, timing = Measuring(inner_steps=30, **AUTO), Timing(step_time=1.0)
@@ -57,7 +58,7 @@ def test_a_measured_cost_replaces_the_estimate() -> None:
 
 def test_a_cost_is_that_of_all_fragments_and_ignores_a_disturbance() -> None:
     totals = accumulate([100.0, 0, 2, 2, 50, 2])
-    cost, found = MergeCost(9.0, 3, totals.__next__), []
+    cost, found = MergeCost(9.0, 3, lambda _: next(totals)), []
     for _ in range(5 * 3):
         cost.count_update()
         found.append(cost.seconds)
@@ -157,3 +158,10 @@ def test_a_stored_runs_rare_merges_take_nesterovs_step() -> None:
         outer.take(step, [slice(0, 3)], reference.grad)
         optimizer.step()
     torch.testing.assert_close(point, reference.detach())
+
+
+def test_a_merge_costs_its_handling_as_far_as_the_cores_are_shared() -> None:
+    cost = MergeCost(9.0, 2, lambda handling_s: 2 * handling_s, handling_s=0.5)
+    for _ in range(2 * 3):
+        cost.count_update()
+    assert cost.seconds == pytest.approx(2 * 0.5 + 2 * FRAGMENT_S)

@@ -25,6 +25,7 @@ _COPIES_S = 0.5e-9  # for each value, between a GPU and its host in both directi
 # Plain bf16 weights are updated with their fp32 copy, so 14 bytes travel in place of 8. The loop
 # also copies that one into pinned memory, in 0.5 ns.
 _PLAIN_BF16_COPIES_S = _COPIES_S * 14 / 8 + 0.5e-9
+_HANDLING_S = 11e-9  # for each value: messages and the log, at a site (6) and for it at a syncer
 _COSTS_KEPT = 4
 
 
@@ -58,6 +59,10 @@ class MergeCosts:
     def syncer_s(self, num_values: float, num_learners: int) -> float:
         """Return a syncer's CPU seconds for one merge."""
         return num_values * (self.step_s + num_learners * self.decode_s)
+
+    def handling_s(self, num_values: float, num_learners: int) -> float:
+        """Return a host's further CPU seconds for one merge, with its share of the syncers."""
+        return num_values * _HANDLING_S + self.syncer_s(num_values, num_learners) / num_learners
 
 
 COMPILED = MergeCosts(encode_s=1.1e-9, decode_s=0.9e-9, step_s=1.5e-9, apply_s=1.9e-9)
@@ -143,28 +148,36 @@ def merge_cost_s(
 class MergeCost:
     """The `seconds` that a merge of all fragments takes from a loop: the median of recent merges.
 
-    Messages count with a constant. Their thread also does steady work, such as reports, so its time
+    Messages count with constants. Their thread also does steady work, such as reports, so its time
     would grow with the interval, and lengthen that in turn.
 
     Args:
-        overhead_s: returns the running total of the time for copies and arithmetic. If it stands
-            still, the estimate stays.
+        overhead_s: see `LetterContext.overhead_s`. If it stands still, the estimate stays.
+        handling_s: that of one merge; see `MergeCosts`.
     """
 
-    def __init__(self, estimate_s: float, num_fragments: int, overhead_s: Callable[[], float]):
+    def __init__(
+        self,
+        estimate_s: float,
+        num_fragments: int,
+        overhead_s: Callable[[float], float],
+        handling_s: float = 0.0,
+    ) -> None:
         self.seconds = estimate_s
         self._recent = deque([estimate_s], maxlen=_COSTS_KEPT)
         self._num_fragments = num_fragments
         self._num_updates = 0
         self._overhead_s = overhead_s
-        self._total_s = overhead_s()
+        self._handling_s = handling_s
+        self._total_s = overhead_s(0.0)
 
     def count_update(self) -> None:
         """Count one fragment's update, and take a measurement after a whole model's."""
         self._num_updates += 1
-        if self._num_updates % self._num_fragments == 0:
+        num_merges, rest = divmod(self._num_updates, self._num_fragments)
+        if not rest:
             before_s = self._total_s
-            self._total_s = self._overhead_s()
+            self._total_s = self._overhead_s(num_merges * self._handling_s)
             if self._total_s > before_s:
                 messages_s = self._num_fragments * FRAGMENT_S
                 self._recent.append(self._total_s - before_s + messages_s)

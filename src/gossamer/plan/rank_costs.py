@@ -35,12 +35,6 @@ CHECKPOINT_COPY_BYTES_PER_S = 0.8e9
 CPU_COPIES_S_PER_PARAMETER = 5e-9
 """One core's time for the copies of a merge, for which a loop on CPUs stops."""
 
-SITE_HANDLING_S_PER_PARAMETER = 11e-9
-"""A site's CPU time for a merge beside its arithmetic: those copies, messages and the log."""
-
-SYNCER_HANDLING_S_PER_PARAMETER = 5e-9
-"""Likewise for a syncer, and for each site (`benchmarks/merge_costs.py`)."""
-
 STEADY_CORES = 0.025
 """The cores that a host spends on reports and supervision, with its share of the coordinator."""
 

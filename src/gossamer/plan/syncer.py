@@ -25,7 +25,7 @@ from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 from gossamer.migrations.tuning import tuning_of
 from gossamer.mixing.costs import FRAGMENT_S, MergeCosts, partial_costs, syncer_threads
 from gossamer.plan.question import PlannedSite, Question
-from gossamer.plan.rank_costs import SITE_HANDLING_S_PER_PARAMETER, SYNCER_HANDLING_S_PER_PARAMETER
+from gossamer.plan.rank_costs import CPU_COPIES_S_PER_PARAMETER
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
@@ -82,8 +82,7 @@ def wanted_interval(question: Question, method: Method, step_s: float) -> int:
     """Return the steps between two merges, if the links and the syncers' cores allow it."""
     if not resolved(question, method).merges_often(question.num_sites):
         return method.inner_steps
-    count = num_fragments(question, method)
-    cost_s = max(question.merge_pause_s(site, count) for site in question.sites)
+    cost_s = max(training_lost_s(question, method, site, size=1) for site in question.sites)
     num_rounds = _num_rounds(question, method)
     return merge_interval(method.inner_steps, num_rounds, cost_s / step_s, tuning_of())
 
@@ -130,10 +129,9 @@ def training_lost_s(question: Question, method: Method, site: PlannedSite, size:
     if size < 1:
         costs = partial_costs(costs, RANK_MAX, SLICES_MAX)
     values = question.num_trained
-    sites = question.num_sites
-    site_s = costs.learner_s(values) + SITE_HANDLING_S_PER_PARAMETER * values + count * FRAGMENT_S
-    syncers_s = costs.syncer_s(values, sites) + SYNCER_HANDLING_S_PER_PARAMETER * values * sites
-    return max(pause_s, (site_s + syncers_s / sites) / site.cores)
+    loop_s = CPU_COPIES_S_PER_PARAMETER * values + count * FRAGMENT_S
+    beside_s = costs.learner_s(values) + costs.handling_s(values, question.num_sites)
+    return max(pause_s, (loop_s + beside_s) / site.cores)
 
 
 def _syncer_hosts(question: Question, method: Method) -> list[int]:

@@ -364,9 +364,9 @@ class WorkerContext(Outlet, Mail):
         """See `gossamer.comm.syncers.letters.LetterContext`."""
         return self._taped("stopwatch", asyncio.get_running_loop().time())
 
-    def overhead_s(self) -> float:
+    def overhead_s(self, handling_s: float = 0.0) -> float:
         """See `gossamer.comm.syncers.letters.LetterContext`."""
-        return self._taped("overhead", self.progress.overhead_s())
+        return self._taped("overhead", self.progress.overhead_s(handling_s))
 
     async def spend(self, work: MergeWork, num_values: int) -> None:
         """See `gossamer.comm.syncers.letters.LetterContext`."""

@@ -215,8 +215,8 @@ class Progress(Activity):
         count, total = self.records.get(name, (0.0, 0.0))
         return total / count if count else None
 
-    def overhead_s(self) -> float:
-        """Return the time that copies and arithmetic have taken from training; 0 if unmeasured."""
+    def overhead_s(self, handling_s: float = 0.0) -> float:
+        """Return the time that merges have taken from training; see `LetterContext`."""
         return 0.0
 
     def compute(self, work: Callable[[], R]) -> R:

@@ -6,11 +6,14 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from gossamer.cluster.process import core_use
 from gossamer.cluster.process.core_use import CoreUse
+from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.measure.costs import Tally
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems lack the counters")
 
@@ -50,3 +53,31 @@ def test_only_the_loops_waits_since_the_start_count(
     use.note_step()
     assert use.tally().core_wait_s == 7
     assert core_use.unhindered_clock() <= time.perf_counter() - 12
+
+
+@pytest.mark.parametrize(
+    ("trains_on_cpu", "cpu_s", "wait_s", "shared_s"),
+    [
+        (True, 50, 60, 2 * 30),  # half a core
+        (True, 100, 20, 30),  # one core
+        (True, 125, 0, 0),  # a spare core
+        (False, 50, 60, 0),
+    ],
+)
+def test_merges_cost_a_loop_on_cpus_the_cores_that_they_take(
+    monkeypatch: pytest.MonkeyPatch,
+    trains_on_cpu: bool,
+    cpu_s: float,
+    wait_s: float,
+    shared_s: float,
+) -> None:
+    """In 100 s the other threads have had a fifth of the process's CPU time."""
+    monkeypatch.setattr(
+        core_use, "time", SimpleNamespace(**vars(time) | {"monotonic": lambda: 100})
+    )
+    use = CoreUse()
+    use._began_s = 0
+    tally = Tally(cpu_s=cpu_s, training_cpu_s=0.8 * cpu_s, core_wait_s=wait_s)
+    monkeypatch.setattr(use, "tally", lambda: tally)
+    progress = ProcessProgress(trains_on_cpu=trains_on_cpu, core_use=use, copies_s=3)
+    assert progress.overhead_s(handling_s=30) == pytest.approx(3 + shared_s)

@@ -92,3 +92,12 @@ class CoreUse:
             training_cpu_s=training_s,
             core_wait_s=sum(self._waits_s[thread] for thread in loops),
         )
+
+    def crowding(self) -> float:
+        """Return the seconds that the training has lost for each CPU second of the other threads.
+
+        That is 0 with a spare core, 1 on a single core, and 2 on half of one.
+        """
+        tally = self.tally()
+        crowded_s = tally.crowded_s(time.monotonic() - self._began_s, tally.cpu_s)
+        return crowded_s and crowded_s / (tally.cpu_s - tally.training_cpu_s)

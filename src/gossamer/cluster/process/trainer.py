@@ -96,7 +96,8 @@ class ProcessProgress(Progress):
     process: str = field(default_factory=lambda: uuid.uuid4().hex)
     core_use: CoreUse | None = None  # from `began_s` on
     trains_on_cpu: bool = False  # then Gossamer's arithmetic takes cores from the training
-    taken_from_loop_s: float = 0.0  # time that Gossamer's copies and arithmetic cost the training
+    copies_s: float = 0.0  # for which Gossamer's copies have stopped the training
+    _arithmetic_cpu_s: float = 0.0
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began
     _aside_since_s: float | None = None  # when the user's non-training work within it began
@@ -161,16 +162,20 @@ class ProcessProgress(Progress):
     def epoch_work_s(self) -> float:
         return self._epoch_work_s
 
-    def overhead_s(self) -> float:
-        return round(self.taken_from_loop_s, 6)
+    def overhead_s(self, handling_s: float = 0.0) -> float:
+        shared_s = 0.0
+        if self.trains_on_cpu:
+            crowding = self.core_use.crowding() if self.core_use else 0.0
+            # Even beside spare cores, arithmetic holds up one of the training's many threads.
+            shared_s = max(self._arithmetic_cpu_s, crowding * (self._arithmetic_cpu_s + handling_s))
+        return round(self.copies_s + shared_s, 6)
 
     def compute(self, work: Callable[[], R]) -> R:
         began_s = time.thread_time()  # unlike the wall clock, it does not grow on a loaded machine
         began_at_s = time.monotonic()
         result = work()
         self.arithmetic_s += time.monotonic() - began_at_s
-        if self.trains_on_cpu:
-            self.taken_from_loop_s += time.thread_time() - began_s
+        self._arithmetic_cpu_s += time.thread_time() - began_s
         return result
 
     def arithmetic(self, *, cores: int | None = None) -> ArithmeticTime:
@@ -546,7 +551,7 @@ class ThreadTrainer:
         else:
             losses = queued.finish()
         on_losses(losses.total, losses.num_steps)
-        self._progress.taken_from_loop_s += queued.took_s()
+        self._progress.copies_s += queued.took_s()
         turn.on_copied([used_here(copy) for copy in queued.copies])
 
     async def refresh(self, slices: Sequence[slice] | None, *, to_write: bool = False) -> None:

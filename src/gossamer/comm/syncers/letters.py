@@ -188,8 +188,13 @@ class LetterContext(Context, Mail, Protocol):
     def stopwatch_s(self) -> float:
         """Return a time in seconds that, unlike `now`, also passes during `compute`."""
 
-    def overhead_s(self) -> float:
-        """Return the total time that copies and arithmetic have taken from training, or 0."""
+    def overhead_s(self, handling_s: float = 0.0) -> float:
+        """Return the total time that merges have taken from training; 0 if it is not measured.
+
+        Args:
+            handling_s: their CPU time on this host so far, besides the worker's arithmetic. It
+                counts as far as the training has to share its cores.
+        """
 
     async def spend(self, work: MergeWork, num_values: int) -> None:
         """Let the time of a merge's work pass in a simulation; real work takes its own time."""

@@ -116,21 +116,21 @@ class DefaultLearner(Learner):
         awaits_pulls = rule.tuning.pulls_buffers
         self._buffers = LearnerBuffers(ctx, state, rule.schedule.period, awaits_pulls=awaits_pulls)
         self._has_buffers = False  # merged buffers have arrived, and are not applied yet
-        self._cost = MergeCost(self._estimated_cost_s(), len(fragments), ctx.overhead_s)
+        self._cost = self._unmeasured_cost()
         # Only a program's data order can give a learner more work after an outage.
         self._outage = None if ctx.replica.rounds_passed is None else OutageWatch(ctx)
         ctx.replica.on_settled(self._num_merged_steps(), False, state.versions.tolist())
         self._turn = Turn()
         self._turn_began = 0  # `state.step` at the start of the current turn
 
-    def _estimated_cost_s(self) -> float:
+    def _unmeasured_cost(self) -> MergeCost:
         """Return the time that a merge is assumed to take from the loop, until it is measured."""
         rules = self.ctx.rules
         size = self.state.anchor.numel() * rules.size_scale
         costs = costs_with(self.ctx.encoding.codec, size)
         if not self.rule.tuning.models_merge_time:  # as in its tapes
             costs = NOT_COMPILED
-        return merge_cost_s(
+        estimate_s = merge_cost_s(
             size,
             len(self.fragments),
             ranks=rules.ranks,
@@ -138,6 +138,8 @@ class DefaultLearner(Learner):
             plain_bf16=rules.plain_bf16,
             costs=costs,
         )
+        handling_s = costs.handling_s(size, self.ctx.num_workers) / rules.ranks
+        return MergeCost(estimate_s, len(self.fragments), self.ctx.overhead_s, handling_s)
 
     async def run(self) -> None:
         with reusing_fragments(self.state.anchor, self.fragments):
