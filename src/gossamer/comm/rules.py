@@ -48,7 +48,8 @@ class Rules:
         logs_updates: a process gets only the updates that it has missed, while merges go on.
         eases_catch_up: a syncer with older weights also gets the newer from the worker on its
             machine; on full links it holds merges back for a joiner, and overdue ones get no more
-            bits; and a joiner keeps its fragments up to date while it fetches the others.
+            bits; a joiner keeps its fragments up to date while it fetches the others; and a longer
+            interval does not look like a missed merge.
         ranks: the processes of this site, which share the work of a merge.
         size_scale: the size of the model that a simulation is timed as, over the trained one's.
         plain_bf16: that model's weights have no fp32 copy on the GPU, so merges copy more.

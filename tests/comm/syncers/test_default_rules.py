@@ -8,12 +8,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 import torch
 
+from gossamer.comm.rules import Rules
+from gossamer.comm.syncers.learners.default_learner import DefaultLearner
 from gossamer.comm.syncers.letters import NOTHING
 from gossamer.comm.syncers.messages import Answer, Update, read
+from gossamer.comm.syncers.updates.fragment_record import FragmentRecord, Work
 from gossamer.comm.traffic import CONTROL
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.sim.compute import Timing
@@ -163,6 +167,19 @@ def test_a_learner_answers_open_pulls_with_the_newest_version(name: str) -> None
     _, *answers = answers_to(script)
     assert [answer.version for answer in answers] == versions
     assert [answer.payload[0] for answer in answers] == versions
+
+
+@pytest.mark.parametrize(("version", "has_missed"), [(22, False), (14, False), (34, True)])
+def test_a_pull_that_overtakes_the_answered_merge_shows_no_missed_update(
+    version: int, has_missed: bool
+) -> None:
+    """The learner has version 10, and has answered at step 22, after intervals of 4 steps."""
+    record = FragmentRecord(0, sent=Work(12, 12, 0.0), answered_pull_step=22)
+    learner = Mock(_asks_for_updates=True)
+    learner.ctx.configure_mock(rules=Rules(), arrived=tuple, arriving=tuple)
+    learner.state.configure_mock(versions=[10], merge_gaps={"0": 4})
+    DefaultLearner._note_missed_updates(learner, record, Mock(part=0, step=40, version=version))
+    assert record.needs_weights == has_missed
 
 
 # ----------------------------------------------------------------------------------------- a syncer

@@ -83,6 +83,7 @@ class FragmentRecord:
 
     Args:
         answered_at: the local step of the answer whose update is awaited; else -1.
+        answered_pull_step: the global step of the newest pull that it has answered; else -1.
         update_step: the global step of the newest update.
         first_pull_step: the global step of the first pull since the learner joined; -1: none.
         pull: the newest pull, until its answer begins or its merge is over.
@@ -104,6 +105,7 @@ class FragmentRecord:
     needs_weights: bool = False
     answer: PendingAnswer | None = None
     update: PendingUpdate | None = None
+    answered_pull_step: int = -1
 
     def __post_init__(self) -> None:
         self.state = self._waiting_state()
