@@ -101,6 +101,19 @@ def test_the_wait_for_the_last_merge_does_not_count_as_an_interval(pulls: list[P
     assert mean(result, EFFECTIVE_STEPS) <= longest + 1
 
 
+@pytest.mark.parametrize(
+    ("megabits", "release", "is_precise"),
+    [(1000, "0.11.0", False), (1000, "0.10.0", True), (4000, "0.11.0", True)],
+)
+def test_the_sites_wait_only_briefly_for_a_precise_last_merge(
+    megabits: int, release: str, is_precise: bool
+) -> None:
+    method = gm.DecoupledDiLoCo(**SETTINGS, began_with=release)
+    result = run(method, f"{megabits}Mbit/s", rounds=2, numerics="none")
+    int8_s = 8 * 10**9 / (megabits * 10**6)
+    assert (mean(result, "last_merge_s") > int8_s) == is_precise
+
+
 def test_a_slow_download_alone_makes_merges_partial(pulls: list[Pull]) -> None:
     links = [WorkerLink(worker=1, download="50Mbit/s")]
     run(network=gm.Network(bandwidth="10Gbit/s", workers=links), rounds=3, numerics="none")

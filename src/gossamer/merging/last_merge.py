@@ -41,7 +41,9 @@ def deserves_precision(steps: int, *, usual_steps: int, wanted_steps: int, run_s
     return steps > _LARGE_SHARE * run_steps or usual_steps <= _LONGER_RATIO * wanted_steps
 
 
-def is_worth_waiting(steps: int, *, step_s: float, transfer_s: float, size_ratio: float) -> bool:
+def is_worth_waiting(
+    steps: int, *, step_s: float, transfer_s: float, size_ratio: float, is_measured: bool = False
+) -> bool:
     """Return whether sites should wait for the further bits of a last merge of `steps` steps.
 
     They should if that is short, or no longer than those steps took.
@@ -49,9 +51,11 @@ def is_worth_waiting(steps: int, *, step_s: float, transfer_s: float, size_ratio
     Args:
         transfer_s: the time that the links need for a usual merge.
         size_ratio: a precise payload's size over a usual one's.
+        is_measured: `transfer_s` follows from the links' rates, and not from counts of steps.
     """
     further_s = (size_ratio - 1) * transfer_s
-    return further_s <= max(_SHORT_WAIT_S, _SHORT_WAIT_STEPS * step_s, steps * step_s)
+    allowed_steps = steps if is_measured else max(steps, _SHORT_WAIT_STEPS)
+    return further_s <= max(_SHORT_WAIT_S, allowed_steps * step_s)
 
 
 def rounding_for(tuning: Tuning, *, is_precise: bool, may_carry_sweep: bool) -> Rounding:

@@ -63,6 +63,7 @@ class Tuning:
     # Last and overdue merges (`gossamer.merging.last_merge`).
     has_precise_merges: bool = True
     limits_last_wait: bool = True
+    measures_last_wait: bool = True  # by the links' rates, where they are known
     unshortens: bool = True
     scales_last_merge: bool = True
     favours_one_replica: bool = True  # of those that have moved apart
@@ -85,6 +86,7 @@ _0_10_0 = replace(
     _0_11_0,
     has_undivided_momentum=True,
     extrapolates=True,
+    measures_last_wait=False,
     models_disk_time=False,
     pulls_buffers=False,
     paces_log=False,

@@ -223,11 +223,13 @@ def merge_cycle(
     is_precise = deserves_precision(
         steps, usual_steps=steps, wanted_steps=wanted, run_steps=math.ceil(question.num_steps)
     )
-    judged_s = transfer_s
-    if transfer_s > step_s and any(site.cores for site in question.sites):
-        # Round trips on shared cores take so long that a learner holds the links for always busy.
-        judged_s = max(transfer_s, steps * step_s)
-    is_quick = is_worth_waiting(steps, step_s=step_s, transfer_s=judged_s, size_ratio=precise_size)
+    is_quick = is_worth_waiting(
+        steps,
+        step_s=step_s,
+        transfer_s=transfer_s,
+        size_ratio=precise_size,
+        is_measured=encoding.has_partial_merges and not question.is_partly_frozen,
+    )
     last_size = precise_size if is_precise and is_quick else 1.0
     size = 1.0
     if encoding.has_partial_merges:

@@ -682,19 +682,27 @@ class DefaultLearner(Learner):
         # On a full link, an overdue merge with more bits would make the next one overdue too.
         weighs_wait = self.rule.tuning.limits_last_wait if is_last else ctx.rules.eases_catch_up
         if is_precise and weighs_wait:
-            usual_width, precise_width = ctx.encoding.answer_widths()
-            is_precise = is_worth_waiting(
-                steps,
-                step_s=self._step_s,
-                transfer_s=self._last_transfer_s if self._is_idle else self._transfer_s,
-                size_ratio=precise_width / usual_width,
-            )
+            is_precise = self._is_worth_waiting(steps, is_last=is_last)
         rounding = rounding_for(
             self.rule.tuning,
             is_precise=is_precise and answer.message.tokens > 0,
             may_carry_sweep=is_last and self._may_be_partial,
         )
         return rounding.codec(ctx.encoding.codec, self.fragments[pull.part].numel)
+
+    def _is_worth_waiting(self, steps: int, *, is_last: bool) -> bool:
+        """Return whether more bits for a merge of so many steps would add little time."""
+        measured_s = self.state.dense_ms / 1000
+        is_measured = is_last and measured_s > 0 and self.rule.tuning.measures_last_wait
+        estimated_s = self._last_transfer_s if self._is_idle else self._transfer_s
+        usual_width, precise_width = self.ctx.encoding.answer_widths()
+        return is_worth_waiting(
+            steps,
+            step_s=self._step_s,
+            transfer_s=measured_s if is_measured else estimated_s,
+            size_ratio=precise_width / usual_width,
+            is_measured=is_measured,
+        )
 
     # -------------------------------------------------------------------------------------- updates
 
