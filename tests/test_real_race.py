@@ -58,16 +58,19 @@ def last_row(stored: Stored, heat: Run = HEAT) -> dict[str, str]:
     return dict(zip(COLUMNS, row, strict=True))
 
 
-@pytest.mark.parametrize(("needed", "tried"), [(1.4, [1, 1.25, 1.5]), (0.8, [1, 0.75])])
+@pytest.mark.parametrize(("needed", "tried"), [(1.4, [1, 1.25, 1.5]), (0.8, [1, 0.875, 0.75])])
 def test_two_whole_runs_enclose_the_target(
     stored: Stored, needed: float, tried: list[float]
 ) -> None:
     runs = runs_of(stored, replace(HEAT, system=GOSSAMER), [0, 1])
     made = make(stored, runs, lambda run: result_of(run, needed, step_s=1))
-    assert [run.epochs for run in made] == 2 * tried
+    enclosing = sorted(tried[-2:], reverse=True)
+    assert [run.epochs for run in made] == tried + enclosing  # the second seed begins near the end
     row = last_row(stored)
     assert row["seeds"] == "2"
-    assert float(row["**speed**"]) == round(420 / (20 + 100 * max(tried)), 2)
+    assert float(row["**speed**"]) == round(
+        420 / (20 + 100 * min(each for each in tried if each >= needed)), 2
+    )
     assert float(row["speed, interpolated"]) == pytest.approx(420 / (20 + 100 * needed), abs=0.02)
 
 

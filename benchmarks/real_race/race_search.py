@@ -12,13 +12,19 @@ from dataclasses import replace
 
 from race_runs import ALONE, DDP, GOSSAMER, JOBS, STEADY, TORCHFT, Result, Run, Stored
 
-EPOCHS = (0.5, 0.75, 1, 1.25, 1.5, 2, 3, 4)
+EPOCHS = (0.5, 0.75, 0.875, 1, 1.25, 1.5, 2, 3, 4)
 MOMENTA = (0.5, 0)
 _HELD_EPOCHS = (0.75, 0.5)  # which usually enclose the target
 
 
 def reaches(result: Result, target: Result) -> bool:
     return bool(result["loss"] <= target["loss"])
+
+
+def _enough_epochs(stored: Stored, run: Run) -> list[float]:
+    """Return the lengths with which this run's settings and seed have reached the target."""
+    target = stored.results[run.unchanged]
+    return [epochs for epochs, result in stored.by_epochs(run).items() if reaches(result, target)]
 
 
 def _held(run: Run) -> Run:
@@ -78,9 +84,7 @@ def tune(stored: Stored, run: Run) -> Generator[Run, None, Run]:
     It holds the peak learning rate if one machine then reaches the target in no more epochs.
     """
     yield from search_epochs(stored, _held(run))
-    target = stored.results[run.unchanged]
-    held = stored.by_epochs(_held(run))
-    holds_peak = any(reaches(result, target) for epochs, result in held.items() if epochs <= 1)
+    holds_peak = min(_enough_epochs(stored, _held(run)), default=math.inf) <= 1
     choices: dict[str, Sequence[float]] = {"size": JOBS[run.job].sizes[run.system]}
     if run.system == TORCHFT:
         choices["momentum"] = MOMENTA
@@ -107,8 +111,10 @@ def runs_of(stored: Stored, run: Run, seeds: Sequence[int]) -> Iterator[Run]:
         best = yield from tune(stored, replace(run, condition=STEADY))
         run = replace(best, condition=run.condition)
     for seed in seeds:
-        seeded = replace(run, seed=seed)
-        if seeded == seeded.unchanged:
-            yield seeded
-        else:
-            yield from search_epochs(stored, seeded)
+        run = replace(run, seed=seed)
+        if run == run.unchanged:
+            yield run
+            continue
+        yield from search_epochs(stored, run)
+        # The next seed likely needs as many epochs.
+        run = replace(run, epochs=min(_enough_epochs(stored, run), default=run.epochs))
