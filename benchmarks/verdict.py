@@ -55,7 +55,7 @@ CASES = {
     "validates": Case("repeated_work", counts_steps=True, validation_s=3, options=KEEP),
     "validates-more-alone": Case(None, validation_s=2),
     "slow-link": Case("slow_link", width=1024, rate="1Mbit/s"),
-    "computes": Case(ANY, example_s=0, width=256, depth=24, tokens=128, options=KEEP),
+    "computes": Case(ANY, example_s=0, width=256, depth=24, tokens=320, options=KEEP),
 }
 
 
