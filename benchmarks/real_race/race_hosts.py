@@ -15,7 +15,7 @@ from typing import Any
 
 from cpu_shares import CpuShare, cpu_share
 from huggingface_hub.constants import HF_HUB_CACHE
-from race_runs import CORES, DISTURBED, HOSTS, LATENCY_S, SLOW_SPEED, Run
+from race_runs import HOSTS, LATENCY_S, Run
 
 from gossamer.testing.namespaces import distant_hosts
 from harnesses.ssh_hosts import FOUR_NAMES, Command, SshHosts
@@ -117,12 +117,11 @@ def _prepare_home(ssh: SshHosts, host: int) -> None:
 @contextmanager
 def race_hosts(root: Path, run: Run) -> Iterator[RaceHosts]:
     """Yield running hosts for a run's link and condition, with their files in `root`."""
-    cores = [CORES] * HOSTS
-    if run.condition == DISTURBED:
-        cores[-1] *= SLOW_SPEED
     mbits = [run.mbit] * HOSTS + [HOSTS * run.mbit]  # the launcher's link never limits a host's
     with ExitStack() as stack:
-        shares = [stack.enter_context(cpu_share(str(host), cores[host])) for host in range(HOSTS)]
+        shares = [
+            stack.enter_context(cpu_share(str(host), cores)) for host, cores in enumerate(run.cores)
+        ]
         launcher_share = stack.enter_context(cpu_share("launcher", None))
         links = distant_hosts(HOSTS, mbit=mbits, round_trip_s=2 * LATENCY_S, mtu=MTU)
         ssh = SshHosts(root, stack.enter_context(links), FOUR_NAMES)

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from queue import SimpleQueue
+from statistics import mean
 
 from race_figures import costs_of, divided_step_s, times_of
 from race_hosts import ENVIRONMENT, RaceHosts, RunFailed, race_hosts
@@ -51,13 +52,15 @@ def _kills(run: Run) -> dict[int, float]:
 
 def _planned_s(run: Run, alone: Result) -> float:
     """Return the time that `gossamer plan` gives a run, from the unchanged program's figures."""
+    cores = mean(run.cores)  # the short plan takes hosts as equal
+    host_step_s = max(alone["divided_step_s"], alone["step_s"] / HOSTS) * CORES / cores
     words = [
         f"--parameters={alone['parameters']}",
         f"--steps={round(run.epochs * alone['steps'])}",
         f"--step-time={alone['step_s']}s",
-        f"--divided-step-time={max(alone['divided_step_s'], alone['step_s'] / HOSTS)}s",
+        f"--divided-step-time={host_step_s}s",
         f"--hosts={HOSTS}",
-        f"--cores={CORES}",
+        f"--cores={cores}",
         f"--link={run.mbit:g}Mbit/s,latency={1000 * LATENCY_S:g}ms",
     ]
     if run.job == "lora":

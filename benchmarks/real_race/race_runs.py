@@ -89,6 +89,12 @@ class Run:
     def program_epochs(self) -> float:
         return JOBS[self.job].epochs * self.length * self.epochs
 
+    @property
+    def cores(self) -> list[float]:
+        """Each host's share of the CPU."""
+        last_speed = SLOW_SPEED if self.condition == DISTURBED else 1
+        return [CORES] * (HOSTS - 1) + [CORES * last_speed]
+
     def settings(self) -> str:
         """Return the system's settings in words."""
         parts = {
