@@ -13,8 +13,8 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.learners.default_learner import DefaultLearner
+from gossamer.comm.syncers.learners.learner import LearnerState
 from gossamer.comm.syncers.letters import NOTHING
 from gossamer.comm.syncers.messages import Answer, Update, read
 from gossamer.comm.syncers.updates.fragment_record import FragmentRecord, Work
@@ -174,9 +174,12 @@ def test_a_pull_that_overtakes_the_answered_merge_shows_no_missed_update(
     version: int, has_missed: bool
 ) -> None:
     """The learner has version 10, and has answered at step 22, after intervals of 4 steps."""
-    record = FragmentRecord(0, sent=Work(12, 12, 0.0), answered_pull_step=22)
+    names = ("anchor", "steps", "tokens", "versions", "pulled", "heard", "asked")
+    checkpoint = LearnerState(**{name: torch.zeros(1) for name in names})
+    checkpoint.store([FragmentRecord(0, sent=Work(12, 12, 0.0), answered_pull_step=22)])
+    (record,) = checkpoint.records()
     learner = Mock(_asks_for_updates=True)
-    learner.ctx.configure_mock(rules=Rules(), arrived=tuple, arriving=tuple)
+    learner.ctx.configure_mock(arrived=tuple, arriving=tuple)
     learner.state.configure_mock(versions=[10], merge_gaps={"0": 4})
     DefaultLearner._note_missed_updates(learner, record, Mock(part=0, step=40, version=version))
     assert record.needs_weights == has_missed

@@ -509,7 +509,7 @@ class DefaultLearner(Learner):
             return
         # A pull may overtake the update of the one merge that this learner has answered for.
         usual_steps = self.state.merge_gaps.get(str(pull.part), math.inf)
-        is_answered_merge = ctx.rules.eases_catch_up and pull.version == record.answered_pull_step
+        is_answered_merge = pull.version == record.answered_pull_step
         if record.sent is not None and (is_answered_merge or missed_steps < 2 * usual_steps):
             return
         keys = {(pull.sender, kind, pull.part) for kind in UPDATES}
@@ -579,7 +579,8 @@ class DefaultLearner(Learner):
         record.enter(State.COPYING)
         if self.rule.moves_fragments:
             self.state.last_syncers[str(record.index)] = pull.sender
-        record.answered_pull_step = pull.step
+        if self.ctx.rules.eases_catch_up:
+            record.answered_pull_step = pull.step
         work = record.sent = self._work_in_answer(pull)
         self.state.residuals.pop(f"{SENT}{record.index}", None)
         message = self._new_answer(record.index, pull.step)

@@ -61,7 +61,8 @@ class LearnerState(MethodState):
         anchor: the global weights as last received from the syncers [P].
         steps, tokens: for each fragment of the model, the work that no received update includes.
         versions: for each fragment, the global step of the last merge that was received.
-        pulled, heard, asked, owed, sent, carried, lacking: the `records` at the last round's end.
+        pulled, heard, asked, owed, sent, answered, carried, lacking: the `records` at the last
+            round's end.
         step_times: the durations of the most recent steps, in seconds.
         step: local steps so far; time spent waiting for the last merge also counts as steps.
         owner: the worker that the counters belong to; another worker after a state transfer.
@@ -99,6 +100,7 @@ class LearnerState(MethodState):
     owed: dict[str, list[int]] = field(default_factory=dict)
     sent: dict[str, list[float]] = field(default_factory=dict)
     carried: dict[str, int] = field(default_factory=dict)
+    answered: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
     lacking: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
     stale_steps: int = field(default=0, metadata=OPTIONAL)
     speedup_percent: int = field(default=0, metadata=OPTIONAL)
@@ -155,12 +157,14 @@ class LearnerState(MethodState):
                 carried_steps=self.carried.get(name),
                 unusable_step=self.lacking.get(name),
                 needs_weights=name in self.lacking,
+                answered_pull_step=self.answered.get(name, -1),
             )
 
     def store(self, records: list[FragmentRecord]) -> None:
         """Write each fragment's merge status to this state's fields, for the next checkpoint."""
         self.owed = {}
         self.sent = {}
+        self.answered = {}
         self.carried = {}
         self.lacking = {}
         for p, record in enumerate(records):
@@ -177,6 +181,8 @@ class LearnerState(MethodState):
                 ]
             if record.sent is not None:
                 self.sent[str(p)] = list(record.sent)
+            if record.sent is not None and record.answered_pull_step >= 0:
+                self.answered[str(p)] = record.answered_pull_step
             if record.carried_steps is not None:
                 self.carried[str(p)] = record.carried_steps
             if record.unusable_step is not None:
@@ -216,6 +222,7 @@ class Learner(ABC):
                 state.residuals.pop(SENT + p, None)
             state.owed = {}
             state.sent = {}
+            state.answered = {}
             state.carried = {}
             state.lacking = {}
         if state.owner != ctx.worker:  # state copied from another worker, which reports that work
