@@ -161,7 +161,13 @@ def test_a_stored_runs_rare_merges_take_nesterovs_step() -> None:
 
 
 def test_a_merge_costs_its_handling_as_far_as_the_cores_are_shared() -> None:
-    cost = MergeCost(9.0, 2, lambda handling_s: 2 * handling_s, handling_s=0.5)
+    lost_s: list[float] = []
+
+    def overhead_s(handling_s: float) -> float:
+        lost_s.append(2 * handling_s)
+        return sum(lost_s)
+
+    cost = MergeCost(9.0, 2, overhead_s, handling_s=0.5)
     for _ in range(2 * 3):
         cost.count_update()
     assert cost.seconds == pytest.approx(2 * 0.5 + 2 * FRAGMENT_S)

@@ -174,10 +174,9 @@ class MergeCost:
     def count_update(self) -> None:
         """Count one fragment's update, and take a measurement after a whole model's."""
         self._num_updates += 1
-        num_merges, rest = divmod(self._num_updates, self._num_fragments)
-        if not rest:
+        if self._num_updates % self._num_fragments == 0:
             before_s = self._total_s
-            self._total_s = self._overhead_s(num_merges * self._handling_s)
+            self._total_s = self._overhead_s(self._handling_s)
             if self._total_s > before_s:
                 messages_s = self._num_fragments * FRAGMENT_S
                 self._recent.append(self._total_s - before_s + messages_s)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -35,6 +36,21 @@ def test_other_threads_are_no_training_even_after_their_end() -> None:
     tally = use.tally()
     assert tally.training_cpu_s >= 0.05
     assert tally.cpu_s - tally.training_cpu_s == pytest.approx(0.1, abs=0.025)
+
+
+@pytest.mark.processes
+def test_a_loaders_workers_are_training_also_after_their_end() -> None:
+    worker = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True)\ninput()"
+    use = CoreUse()
+    use.note_step()
+    before = use.tally()
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", worker], **pipes) as process:
+        process.stdout.readline()
+        running = use.tally()
+        process.communicate(b"\n")
+    for tally in running, use.tally():
+        assert tally.training_cpu_s - before.training_cpu_s >= 0.25
 
 
 def test_only_the_loops_waits_since_the_start_count(
@@ -81,3 +97,10 @@ def test_merges_cost_a_loop_on_cpus_the_cores_that_they_take(
     monkeypatch.setattr(use, "tally", lambda: tally)
     progress = ProcessProgress(trains_on_cpu=trains_on_cpu, core_use=use, copies_s=3)
     assert progress.overhead_s(handling_s=30) == pytest.approx(3 + shared_s)
+
+
+def test_later_load_does_not_raise_the_cost_of_earlier_merges() -> None:
+    use = SimpleNamespace(crowding=iter([0, 1]).__next__)
+    progress = ProcessProgress(trains_on_cpu=True, core_use=use)
+    assert progress.overhead_s(handling_s=1000) == 0
+    assert progress.overhead_s(handling_s=2) == 2

@@ -6,6 +6,7 @@ Only Linux counts a thread's waits; elsewhere they are 0.
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from contextlib import suppress
@@ -14,6 +15,7 @@ from pathlib import Path
 from gossamer.measure.costs import Tally
 
 _THREADS = Path("/proc/self/task")
+_CPU_FIELDS = slice(11, 15)  # of `stat`, after the name: the process's and its ended children's
 
 
 def core_wait_s(thread_id: int) -> float:
@@ -54,16 +56,35 @@ def _cpu_s_by_thread() -> dict[int, float]:
     return seconds
 
 
+def _ended_children_cpu_s() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
+
+
+def _children_cpu_s(task: Path) -> float:
+    """Return the CPU time of a thread's running child processes, with their own children."""
+    seconds = 0.0
+    with suppress(OSError):  # one has just ended
+        for child in (task / "children").read_text().split():
+            fields = Path("/proc", child, "stat").read_bytes().rpartition(b")")[2].split()
+            seconds += sum(map(int, fields[_CPU_FIELDS])) / os.sysconf("SC_CLK_TCK")
+            seconds += _children_cpu_s(Path("/proc", child, "task", child))
+    return seconds
+
+
 class CoreUse:
     """Counts from its creation on.
 
-    The training's CPU time is that of its loop's thread and of all threads that Python has not
-    started, such as OpenMP's. The other threads are taken to be Gossamer's.
+    The training's CPU time is that of its loop's thread, of that thread's child processes, such as
+    a loader's workers, and of all threads that Python has not started, such as OpenMP's. The other
+    threads are taken to be Gossamer's.
     """
 
     def __init__(self) -> None:
         self._began_s = time.monotonic()
         self._first_process_s = time.process_time()
+        self._first_children_s = _ended_children_cpu_s()
+        self._children_s = 0.0
         self._first_cpu_s = _cpu_s_by_thread()
         self._cpu_s: dict[int, float] = {}  # also of threads that have ended
         self._first_waits_s = {thread: core_wait_s(thread) for thread in self._first_cpu_s}
@@ -87,9 +108,12 @@ class CoreUse:
             if thread not in loops
         )
         training_s = max(0.0, process_s - background_s) if loops else 0.0
+        ended_s = _ended_children_cpu_s() - self._first_children_s
+        running_s = sum(_children_cpu_s(_THREADS / str(thread)) for thread in loops)
+        self._children_s = max(self._children_s, ended_s + running_s)  # one may end between these
         return Tally(
-            cpu_s=process_s,
-            training_cpu_s=training_s,
+            cpu_s=process_s + self._children_s,
+            training_cpu_s=training_s + self._children_s,
             core_wait_s=sum(self._waits_s[thread] for thread in loops),
         )
 

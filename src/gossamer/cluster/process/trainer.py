@@ -98,6 +98,8 @@ class ProcessProgress(Progress):
     trains_on_cpu: bool = False  # then Gossamer's arithmetic takes cores from the training
     copies_s: float = 0.0  # for which Gossamer's copies have stopped the training
     _arithmetic_cpu_s: float = 0.0
+    _counted_cpu_s: float = 0.0  # the part of that which `_shared_s` has
+    _shared_s: float = 0.0  # that the training has lost by sharing its cores with merges
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began
     _aside_since_s: float | None = None  # when the user's non-training work within it began
@@ -163,12 +165,13 @@ class ProcessProgress(Progress):
         return self._epoch_work_s
 
     def overhead_s(self, handling_s: float = 0.0) -> float:
-        shared_s = 0.0
         if self.trains_on_cpu:
+            arithmetic_s = self._arithmetic_cpu_s - self._counted_cpu_s
+            self._counted_cpu_s += arithmetic_s
             crowding = self.core_use.crowding() if self.core_use else 0.0
             # Even beside spare cores, arithmetic holds up one of the training's many threads.
-            shared_s = max(self._arithmetic_cpu_s, crowding * (self._arithmetic_cpu_s + handling_s))
-        return round(self.copies_s + shared_s, 6)
+            self._shared_s += max(arithmetic_s, crowding * (arithmetic_s + handling_s))
+        return round(self.copies_s + self._shared_s, 6)
 
     def compute(self, work: Callable[[], R]) -> R:
         began_s = time.thread_time()  # unlike the wall clock, it does not grow on a loaded machine

@@ -192,8 +192,8 @@ class LetterContext(Context, Mail, Protocol):
         """Return the total time that merges have taken from training; 0 if it is not measured.
 
         Args:
-            handling_s: their CPU time on this host so far, besides the worker's arithmetic. It
-                counts as far as the training has to share its cores.
+            handling_s: their CPU time on this host since the last call, besides the worker's
+                arithmetic. It counts as far as the training has to share its cores.
         """
 
     async def spend(self, work: MergeWork, num_values: int) -> None:
