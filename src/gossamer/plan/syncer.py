@@ -228,7 +228,7 @@ def merge_cycle(
         step_s=step_s,
         transfer_s=transfer_s,
         size_ratio=precise_size,
-        is_measured=encoding.has_partial_merges and not question.is_partly_frozen,
+        is_measured=encoding.has_partial_merges and not question.lora,
     )
     last_size = precise_size if is_precise and is_quick else 1.0
     size = 1.0
