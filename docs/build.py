@@ -43,6 +43,7 @@ STYLES_FILE = "styles.css"
 # The theme's column has room for about 80 characters of code, and hides the rest of a line.
 STYLES = ".md-typeset pre > code { white-space: pre-wrap; overflow-wrap: anywhere; }\n"
 NAVIGATION = {
+    "Contents": ("docs/index.md",),
     "Tutorial": ("docs/tutorial/*.md",),
     "How to": ("docs/how-to/*.md",),
     "Explanation": ("docs/explanation/*.md", "ARCHITECTURE.md"),

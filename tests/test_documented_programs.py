@@ -45,12 +45,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 60)
 loader = DataLoader(dataset, batch_size=8)
 loss_of = lambda model, batch: (model(batch) - 5).square().mean()
-def train_step(batch):
-    optimizer.zero_grad()
-    (loss := loss_of(model, batch)).backward()
-    optimizer.step()
-    scheduler.step()
-    return loss
+accumulation = 1
 """
 
 

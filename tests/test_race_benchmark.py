@@ -1,4 +1,4 @@
-"""The race's rivals are the systems that they stand for, and its search finds the fastest run."""
+"""The scaled race's rivals are the systems that they stand for, and its search finds the best."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ for interval in 1, 12:
 SEARCH = """
 from entrants import Field
 from measurements import Measurements
-from standings import BY_RANK, HELD, rows_of
+from standings import BY_RANK, HELD, row_of
 from store import Store
 
 class Known(Measurements):
@@ -66,7 +66,7 @@ class Known(Measurements):
         return {"loss": needed / epochs, "accuracy": 0.5}
 
 field = Field(Known(Store(Path("none")), Path("none")), Heat("bert_w128", "1Gbit/s"))
-(row,) = rows_of(field, BY_RANK, [0, 1])
+row = row_of(field, BY_RANK, [0, 1])
 assert row[1:6] == ["rank 16, rate x 2", "calculated", "2", "1.50", "50.0"], row
 # A ring sends 1.5 times 16 bits for each value. The sides of the 8B's matrices sum to 2.886M.
 step_s = 2 / 3 * 1.075 + 24 * 16 * 2.886e6 / 1e9
@@ -75,7 +75,7 @@ for cell in row[6:]:
 
 # All wait for a site of half the speed, and for two that are away for 30 s each.
 field = Field(Known(Store(Path("none")), Path("none")), Heat("bert_w128", "disturbed"))
-(row,) = rows_of(field, BY_RANK, [0, 1])
+row = row_of(field, BY_RANK, [0, 1])
 step_s = 2 / 3 * 2 * 1.075 + 24 * 16 * 2.886e6 / 1e9
 assert isclose(float(row[-1]), 1200 / (450 * step_s + 2 * 30), abs_tol=0.01), row
 
@@ -85,7 +85,7 @@ class BetterHeld(Known):
 
 field = Field(BetterHeld(Store(Path("none")), Path("none")), Heat("bert_w128", "1Gbit/s"))
 for system in BY_RANK, DILOCO, FP16, HELD:
-    (row,) = rows_of(field, system, [0])
+    row = row_of(field, system, [0])
     assert row[1].endswith("held peak") and row[4] == "0.75", row
 assert row[-1] == "1.33", row
 """
@@ -113,26 +113,10 @@ def test_diloco_that_averages_each_step_of_sgd_is_data_parallel(tmp_path: Path) 
     output_of(tmp_path, "-c", START + TINY_TASK + AVERAGED_SGD)
 
 
-def texts_in(picture: Path) -> list[str]:
-    return re.findall(r">([^<]+)</text>", picture.read_text("utf-8"))
-
-
-def test_the_readme_has_the_picture_of_the_stored_runs(tmp_path: Path) -> None:
-    options = "--show --jobs full --conditions 1Gbit/s --picture race.svg"
-    systems = "--systems alone fp16 powersgd-by-rank diloco gossamer"
-    output_of(tmp_path, f"{FOLDERS[0]}/race.py", *options.split(), *systems.split())
-    texts = texts_in(tmp_path / "race.svg")
-    assert "20 min" in texts  # 300 steps of 4 s
-    assert texts == texts_in(ROOT / "docs" / "images" / "race.svg")
-
-
 def test_the_pages_and_the_plan_agree_with_the_stored_runs(tmp_path: Path) -> None:
     printed = output_of(tmp_path, f"{FOLDERS[0]}/race.py", "--show")
     details, *_, summary = printed.strip().split("\n\n")
-    assert details in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
     assert summary in (ROOT / "docs" / "performance.md").read_text("utf-8")
-    headline = "\n".join(row for row in summary.splitlines() if "-usual" not in row)
-    assert headline in (ROOT / "README.md").read_text("utf-8")
     rows = [row.split(" | ") for row in details.splitlines() if "PowerSGD" in row]
     assert len(rows) >= 18
     for job, _, _, settings, _, _, epochs, *_ in rows:

@@ -16,9 +16,21 @@ sys.path.append(str(ROOT / "benchmarks" / "real_race"))
 
 from cpu_shares import process_kind
 from race_figures import divided_step_s, own_share, times_of
-from race_runs import DDP, DISTURBED, GOSSAMER, POWER_SGD, TORCHFT, Result, Run, Stored
+from race_runs import (
+    DDP,
+    DISTURBED,
+    GOSSAMER,
+    JOBS,
+    POWER_SGD,
+    RESULTS,
+    STEADY,
+    TORCHFT,
+    Result,
+    Run,
+    Stored,
+)
 from race_search import beside_one_machine, runs_of
-from race_table import COLUMNS, link_line, rows_of
+from race_table import COLUMNS, COST_COLUMNS, cost_rows_of, link_line, markdown, rows_of
 
 HEAT = Run("minilm")
 
@@ -152,3 +164,17 @@ def test_our_share_is_all_but_the_loop_and_the_logins() -> None:
     seconds = {(process_kind(line.split()), name): cpu_s for line, name, cpu_s in threads}
     assert ("gossamer start", "main") in seconds
     assert own_share(seconds) == 0.2
+
+
+def test_the_manual_has_the_tables_of_the_stored_runs() -> None:
+    stored = Stored(RESULTS)
+    heats = [
+        Run(name, condition=condition, mbit=job.mbit)
+        for condition in (STEADY, DISTURBED)
+        for name, job in JOBS.items()
+        if condition in job.conditions
+    ]
+    speeds = markdown(COLUMNS, [row for heat in heats for row in rows_of(stored, heat)])
+    costs = markdown(COST_COLUMNS, [row for heat in heats for row in cost_rows_of(stored, heat)])
+    assert f"{speeds}\n\n" in (ROOT / "docs" / "performance.md").read_text()
+    assert f"{costs}\n\n" in (ROOT / "benchmarks" / "README.md").read_text()

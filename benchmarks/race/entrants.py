@@ -13,8 +13,6 @@ from rivals import FP16, Lane, Rival
 from runs import Score
 from time_to_loss import LENGTHS, time_to_loss
 
-REAL_MARGINS = (1.1, 1.6)  # on the simulator's epochs
-
 
 class Finish(NamedTuple):
     """A run that ends with one machine's loss.
@@ -141,16 +139,3 @@ class Field:
         heat = replace(self.heat, condition=name)
         short_s, long_s = (self.measured.score(heat.simulated(n))["seconds"] for n in (1, 1.5))
         return max(0, short_s - 2 * (long_s - short_s))
-
-    def real_score(self) -> Score:
-        """Return Gossamer's real run for the first seed, with its "epochs".
-
-        One that misses the loss is followed by a longer one, unless it was slower than one machine.
-        """
-        simulated_epochs = self.simulated().guess
-        for margin in REAL_MARGINS:
-            epochs = round(margin * simulated_epochs, 1)
-            score = self.measured.real_score(self.heat, epochs, 0)
-            if score["loss"] <= self.target(0) or score["seconds"] > self.alone_s:
-                break
-        return score | {"epochs": epochs}

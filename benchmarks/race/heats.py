@@ -29,16 +29,11 @@ CONDITIONS = {
 
 
 class Program(NamedTuple):
-    """A task of `same_model/tasks.py`, and its learning rate; None: one machine's best.
-
-    Attributes:
-        has_rivals: False for a job that only compares Gossamer's real run with its simulation.
-    """
+    """A task of `same_model/tasks.py`, and its learning rate; None: one machine's best."""
 
     task: str
     learning_rate: float | None = None
     conditions: tuple[str, ...] = tuple(CONDITIONS)
-    has_rivals: bool = True
 
 
 PROGRAMS = {
@@ -46,9 +41,7 @@ PROGRAMS = {
     "lora-usual": Program("pythia_lora_16", 2e-4, ("1Gbit/s",)),
     "full": Program("bert_w128"),
     "full-usual": Program("bert_w128", 1e-4, ("1Gbit/s",)),
-    "full-wide": Program("minilm_w384", has_rivals=False),
     "scratch": Program("scratch_w128"),
-    "scratch-wide": Program("scratch_w256", conditions=("1Gbit/s",), has_rivals=False),
 }
 
 

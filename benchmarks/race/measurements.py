@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-import gossamer_sites
 import rival_timing
 from heats import Heat
 from results import Results
 from rival_training import Replica, score_in_one_process
 from rivals import DILOCO, HOLD, Lane, Rival, Shapes, Times
 from runs import Run, Score
-from store import LOSSES, REAL, SIMULATIONS, TIMES, Missing, Store
+from store import LOSSES, SIMULATIONS, TIMES, Missing, Store
 
 from tasks import TASKS
 
@@ -73,7 +72,3 @@ class Measurements:
         short = replace(lane, heat=heat, rival=rival)
         result = self.store.get(TIMES, key, lambda: rival_timing.measure(short, python))
         return Times(*(result[name] for name in Times._fields))
-
-    def real_score(self, heat: Heat, epochs: float, seed: int) -> Score:
-        key = asdict(heat) | {"epochs": epochs, "seed": seed}
-        return self.store.get(REAL, key, lambda: gossamer_sites.launch(heat, epochs, seed))

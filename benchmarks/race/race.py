@@ -1,4 +1,4 @@
-"""The race to one machine's loss: DDP, PowerSGD, torchft's DiLoCo and Gossamer on four sites.
+"""The scaled race to one machine's loss: tiny models, on the clock of a job of 8B parameters.
 
     SAME_MODEL_DATA=FOLDER python benchmarks/race/race.py --torchft /path/to/torchft/bin/python
 
@@ -7,9 +7,8 @@ Each run is stored when it ends, so the same command continues a race. `--only` 
     losses       tunes the rivals and finds their epochs, in one process
     simulations  finds Gossamer's epochs in the simulator
     times        times each tuned rival in a short real run; after `losses`
-    real         runs Gossamer between real processes; after `simulations`
 
-The first two do not depend on the machine's load. The others need root and a quiet machine.
+The first two do not depend on the machine's load. The last needs root and a quiet machine.
 """
 
 from __future__ import annotations
@@ -31,8 +30,8 @@ from heats import CONDITIONS, PROGRAMS
 from measurements import Measurements
 from rival_training import use_one_core
 from rivals import DILOCO
-from standings import COLUMNS, RIVALS, SUMMARY_COLUMNS, SYSTEMS, rows_of, summary_of
-from store import PARTS, REAL, RESULTS, TIMES, Missing, Store
+from standings import COLUMNS, SUMMARY_COLUMNS, SYSTEMS, row_of, summary_of
+from store import PARTS, RESULTS, TIMES, Missing, Store
 from table import print_head, print_row
 from tuning import heat_of
 
@@ -50,7 +49,6 @@ def parse_options() -> argparse.Namespace:
     add("--seeds", type=int, nargs="+", default=results.SEEDS)
     add("--length", type=float, default=1, help="one machine's 20 minutes times this")
     add("--torchft", metavar="PYTHON", help="an interpreter that has torchft and this project")
-    add("--picture", type=Path, help="draw one job in one condition to this file")
     add("--results", type=Path, default=RESULTS)
     add("--same-model", type=Path, default=results.RESULTS, help="one machine's and simulated runs")
     parts = parser.add_mutually_exclusive_group()
@@ -68,12 +66,10 @@ def parse_options() -> argparse.Namespace:
     ]
     if not options.heats:
         parser.error(f"{', '.join(options.jobs)} can run only with --conditions 1Gbit/s")
-    if options.picture and len(options.heats) > 1:
-        parser.error("--picture shows one heat: choose it, as in --jobs full --conditions 1Gbit/s")
     needs_torchft = TIMES in options.only and DILOCO in options.systems
     if needs_torchft and not shutil.which(options.torchft or ""):
         parser.error("give --torchft an interpreter that has it, or leave diloco out of --systems")
-    if {TIMES, REAL} & set(options.only) and (reason := missing()):
+    if TIMES in options.only and (reason := missing()):
         parser.error(f"a real run {reason}; the rest runs with --only losses simulations")
     return options
 
@@ -82,12 +78,9 @@ def print_table(measured: Measurements, options: argparse.Namespace) -> None:
     print_head("job", "condition", *COLUMNS)
     incomplete = 0
     for (job, condition), system in product(options.heats, options.systems):
-        if system in RIVALS and not PROGRAMS[job].has_rivals:
-            continue
         try:
             field = Field(measured, heat_of(measured, job, condition, options.length))
-            for row in rows_of(field, system, options.seeds):
-                print_row(job, condition, *row)
+            print_row(job, condition, *row_of(field, system, options.seeds))
         except Missing:
             incomplete += 1
     if incomplete:
@@ -99,18 +92,7 @@ def print_summary(measured: Measurements, options: argparse.Namespace) -> None:
     for job, condition in options.heats:
         with suppress(Missing):  # the first table has said so
             field = Field(measured, heat_of(measured, job, condition, options.length))
-            cells = summary_of(field, options.seeds, has_rivals=PROGRAMS[job].has_rivals)
-            print_row(job, condition, *cells)
-
-
-def draw_picture(measured: Measurements, options: argparse.Namespace) -> None:
-    from drawing import draw
-
-    try:
-        heat = heat_of(measured, *options.heats[0], options.length)
-        draw(Field(measured, heat), options.systems, options.picture)
-    except Missing:
-        sys.exit("the picture lacks runs: add them with --only losses simulations")
+            print_row(job, condition, *summary_of(field, options.seeds))
 
 
 def main() -> None:
@@ -124,8 +106,6 @@ def main() -> None:
     print_table(measured, options)
     if set(options.systems) == set(SYSTEMS):
         print_summary(measured, options)
-    if options.picture:
-        draw_picture(measured, options)
     if store.failed:
         sys.exit(f"{len(store.failed)} real runs have failed; the same command repeats them")
 

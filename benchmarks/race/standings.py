@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from statistics import mean
 
 from entrants import NEVER, Entrant, Field, Finish
 from rivals import DILOCO, FP16, POWER_SGD
-from runs import Score
 from store import Missing
 from tuning import tuned
 
-OVERRUN_MAX = 0.03
 ALONE = "alone"
 HELD = "alone-held"
 GOSSAMER = "gossamer"
@@ -35,13 +33,8 @@ FIGURES = (
     "in a long job",
 )
 COLUMNS = ("system", "settings", "time", *FIGURES)
-RIVALS = (FP16, BY_RANK, POWER_SGD, DILOCO)
-SUMMARY_COLUMNS = (
-    "Gossamer's epochs, simulated",
-    "Gossamer, simulated",
-    "Gossamer, real run",
-    *(SYSTEMS[system] for system in RIVALS),
-)
+SUMMARIZED = (GOSSAMER, FP16, BY_RANK, POWER_SGD, DILOCO)
+SUMMARY_COLUMNS = ("Gossamer's epochs", *(SYSTEMS[system] for system in SUMMARIZED))
 
 
 def entrant_of(field: Field, system: str) -> Entrant:
@@ -90,29 +83,11 @@ def _figures(field: Field, finishes: list[Finish]) -> list[str]:
     return [str(len(finishes)), epochs, f"{accuracy:.1f}", *speeds]
 
 
-def _finish_in(score: Score) -> Finish:
-    return Finish(*(score[name] for name in Finish._fields))
-
-
-def _real_cells(field: Field) -> list[str]:
-    score = field.real_score()
-    clock = "whole real run"
-    if score["overrun"] > OVERRUN_MAX:
-        clock += f", steps {score['overrun']:.0%} late"
-    seeds, epochs, accuracy, *speeds = _figures(field, [_finish_in(score)])
-    if not score["loss"] <= field.target(0):
-        missed = f"not reached: {score['loss']:.3f} for {field.target(0):.3f}, at {speeds[0]}"
-        speeds = [missed, "", ""]
-    return [clock, seeds, epochs, accuracy, *speeds]
-
-
-def rows_of(field: Field, system: str, seeds: Sequence[int]) -> Iterator[list[str]]:
-    """Yield a system's cells under `COLUMNS`; raise `Missing` at the first row that lacks runs."""
+def row_of(field: Field, system: str, seeds: Sequence[int]) -> list[str]:
+    """Return a system's cells under `COLUMNS`. Raises `Missing` if it lacks runs."""
     entrant = entrant_of(field, system)
     finishes = list(finishes_of(field, entrant, seeds).values())
-    yield [SYSTEMS[system], entrant.settings, entrant.clock, *_figures(field, finishes)]
-    if system == GOSSAMER:
-        yield [SYSTEMS[system], entrant.settings, *_real_cells(field)]
+    return [SYSTEMS[system], entrant.settings, entrant.clock, *_figures(field, finishes)]
 
 
 def _hour_speed(field: Field, finishes: Iterable[Finish]) -> str:
@@ -121,23 +96,12 @@ def _hour_speed(field: Field, finishes: Iterable[Finish]) -> str:
     return f"{speed:.1f}" if speed >= 0.1 else f"{speed:.1g}"
 
 
-def _real_speed(field: Field) -> str:
-    try:
-        score = field.real_score()
-    except Missing:
-        return ""
-    if not score["loss"] <= field.target(0):
-        return "not reached"
-    return _hour_speed(field, [_finish_in(score)])
-
-
-def summary_of(field: Field, seeds: Sequence[int], *, has_rivals: bool) -> list[str]:
+def summary_of(field: Field, seeds: Sequence[int]) -> list[str]:
     """Return a heat's cells under `SUMMARY_COLUMNS`. Raises `Missing` if a system lacks losses."""
 
     def finishes(system: str) -> list[Finish]:
         return list(finishes_of(field, entrant_of(field, system), seeds).values())
 
-    own = finishes(GOSSAMER)
-    epochs = mean(finish.epochs for finish in own)
-    rivals = [_hour_speed(field, finishes(system)) if has_rivals else "" for system in RIVALS]
-    return [f"{epochs:.1f} times", _hour_speed(field, own), _real_speed(field), *rivals]
+    epochs = mean(finish.epochs for finish in finishes(GOSSAMER))
+    speeds = [_hour_speed(field, finishes(system)) for system in SUMMARIZED]
+    return [f"{epochs:.1f} times", *speeds]

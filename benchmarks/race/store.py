@@ -16,8 +16,7 @@ RESULTS = Path(__file__).parents[1] / "results" / "race.jsonl"
 LOSSES = "losses"
 SIMULATIONS = "simulations"
 TIMES = "times"
-REAL = "real"
-PARTS = (LOSSES, SIMULATIONS, TIMES, REAL)
+PARTS = (LOSSES, SIMULATIONS, TIMES)
 
 
 class Missing(Exception):

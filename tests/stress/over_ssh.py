@@ -364,7 +364,7 @@ def side_by_side(hosts: SshHosts) -> None:
 
 
 def rented(hosts: SshHosts) -> None:
-    """The README's command works on hosts that have only SSH, Python and PyTorch, without root."""
+    """`--setup` works on hosts that have only SSH, Python and PyTorch, without root."""
     own = installed_for(["pip", "torch"])
     needed = installed_for(["transformers", "accelerate", *own_wheel._requirements()])
     pins = [f"{name}=={needed[name].version}" for name in needed.keys() - own.keys()]
