@@ -205,16 +205,19 @@ async def test_the_keepalive_of_the_coordinator_s_connection_grows_with_a_queue(
 
 @needs_sockets
 async def test_a_transfer_outlasts_a_round_trip_of_several_keepalives() -> None:
+    """The queue fills by degrees: a ping's answer may take one and a half present keepalives."""
     keepalive_s = 2 * KEEPALIVE_S
-    async with thin(keepalive_s) as (ends, lines):
+    async with thin(keepalive_s) as (ends, lines), asyncio.timeout(PATIENCE_S):
         for end in ends:
             end.routes[0].answers()  # opens the connection whose pings measure the delay
         await asyncio.sleep(keepalive_s / 2)
-        for step, keepalives in enumerate((0.8, 1.6)):  # the queue fills
+        for keepalives in (0.6, 0.85, 1.2, 1.6):
+            delay_s = keepalives * keepalive_s
             for line in lines:
-                line.delay_s = keepalives * keepalive_s
-            await asyncio.sleep(keepalive_s)
-            await ends[0].send(1, TAG._replace(step=step), numbers(10_000)).delivered()
+                line.delay_s = delay_s
+            while any(end.routes[0].keepalive.seconds < 2 * delay_s for end in ends):
+                await asyncio.sleep(0.05)
+        await ends[0].send(1, TAG, numbers(10_000)).delivered()
         assert ends[0].counters.retries == 0 and not ends[0].unreached
 
 
