@@ -60,6 +60,18 @@ def test_the_start_and_the_download_are_counted(gossamer: Any) -> None:
     assert "49.2 s for the start, and 1.3 min to fetch" in gossamer(*HEADLINE).out
 
 
+@pytest.mark.parametrize(
+    ("parameters", "link", "transfer_s"),
+    [("1M", "1Mbit/s", 32), ("100M", "10Mbit/s", 320 / 8)],
+)
+def test_a_small_model_comes_over_one_link_and_a_large_one_over_eight(
+    gossamer: Any, parameters: str, link: str, transfer_s: float
+) -> None:
+    job = ("plan", f"--parameters={parameters}", "--steps=300", "--step-time=4s", "--hosts=12")
+    plan = gossamer(*job, f"--link={link}", "--json").json
+    assert plan["download_s"] == pytest.approx(12 + transfer_s, abs=1)
+
+
 def test_hosts_with_few_cores_share_them_with_gossamer(gossamer: Any) -> None:
     """In a real run of this job, a quarter of the CPU time was Gossamer's."""
     job = ("plan", "--parameters=23M", "--steps=314", "--step-time=4s", "--hosts=4")

@@ -297,6 +297,23 @@ def test_a_delivered_model_comes_from_all_hosts_that_have_it(
     assert (wire.stat().st_size > 100_000) == (other == "changed")
 
 
+def test_pieces_in_any_order_pass_the_checksum(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise rsync would follow each fetch from hosts of unequal speed."""
+    pieces_of = parallel_fetch._pieces_of
+
+    def last_first(*given: Any) -> Iterator[Any]:
+        yield from sorted(pieces_of(*given), reverse=True)
+
+    monkeypatch.setattr(parallel_fetch, "_pieces_of", last_first)
+    weights = random.Random(0).randbytes(2_500_000)
+    (run.folder("a", "site-0") / "run/weights").write_bytes(weights)
+    _, first, _ = run.nodes("a,b")
+    copies, target = [parallel_fetch.Copy(first, "run/weights")], run.root / "weights"
+    progress = transfer.Progress("fetching", len(weights))
+    assert parallel_fetch.fetch_in_parallel(copies, target, len(weights), progress)
+    assert target.read_bytes() == weights
+
+
 def test_a_parallel_fetch_that_breaks_is_continued(run: Run) -> None:
     weights = random.Random(0).randbytes(9_000_000)
     for host, site in zip("ab", ("site-0", "site-1"), strict=True):

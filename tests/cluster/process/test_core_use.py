@@ -104,3 +104,8 @@ def test_later_load_does_not_raise_the_cost_of_earlier_merges() -> None:
     progress = ProcessProgress(trains_on_cpu=True, core_use=use)
     assert progress.overhead_s(handling_s=1000) == 0
     assert progress.overhead_s(handling_s=2) == 2
+
+
+def test_the_costs_of_merges_on_shared_cores_add_up() -> None:
+    progress = ProcessProgress(trains_on_cpu=True, core_use=SimpleNamespace(crowding=lambda: 2))
+    assert [progress.overhead_s(handling_s=3) for _ in range(3)] == [6, 12, 18]
