@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -116,6 +117,28 @@ def test_a_rival_is_tuned_for_time_on_steady_hosts(stored: Stored, likes_held_pe
     assert last_row(stored, heat)["settings"] == settings
 
 
+def test_a_rival_takes_more_epochs_if_they_end_sooner(stored: Stored) -> None:
+    def outcome(run: Run) -> Result:
+        return result_of(run, {2: 1.45, 4: 1.2}[run.size], step_s={2: 1, 4: 2}[run.size])
+
+    make(stored, runs_of(stored, replace(HEAT, system=POWER_SGD), [0]), outcome)
+    row = last_row(stored)
+    assert (row["settings"], row["seconds"]) == ("rank 2, held peak", str(20 + 150))
+
+
+@pytest.mark.extended
+def test_power_sgd_compresses_from_its_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(ROOT / "benchmarks" / "real_race" / "program")
+    import as_rival
+
+    monkeypatch.setattr(as_rival.distributed, "new_group", Mock())
+    trainer = Mock()
+    settings = Mock(system=POWER_SGD, size=4)
+    as_rival._Compression(trainer, settings).on_train_begin(None, None, None)
+    state, _ = trainer.model_wrapped.register_comm_hook.call_args.args
+    assert (state.matrix_approximation_rank, state.start_powerSGD_iter) == (4, 0)
+
+
 def test_ddp_gets_the_better_schedule_of_one_machine(stored: Stored) -> None:
     for run in replace(HEAT, holds_peak=True), replace(HEAT, system=DDP, condition=DISTURBED):
         make(stored, runs_of(stored, run, [0]), lambda run: result_of(run, 99, step_s=50))
@@ -150,6 +173,14 @@ def test_the_start_and_the_end_are_those_of_all_hosts() -> None:
 def test_a_divided_step_has_one_micro_batch_and_the_optimizer() -> None:
     marks = [{"at_s": at_s, "accumulated_s": 3} for at_s in (0, 9, 13.5, 18)]
     assert divided_step_s(marks) == 1.5
+
+
+def test_a_row_shows_how_fast_the_cores_were_beside_one_machine_s(stored: Stored) -> None:
+    """One machine's three further micro-batches take 3 s, with 0.45 of a core."""
+    probes = {"micro_batch_cpu_s": [0.5, 0.7]}
+    runs = runs_of(stored, replace(HEAT, system=GOSSAMER), [0])
+    make(stored, runs, lambda run: result_of(run, 1, step_s=1) | probes)
+    assert [row[-1] for row in rows_of(stored, HEAT)] == ["", "0.75"]
 
 
 def test_our_share_is_all_but_the_loop_and_the_logins() -> None:

@@ -9,7 +9,7 @@ from statistics import mean
 from typing import Any
 
 from cpu_shares import IO_COUNTERS, CpuShare
-from race_runs import Result
+from race_runs import CORES, HOSTS, Result
 
 _LOOP = ("program", "main")
 _LOGINS = ("sshd", "sshd-session", "rsync")  # which each system needs
@@ -42,6 +42,14 @@ def divided_step_s(marks: Marks) -> float:
         mark["at_s"] - last["at_s"] - mark["accumulated_s"] for last, mark in pairwise(marks)
     ]
     return round(mean(steps_s[1:] or steps_s), 3)
+
+
+def core_speed(result: Result, alone: Result) -> float | None:
+    """Return the cores' speed around a run, as a multiple of that in one machine's run."""
+    if "micro_batch_cpu_s" not in result:
+        return None
+    micro_batch_s = (alone["step_s"] - alone["divided_step_s"]) / (HOSTS - 1)
+    return float(CORES * micro_batch_s / mean(result["micro_batch_cpu_s"]))
 
 
 def own_share(seconds: Mapping[tuple[str, str], float]) -> float:

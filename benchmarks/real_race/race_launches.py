@@ -16,6 +16,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from statistics import mean
 
+from core_speed import micro_batch_cpu_s
 from race_figures import costs_of, divided_step_s, times_of
 from race_hosts import ENVIRONMENT, RaceHosts, RunFailed, race_hosts
 from race_models import score, write_work_folder
@@ -94,7 +95,11 @@ class Launcher:
         with race_hosts(root, run) as hosts:
             jobs = self._jobs_on_link_of(run) if run.system == ALONE else [run.job]
             write_work_folder(jobs, hosts.ssh.work, self.banking)
+            data = hosts.ssh.work / "data"
+            before_s = micro_batch_cpu_s(run.job, data)
             for made, result in launch(hosts, run):
+                if made.system != ALONE:  # whose own steps show the cores' speed
+                    result["micro_batch_cpu_s"] = [before_s, micro_batch_cpu_s(run.job, data)]
                 if made not in self.stored.results:
                     self.stored.add(made, result)
                 outcome = f"{result['seconds']:.0f} s, loss {result['loss']}"

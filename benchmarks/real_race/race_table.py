@@ -8,12 +8,13 @@ from dataclasses import replace
 from statistics import mean
 from typing import NamedTuple
 
+from race_figures import core_speed
 from race_runs import ALONE, DDP, DISTURBED, GOSSAMER, KILLS, SYSTEMS, Result, Run, Stored
 from race_search import reaches
 
 COLUMNS = (
     *("job", "condition", "system", "settings", "seeds", "epochs", "loss", "accuracy, %"),
-    *("seconds", "**speed**", "speed, interpolated"),
+    *("seconds", "**speed**", "speed, interpolated", "cores' speed"),
 )
 COST_COLUMNS = (
     *("job", "condition", "epochs", "seed", "seconds", "to the first step", "after the last"),
@@ -29,6 +30,7 @@ class Finish(NamedTuple):
     Attributes:
         speed: one machine's time, divided by that run's.
         interpolated: the speed at the target, between that run and the next shorter one.
+        core_speed: see `race_figures.core_speed`.
     """
 
     epochs: float
@@ -36,6 +38,7 @@ class Finish(NamedTuple):
     has_reached: bool
     speed: float
     interpolated: float
+    core_speed: float | None
 
 
 def finish_of(by_epochs: Mapping[float, Result], target: Result) -> Finish:
@@ -49,7 +52,8 @@ def finish_of(by_epochs: Mapping[float, Result], target: Result) -> Finish:
         share = (short["loss"] - target["loss"]) / (short["loss"] - result["loss"])
         seconds = short["seconds"] * (seconds / short["seconds"]) ** share
     alone_s = target["seconds"]
-    return Finish(epochs, result, bool(enough), alone_s / result["seconds"], alone_s / seconds)
+    speeds = alone_s / result["seconds"], alone_s / seconds
+    return Finish(epochs, result, bool(enough), *speeds, core_speed(result, target))
 
 
 def _as_ddp(alone: Result, short: Result, condition: str) -> Result:
@@ -112,6 +116,7 @@ def _row(entrant: Run, finishes: Sequence[Finish]) -> list[str]:
     ]
     if not all(finish.has_reached for finish in finishes):
         speeds = [f"not reached, at {speeds[0]}", ""]
+    core_speeds = [finish.core_speed for finish in finishes if finish.core_speed]
     return [
         *(entrant.job, entrant.condition, SYSTEMS[entrant.system], entrant.settings()),
         str(len(finishes)),
@@ -120,6 +125,7 @@ def _row(entrant: Run, finishes: Sequence[Finish]) -> list[str]:
         _with_range([100 * finish.result["accuracy"] for finish in finishes], 1),
         _with_range([finish.result["seconds"] for finish in finishes], 0),
         *speeds,
+        _with_range(core_speeds, 2) if len(core_speeds) == len(finishes) else "",
     ]
 
 
