@@ -8,10 +8,15 @@ from __future__ import annotations
 
 import math
 
-from gossamer.migrations.tuning import Tuning
+from gossamer.migrations.modules import former_names
+from gossamer.migrations.tuning import Tuning, tuning_of
+
+_TODAY = tuning_of()
 
 
-def merge_interval(round_steps: int, num_rounds: int, cost_steps: float, tuning: Tuning) -> int:
+def merge_interval(
+    round_steps: int, num_rounds: int, cost_steps: float, tuning: Tuning = _TODAY
+) -> int:
     """Return the steps between two merges, at most a round's.
 
     Args:
@@ -29,3 +34,6 @@ def merge_interval(round_steps: int, num_rounds: int, cost_steps: float, tuning:
 def target_s(wanted_steps: int, step_s: float, tuning: Tuning) -> float:
     """Return the time in which a merge must cross the links; `wanted_steps` is `merge_interval`."""
     return max(max(tuning.target_steps, wanted_steps) * step_s, tuning.target_s_least)
+
+
+__getattr__ = former_names(__name__)

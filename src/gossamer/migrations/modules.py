@@ -242,6 +242,7 @@ RENAMED = {
     "cluster.process.position:Course": "cluster.process.position:DataPlan",
     "cluster.progress_lines:Position": "cluster.progress_lines:ProgressPoint",
     "cluster.transport.pacing:Turn": "cluster.transport.pacing:WriteTurn",
+    "merging.interval:merge_cost_s": "mixing.costs:merge_cost_s",
     "order.messages:Wish": "order.messages:DataRequest",
     "runtime.remedies:Exchange": "runtime.remedies:RoundSeconds",
 }

@@ -84,7 +84,7 @@ def wanted_interval(question: Question, method: Method, step_s: float) -> int:
         return method.inner_steps
     cost_s = max(training_lost_s(question, method, site, size=1) for site in question.sites)
     num_rounds = _num_rounds(question, method)
-    return merge_interval(method.inner_steps, num_rounds, cost_s / step_s, tuning_of())
+    return merge_interval(method.inner_steps, num_rounds, cost_s / step_s)
 
 
 def syncer_shares(question: Question, method: Method) -> list[float]:

@@ -34,7 +34,7 @@ class Merge(NamedTuple):
 def merge_at(bytes_per_s: float, rounds: int, release: str = "0.10.0", syncers: int = 1) -> Merge:
     """Return what the default method sends for 8B parameters, with steps of a second."""
     method = resolve_outer(build_method("recommended", {"began_with": release}), 4, rounds)
-    wanted = merge_interval(method.inner_steps, rounds, 0.0, tuning_of())
+    wanted = merge_interval(method.inner_steps, rounds, 0.0)
     rules = Rules(size_scale=SCALE, logs_updates=False)
     ctx = SimpleNamespace(rules=rules, link_rate=lambda _: bytes_per_s, arrived=tuple)
     policy = SimpleNamespace(
