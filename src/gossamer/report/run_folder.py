@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from safetensors.torch import load, save
+from safetensors.torch import load
 from torch import Tensor
 
 from gossamer.cluster.storage.selection import newest_folder, result_in, select_models
@@ -64,6 +64,7 @@ from gossamer.utils.metrics_file import METRICS, MetricsFile, check_version
 from gossamer.utils.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, round_of
 from gossamer.utils.shell import gossamer_command
 from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.utils.tensor_saving import save_atomically
 
 if TYPE_CHECKING:
     from gossamer.sim.simulate import SimulationResult
@@ -264,9 +265,9 @@ class RunFolder:
     ) -> None:
         """Write the workers' vectors [M, P], and the averaged model with how to build it."""
         workers = {"parameters": parameters.detach().contiguous().cpu()}
-        write_atomically(self.path / "workers.safetensors", save(workers))
+        save_atomically(self.path / "workers.safetensors", workers)
         model = {name: value.detach().clone().contiguous() for name, value in averaged.items()}
-        write_atomically(self.path / "model.safetensors", save(model))
+        save_atomically(self.path / "model.safetensors", model)
         about = {
             "schema_version": SCHEMA_VERSION,
             "task": recipe.task.name,

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save
 from torch import Tensor
 
 from gossamer.errors import CheckpointError
@@ -16,7 +15,7 @@ from gossamer.membership.protocol import BestRound
 from gossamer.training.devices import to_host
 from gossamer.training.engine import Engine
 from gossamer.utils.checkpoint_folders import check_version
-from gossamer.utils.files import write_atomically
+from gossamer.utils.tensor_saving import save_atomically
 
 SCHEMA_VERSION = 1
 
@@ -44,4 +43,4 @@ def write_best(path: Path, best: BestRound, engine: Engine, vectors: Sequence[Te
     ]
     about = {"schema_version": SCHEMA_VERSION, "best": best.model_dump(), "shapes": shapes}
     tensors = dict(zip(("parameters", "buffers", "counters"), map(to_host, vectors), strict=True))
-    write_atomically(path, save(tensors, {"gossamer": json.dumps(about)}))
+    save_atomically(path, tensors, {"gossamer": json.dumps(about)})

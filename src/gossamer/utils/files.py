@@ -8,8 +8,8 @@ import math
 import os
 import re
 import shutil
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,14 +29,20 @@ def write_atomically(path: Path, content: bytes | str, *, is_private: bool = Fal
     """
     # A file's name need not be UTF-8; JSON reads the escapes of its other bytes back.
     data = content.encode("utf-8", "backslashreplace") if isinstance(content, str) else content
-    temporary = path.with_name(f".{path.name}.partial")
-    try:
+    with replaced_atomically(path) as temporary:
         if is_private:
             temporary.unlink(missing_ok=True)
             temporary.touch(0o600, exist_ok=False)
-        with temporary.open("wb") as file:
-            file.write(data)
-            file.flush()
+        temporary.write_bytes(data)
+
+
+@contextmanager
+def replaced_atomically(path: Path) -> Iterator[Path]:
+    """Yield the path of a file to write, which then replaces `path`; see `write_atomically`."""
+    temporary = path.with_name(f".{path.name}.partial")
+    try:
+        yield temporary
+        with temporary.open("r+b") as file:
             os.fsync(file.fileno())
         temporary.replace(path)
     except OSError as error:
