@@ -241,7 +241,7 @@ def lost_connections(hosts: SshHosts) -> None:
     hosts.boot("gpu1")
     for name in ("gpu2/broken", "slow"):
         (hosts.root / name).unlink()
-    output = hosts.gossamer("launch", "--resume=run").output()
+    output = hosts.gossamer("launch", "--resume=run", "--verbose").output()  # each host's lines
     for name in NAMES:
         ((begun, weight),) = re.findall(rf"{name} \| begins at round (\d+) with (\S+)", output)
         assert int(begun) >= saved[name] > 0 and float(weight) > 1, output
