@@ -183,7 +183,7 @@ def test_powersgd_is_advised_where_it_is_the_fastest(gossamer: Any) -> None:
     # A ring sends 1.5 times 16 bits for a value, and the matrices of 8B have sides of about 2.9M.
     step_s = max(1, 2 / 3 + 24 * 8 * 2.9e-3 / 2 + 18e-3)
     assert rival["rank"] == 8
-    assert rival["time_s"] == pytest.approx(1.2 * 3000 * step_s, rel=0.01)
+    assert rival["time_s"] == pytest.approx((0.9 + 1.8 / 8) * 3000 * step_s, rel=0.01)
     assert "PowerSGD of rank 8 may be faster" in gossamer(*near).out
 
 

@@ -33,9 +33,7 @@ from gossamer.utils.units import (
     units_needed,
 )
 
-_TORCHFT = (
-    "torchft's DiLoCo, if tuned, may be a little faster than Gossamer on steady, equal hosts."
-)
+_TORCHFT = "torchft's DiLoCo, if tuned, may be faster than Gossamer on steady, equal hosts."
 _NO_LATENCY = (
     "These links have no latency, which favours DDP. Add yours, as in 1Gbit/s,latency=20ms."
 )

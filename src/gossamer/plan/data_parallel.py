@@ -1,8 +1,9 @@
 """The times of DDP, plain and with PowerSGD, on the sites of a question.
 
 Both reduce 16-bit values in a ring after each step. PowerSGD's epochs are fitted to the tiny models
-of `benchmarks/race`, so they hold only if a large model needs no higher rank. It compresses from
-the first step on, which PyTorch's hook can do if DDP has `find_unused_parameters=True`.
+of `benchmarks/race`, so they hold only if a large model needs no higher rank. As there, it holds
+the peak learning rate for longer. It also compresses from the first step on, which PyTorch's hook
+can do if DDP has `find_unused_parameters=True`.
 """
 
 from __future__ import annotations
@@ -20,8 +21,9 @@ from gossamer.sim.network.paths import SimPaths
 OVERLAP = 1 / 3  # of a step hides its all-reduces: the second of two backward passes
 _RANKS = (1, 2, 4, 8)  # those that the race has measured
 _ALL_REDUCES = 3  # in a step of PowerSGD: the vectors, and then each factor
-_EXCESS_AT_RANK_ONE: dict[Kind, float] = {"fine-tuning": 0.9, "from scratch": 1.6}
-_LORA_EXCESS_AT_RANK_ONE = 0.35
+_EXCESS_AT_RANK_ONE: dict[Kind, float] = {"fine-tuning": 0.9, "from scratch": 1.8}
+_LORA_EXCESS_AT_RANK_ONE = 0.45
+_HELD_PEAK_FACTOR = 0.9  # on one machine's epochs, with the default method's schedule
 
 
 class PowerSgd(NamedTuple):
@@ -41,7 +43,7 @@ def is_like_the_race(question: Question) -> bool:
 def power_sgd_factor(rank: int, kind: Kind, *, is_lora: bool) -> float:
     """Return the factor on the epochs with which PowerSGD reaches one machine's loss."""
     excess = _LORA_EXCESS_AT_RANK_ONE if is_lora else _EXCESS_AT_RANK_ONE[kind]
-    return 1 + excess / rank
+    return _HELD_PEAK_FACTOR + excess / rank
 
 
 def _step_s(question: Question, share: float = 1, all_reduces: int = 1) -> float:
