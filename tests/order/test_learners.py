@@ -69,9 +69,10 @@ class Site:
         while self.round < min(replica.rounds_passed, self.run.data_plan.rounds - 1):
             self.pass_boundary()
 
-    def pass_boundary(self, *, is_last=False):
+    def pass_boundary(self, *, is_last=False, all_leave=False):
         self.round += 1
-        options = {"is_last": is_last, "unmerged": len(self.unmerged), "reaches_all": bool}
+        options = {"is_last": is_last, "all_leave": all_leave}
+        options |= {"unmerged": len(self.unmerged), "reaches_all": bool}
         asyncio.run(self.position.pass_boundary(self.replica, self.round, **options))
         self.saved = self.round, self.replica.steps_completed, dict(self.replica.schedule)
 
@@ -268,6 +269,27 @@ def test_a_resume_with_fewer_sites_trains_what_was_not_merged():
     run.start(0, state)
     run.train()
     assert run.model == run.each_once and run.repeated_steps == 2 * 3
+
+
+@pytest.mark.parametrize("is_received", [False, True])
+def test_a_stop_counts_only_the_merges_that_a_sites_own_checkpoint_has(is_received):
+    """The other site and the syncer may not come back, as when their hosts are replaced."""
+    run = Run()
+    stays, leaves = run.sites.values()
+    for _ in range(5):
+        leaves.step()
+    leaves.settle(versions=[4, 5])
+    stays.step()
+    stays.settle(versions=[4, 5 * is_received])
+    for site in (leaves, stays):
+        site.pass_boundary(is_last=True, all_leave=True)
+    run.kill(1)
+    state = run.kill(0).saved
+    run.ledger = DataLedger()
+    run.start(0, state)
+    run.train()
+    assert run.trained.keys() == run.each_once.keys()
+    assert run.repeated_steps == (0 if is_received else 5)
 
 
 def test_a_rollback_forgets_the_merges_and_the_count_since_its_round():

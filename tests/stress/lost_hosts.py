@@ -143,7 +143,8 @@ def replaced(kept: tuple[str, ...], hosts: SshHosts) -> None:
     names = ",".join(address_of(hosts, name) for name in ("gpu3", *kept))
     output = hosts.gossamer("launch", "--resume=run", f"--hosts={names}").output()
     assert output.count("without checkpoints") == 1 + len(kept)  # of the coordinator and a site
-    assert len(seen(hosts)) == EXAMPLES
+    # Only merges that the remaining checkpoints lack are trained again, and not the first third.
+    assert len(seen(hosts)) - EXAMPLES < EXAMPLES // 4
 
 
 def all_cases() -> dict[str, Callable[[SshHosts], None]]:

@@ -57,7 +57,6 @@ class Claim:
             only stores them for a restarted coordinator, as those sites may be gone by then.
         versions: the version of each fragment (part) of a learner's weights. The site is told only
             of merges that these versions include.
-        stops: the whole run stops and the syncers save all merges, so the site is told of all.
         held: the positions granted to the site that are neither done nor merged.
         unmerged: the held positions that the site has already trained on.
         epoch: the latest epoch of which the site was granted positions.
@@ -79,7 +78,6 @@ class Claim:
     merged: Spans = ()
     ahead: tuple[int, Spans] = (0, ())
     versions: tuple[int, ...] = ()
-    stops: bool = False
     held: Spans = ()
     unmerged: Spans = ()
     epoch: int = -1

@@ -424,7 +424,6 @@ class Position:
             if self.data_plan.is_asynchronous and queue.is_over and not is_last:
                 step -= 1
             claims.account.complete_round(round_index, step, *places, is_spread=is_spread)
-            claims.account.claim = replace(claims.account.claim, stops=is_last and all_leave)
             claims.has_news.set()
             if is_last and self.data_plan.has_loader:  # the run may resume without the other sites
                 waits = all_leave or not self.data_plan.is_asynchronous
