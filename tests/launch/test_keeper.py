@@ -115,3 +115,26 @@ def test_a_signal_while_the_program_starts_reaches_it(tmp_path: Path) -> None:
     with subprocess.Popen(words, cwd=tmp_path, stdin=pipe, stdout=pipe, text=True) as process:
         told, _ = output_at_exit(process)
     assert (process.returncode, told) == (0, f"{-signal.SIGTERM}\n")
+
+
+# The signal goes to a thread that was there before the keeper, as one of `sitecustomize` is.
+SIGNALLED_IN_THREAD = """
+import signal, threading, time
+from gossamer.launch import reaper
+
+def signal_this_thread():
+    while not callable(signal.getsignal(signal.SIGTERM)):
+        time.sleep(0.01)
+    signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+threading.Thread(target=signal_this_thread).start()
+print(reaper.main(".", "sleep", "30"))
+"""
+
+
+@pytest.mark.processes
+def test_a_signal_to_an_earlier_thread_reaches_the_program(tmp_path: Path) -> None:
+    words, pipe = [sys.executable, "-c", SIGNALLED_IN_THREAD], subprocess.PIPE
+    with subprocess.Popen(words, cwd=tmp_path, stdin=pipe, stdout=pipe, text=True) as process:
+        told, _ = output_at_exit(process)
+    assert (process.returncode, told) == (0, f"{-signal.SIGTERM}\n")

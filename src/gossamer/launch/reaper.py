@@ -49,7 +49,7 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
         control(PR_SET_PDEATHSIG, signal.SIGTERM)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    # They stay blocked, for `take_signals`; otherwise one could end the reaper before its program.
+    # Until `take_signals` can get them, one would end the reaper before its program.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:
         child = subprocess.Popen(
@@ -76,15 +76,16 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
 
     def take_signals() -> None:
         while True:
-            _in_thread(pass_on, signal.sigwait(_SIGNALS))
+            (number,) = os.read(arrived, 1)
+            if number in _SIGNALS:
+                _in_thread(pass_on, number)
 
     def await_joined() -> None:
         while relay.joined and launcher.is_alive():
             time.sleep(PAUSE_S)
 
     launcher = threading.Thread(target=_wait_for_launcher, args=(child.pid,), daemon=True)
-    for number in _SIGNALS:
-        signal.signal(number, lambda *_: None)  # some systems discard one that is set to be ignored
+    arrived = _signals_as_bytes()
     launcher.start()
     _in_thread(take_signals)
     _in_thread(relay.serve)
@@ -98,6 +99,20 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
         _reap(rest)
         time.sleep(PAUSE_S)
     return code
+
+
+def _signals_as_bytes() -> int:
+    """Unblock `_SIGNALS`, and return a pipe to which each writes its number when it arrives.
+
+    `sigwait` would miss one that goes to another thread, such as one of `sitecustomize`.
+    """
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    signal.set_wakeup_fd(writer)
+    for number in _SIGNALS:
+        signal.signal(number, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+    return reader
 
 
 def _in_thread(call: Callable[..., None], *arguments: int) -> None:
@@ -161,8 +176,7 @@ def _exit_like(code: int) -> None:
     if code < 0:  # by a signal, which the launcher shall see
         if code != -signal.SIGKILL:
             signal.signal(-code, signal.SIG_DFL)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
-        signal.raise_signal(-code)  # to this thread, or `take_signals` would take it
+        signal.raise_signal(-code)
     sys.exit(code)
 
 
