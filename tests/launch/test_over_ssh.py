@@ -27,7 +27,7 @@ from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.ssh import login, models, monitor, startup, supplies, transfer, working_folder
 from gossamer.launch.ssh.address import split_given
 from gossamer.launch.ssh.download import Download
-from gossamer.launch.ssh.host import code_copy, folders, ports, processes
+from gossamer.launch.ssh.host import agent, code_copy, folders, ports, processes
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.host_list import destination_of, parse_hosts
 from gossamer.launch.ssh.monitor import Monitor
@@ -445,6 +445,20 @@ def test_a_lost_login_does_not_wait_for_the_ssh_of_its_jump_host(
     jump = psutil.Process(int((tmp_path / "jump").read_text()))
     assert jump.status() != psutil.STATUS_ZOMBIE
     jump.kill()
+
+
+@pytest.mark.processes
+def test_an_idle_agent_writes_lines_that_an_answer_does_not_include(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    usual = f"HEARTBEAT_S = {agent.HEARTBEAT_S}"
+    sources = login._agent_sources().replace(usual, "HEARTBEAT_S = 0.001")
+    monkeypatch.setattr(login, "_agent_sources", lambda: sources)
+    opened = login.Login(login.LOCALHOST, None, needs_gossamer=False)
+    assert [opened._output.readline() for _ in range(3)] == [b"\n"] * 3
+    request = json.dumps(["operator", "mul", None, ["x", 10**6]])
+    assert json.loads(opened.exchange(request + "\n")) == {"value": "x" * 10**6}
+    opened.close()
 
 
 def test_a_login_may_be_closed_again() -> None:

@@ -5,6 +5,9 @@ import os
 import platform
 import shutil
 import sys
+import threading
+import time
+from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TypedDict
@@ -12,6 +15,7 @@ from typing import TypedDict
 from gossamer.launch.ssh.host.folders import HOST_NAME, free_bytes, root
 
 MARK = "@gossamer@"  # precedes each answer, as a login shell may print anything
+HEARTBEAT_S = 30.0
 
 
 class About(TypedDict):
@@ -31,6 +35,8 @@ class About(TypedDict):
 
 def main() -> None:
     """Answer the requests on stdin. Each names a function, a folder or none, and arguments."""
+    output_lock = threading.Lock()
+    threading.Thread(target=_send_heartbeats, args=(output_lock,), daemon=True).start()
     for line in sys.stdin:
         module, name, folder, arguments = json.loads(line)
         function = getattr(import_module(module), name)
@@ -40,7 +46,17 @@ def main() -> None:
             answer = {"value": function(*arguments)}
         except OSError as error:
             answer = {"error": str(error)}
-        print(f"{MARK}{json.dumps(answer)}", flush=True)
+        with output_lock:
+            print(f"{MARK}{json.dumps(answer)}", flush=True)
+
+
+def _send_heartbeats(output_lock: threading.Lock) -> None:
+    """Write empty lines, without which sshd takes hours to notice that the launcher has gone."""
+    with suppress(OSError):
+        while True:
+            time.sleep(HEARTBEAT_S)
+            with output_lock:
+                os.write(sys.stdout.fileno(), b"\n")
 
 
 def describe() -> About:
