@@ -33,6 +33,7 @@ from gossamer.membership.protocol import (
     ModelSize,
     Refusal,
     RoundSums,
+    Saving,
     StatusRequest,
     View,
     decode,
@@ -95,6 +96,22 @@ async def test_three_join_and_begin_together(tmp_path: Path) -> None:
             assert await worker.client.leave("finished", "all rounds done")
             await worker.die()
         await coordinator.ended.wait()
+
+
+@pytest.mark.parametrize(("changed_in", "num_lines"), [(20, 2), (49, 1)])
+async def test_a_new_checkpoint_interval_is_told_only_if_the_run_gets_to_it(
+    changed_in: int, num_lines: int, tmp_path: Path, notices: Any
+) -> None:
+    async with running(tmp_path, workers=1) as (coordinator, address), workers(address, 1) as fleet:
+        (worker,) = fleet
+        intervals = set()
+        for index in range(50):
+            save_s = 10.0 if index < changed_in else 100.0
+            worker.client.saving = Saving(is_large=True, round_s=60.0, save_s=save_s)
+            assert await worker.report(index, index)
+            intervals.add(coordinator.membership.checkpoints.every)
+    assert len(intervals) == 2
+    assert len(notices.texts("checkpoint_interval")) == num_lines
 
 
 async def test_a_straggler_is_named_once_and_every_site_hears_of_it(tmp_path: Path) -> None:
