@@ -65,6 +65,8 @@ def _likely_epochs(stored: Stored, run: Run) -> float:
     target = stored.results[run.unchanged]["loss"]
     held = stored.by_epochs(_held(run))
     shortest, longest = min(held), max(held)
+    if shortest == longest:  # its only run has missed the target, and was too slow to go on
+        return run.epochs
     gain = (held[shortest]["loss"] - held[longest]["loss"]) / math.log2(longest / shortest)
     doublings = (stored.results[run]["loss"] - target) / max(gain, 1e-9)
     if math.isnan(doublings):
