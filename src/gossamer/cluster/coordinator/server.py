@@ -1139,8 +1139,8 @@ class Coordinator:
         plan = self.membership.checkpoints
         told = self._told_interval
         is_told = told / 1.5 <= plan.every <= 1.5 * told and plan.upload_lag_s == self._told_lag_s
-        begins_in_time = plan.periods[-1].since < self.membership.plan.num_rounds
-        if plan.round_s and begins_in_time and not is_told:
+        is_late_change = told >= 0 and plan.periods[-1].since >= self.membership.plan.num_rounds
+        if plan.round_s and not is_told and not is_late_change:
             self._told_interval = plan.every
             self._told_lag_s = plan.upload_lag_s
             risks_little = 0 < plan.every * plan.round_s < 60 and not plan.upload_lag_s
