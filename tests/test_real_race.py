@@ -175,10 +175,13 @@ def test_a_divided_step_has_one_micro_batch_and_the_optimizer() -> None:
     assert divided_step_s(marks) == 1.5
 
 
-def test_a_row_shows_how_fast_the_cores_were_beside_one_machine_s(stored: Stored) -> None:
+@pytest.mark.parametrize("system", [GOSSAMER, DDP])
+def test_a_row_shows_how_fast_the_cores_were_beside_one_machine_s(
+    system: str, stored: Stored
+) -> None:
     """One machine's three further micro-batches take 3 s, with 0.45 of a core."""
     probes = {"micro_batch_cpu_s": [0.5, 0.7]}
-    runs = runs_of(stored, replace(HEAT, system=GOSSAMER), [0])
+    runs = runs_of(stored, replace(HEAT, system=system), [0])
     make(stored, runs, lambda run: result_of(run, 1, step_s=1) | probes)
     assert [row[-1] for row in rows_of(stored, HEAT)] == ["", "0.75"]
 

@@ -61,7 +61,7 @@ def _as_ddp(alone: Result, short: Result, condition: str) -> Result:
     seconds = short["seconds"] + (alone["steps"] - short["steps"]) * short["step_s"]
     if condition == DISTURBED:
         seconds += len(KILLS) * short["start_s"]
-    return alone | {"seconds": seconds}
+    return short | {"seconds": seconds, "loss": alone["loss"], "accuracy": alone["accuracy"]}
 
 
 def _by_epochs(stored: Stored, run: Run) -> dict[float, Result]:
