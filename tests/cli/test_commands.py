@@ -149,6 +149,7 @@ def documented(command: Any, *names: str) -> Iterator[tuple[tuple[str, ...], str
         yield from documented(inner, *names, name)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("names", "text"), list(documented(cli.parser())))
 def test_every_command_explains_itself_with_examples(
     names: tuple[str, ...], text: str, gossamer: Gossamer, monkeypatch: pytest.MonkeyPatch
@@ -592,6 +593,7 @@ def test_a_program_without_stdout_and_stderr_runs_all_the_same(folder: Path) -> 
     assert subprocess.run(["sh", "-c", program], check=False).returncode == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "advice"),
     [

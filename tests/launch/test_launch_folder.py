@@ -160,6 +160,7 @@ def test_what_would_refuse_a_worker_is_said_before_one_is_started(
     assert not (folder / "run").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

@@ -226,6 +226,7 @@ def test_a_file_brings_no_code(gossamer: Any, later: str) -> None:
     assert "no code" in gossamer("start", SITE, "recipe.toml").error_line
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("line", "fact"),
     [

@@ -194,6 +194,7 @@ def finished_site(gossamer: Any, machines: Machines, monkeypatch: pytest.MonkeyP
     return str(outcome.err)
 
 
+@pytest.mark.extended
 def test_a_finished_site_says_what_it_could_not_check(
     gossamer: Any, machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +202,7 @@ def test_a_finished_site_says_what_it_could_not_check(
     assert any(machines.address in line and "rollback" in line for line in lines)
 
 
+@pytest.mark.extended
 def test_the_printed_export_avoids_earlier_ones(
     gossamer: Any, machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -126,6 +126,7 @@ def test_a_simulation_ends_with_the_syncers_model(monkeypatch: pytest.MonkeyPatc
     assert torch.equal(torch.cat([t.flatten() for t in result.averaged.values()]), states[0].point)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("unit", ["worker", "transfer"])
 def test_links_that_often_fail_do_not_keep_many_learners_from_their_model(unit: str) -> None:
     sound, lossy = (

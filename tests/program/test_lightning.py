@@ -250,6 +250,7 @@ def test_each_callback_needs_only_its_own_library(monkeypatch: pytest.MonkeyPatc
         LightningCallback(None)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_on_meta", [False, True])
 def test_layers_may_be_built_in_configure_model(tmp_path: Path, is_on_meta: bool) -> None:
     class Late(Module):

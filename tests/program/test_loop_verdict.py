@@ -65,6 +65,7 @@ def train(
     return verdict, num_seen
 
 
+@pytest.mark.extended
 def test_epochs_count_their_short_last_batches(tmp_path: Path) -> None:
     verdict, seen = train(tmp_path)
     assert verdict.trained == verdict.planned == seen == 2 * EXAMPLES

@@ -368,6 +368,7 @@ def test_later_passes_keep_out_what_a_shuffled_stream_skips(make):
     assert trained.keys() == (ALL - held_out).keys()
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_shards_are_measured_in_a_process_that_the_program_has_set_up():
     def rows(shards):

@@ -161,6 +161,7 @@ def test_a_model_that_cannot_save_itself_is_saved_all_the_same(
     assert ("`save_pretrained` has failed" in caplog.text) is fails
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:this worker has left the run")
 def test_a_worker_that_comes_back_goes_on_with_its_rounds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

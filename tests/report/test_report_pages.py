@@ -121,6 +121,7 @@ def test_the_table_has_the_numbers_of_the_run(crashed: Record) -> None:
         assert shown == f"{value:.{len(shown.partition('.')[2])}f}"
 
 
+@pytest.mark.extended
 def test_the_timeline_tells_how_each_worker_spent_its_time(crashed: Record) -> None:
     spans = crashed.spans()
     for worker in (0, 1):  # they are there from the beginning to the end

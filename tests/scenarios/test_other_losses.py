@@ -208,6 +208,7 @@ def test_a_simulated_learner_that_is_never_heard_leaves_the_final_average(
     assert result.summary["time_s"] < undisturbed.summary["time_s"] + 10 * DEADLINE_S
 
 
+@pytest.mark.extended
 def test_a_method_that_returns_early_has_not_finished_between_processes(cluster: Start) -> None:
     """Only the simulator knew that rule: the run was reported as complete."""
     run = cluster(**{**RUN, "workers": 1, "rounds": 4})

@@ -87,6 +87,7 @@ def test_a_syncer_with_one_core_sets_the_interval_and_says_so() -> None:
     assert line.startswith("syncer 0 lacks CPU time") and "8 free cores" in line
 
 
+@pytest.mark.extended
 def test_with_enough_cores_the_loop_gives_a_twentieth_of_its_time_to_merges() -> None:
     summary, lines = simulated(0.25, ranks=64, cores=8, rounds=3, fragments=24)
     assert interval_of(summary) == pytest.approx(planned_interval(0.25, 64, 8), rel=0.25)
@@ -127,6 +128,7 @@ def test_a_syncer_uses_eight_cores_at_most() -> None:
     assert many["time_s"] == eight["time_s"] < simulated(0.02, 512, 4, rounds=2)[0]["time_s"]
 
 
+@pytest.mark.extended
 def test_the_ranks_of_a_site_share_its_arithmetic() -> None:
     step_s = 0.1  # a round of one rank is shorter than its arithmetic
     summary, lines = simulated(step_s, ranks=1, cores=8, rounds=12)

@@ -177,6 +177,7 @@ def test_other_methods_keep_their_number_of_workers() -> None:
         simulate(**given, training=Training(tokens=1000))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("away_s", [5.0, None])
 def test_tokens_end_a_run_with_a_syncer_at_each_site_though_one_dies(away_s: float | None) -> None:
     result = simulate(

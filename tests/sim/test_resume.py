@@ -142,6 +142,7 @@ def test_a_run_that_is_stopped_wherever_faults_allow_it(method, plan, tmp_path):
     assert_same(stopped_again_and_again(under_faults, tmp_path), under_faults())
 
 
+@pytest.mark.extended
 def test_a_worker_that_returns_after_a_resume_gets_its_donation_in_the_same_order(tmp_path):
     """Moments come from a file in another order than an optimizer makes them in.
 

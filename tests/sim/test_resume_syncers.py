@@ -104,6 +104,7 @@ def undisturbed(name: str) -> SimulationResult:
 AFTER = {"loose": 5, "sharded": 2, "in_step": 3, "async": 1}
 
 
+@pytest.mark.extended
 def test_syncers_beside_learners_go_on(tmp_path: Path) -> None:
     """They ask each other for what they may have missed, so the course is not the same."""
     interrupted(METHODS["beside"], tmp_path, 2, every=0)
@@ -118,6 +119,7 @@ def test_resumed_is_uninterrupted(name: str, after: int, tmp_path: Path) -> None
     assert_same(run(METHODS[name], tmp_path, resume=tmp_path), undisturbed(name))
 
 
+@pytest.mark.extended
 def test_a_learner_that_waits_for_the_final_model_is_saved(tmp_path: Path) -> None:
     method, timing = METHODS["default"], Timing(step_time=1.0, speeds=[1.0, 0.8, 3.0, 0.5])
     given = {"every": 0, "timing": timing, "network": Network(latency="70ms")}

@@ -152,6 +152,7 @@ def test_a_model_that_is_no_decoder_is_refused(model: nn.Module) -> None:
         build_method(PRESET, {}).validate_for(ParameterLayout.of(model), 2)
 
 
+@pytest.mark.extended
 def test_two_workers_agree_on_the_subset_of_a_hugging_face_llama_only(tmp_path: Path) -> None:
     method = build_method(PRESET, {"inner_steps": 1})
     models = [hugging_face("llama", layers=3) for _ in range(2)]

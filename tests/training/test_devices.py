@@ -353,6 +353,7 @@ faulthandler.cancel_dump_traceback_later()
 """
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_garbage_collection_while_the_random_state_is_read_is_no_deadlock() -> None:
     subprocess.run([sys.executable, "-c", COLLECTING], check=True)

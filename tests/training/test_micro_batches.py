@@ -49,6 +49,7 @@ def watched(task: Any, **training: Any) -> tuple[Engine, list[int]]:
     return Engine(task, gm.Training(workers=2, **training), seed=0, total_steps=1, real=True), sizes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("make", "training", "largest"),
     [

@@ -152,6 +152,7 @@ def test_workers_that_divide_tokens_have_the_speedup_of_the_fastest(
     assert max(factors) == factor and set(factors[-30:-10]) == {factor}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("settings", "last"),
     [

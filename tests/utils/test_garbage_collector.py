@@ -72,6 +72,7 @@ def test_it_is_as_it_was_afterwards_whatever_happens() -> None:
     assert gc.get_freeze_count() == 0 and gc.get_threshold() == (500, 7, 8)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("threshold", [0, 50_000])
 def test_a_program_that_has_settled_it_otherwise_is_right(threshold: int) -> None:
     gc.set_threshold(threshold, 10, 10)

@@ -166,6 +166,7 @@ def test_a_worker_without_a_device_makes_no_copy() -> None:
         assert copier.outgoing(message) is LONG
 
 
+@pytest.mark.extended
 def test_a_worker_copies_no_long_payload_in_its_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

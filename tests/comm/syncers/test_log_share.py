@@ -122,6 +122,7 @@ def test_a_learner_that_never_returns_costs_only_one_length_of_the_log() -> None
     assert syncer.disk_share < 0.021
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("copies", [0, 0.5, 1.5, 2])
 def test_the_log_keeps_to_a_limit_of_bytes(copies: float) -> None:
     host = Host(SLOW / 4, limit_bytes=copies * MODEL_BYTES).merge(50)

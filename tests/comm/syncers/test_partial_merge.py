@@ -66,6 +66,7 @@ class Syncer:
         return update
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_sweeps_lead_all_to_the_weighted_mean(dtype: torch.dtype) -> None:
     point, *anchors = (normal(LAYOUT.numel, 0).to(dtype) for _ in range(3))
@@ -150,6 +151,7 @@ def plain_bytes(form: PartialFormat) -> int:
     return PartialCodec(tiles_in(SQUARE), form).num_bytes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", FROZEN)
 def test_values_that_no_site_changes_keep_their_bits(kind: str) -> None:
     frozen = FROZEN[kind]
