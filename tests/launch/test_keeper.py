@@ -109,14 +109,6 @@ print(reaper.main(".", "sleep", "30"))
 """
 
 
-@pytest.mark.processes
-def test_a_signal_while_the_program_starts_reaches_it(tmp_path: Path) -> None:
-    words, pipe = [sys.executable, "-c", SIGNALLED_AT_FORK], subprocess.PIPE
-    with subprocess.Popen(words, cwd=tmp_path, stdin=pipe, stdout=pipe, text=True) as process:
-        told, _ = output_at_exit(process)
-    assert (process.returncode, told) == (0, f"{-signal.SIGTERM}\n")
-
-
 # The signal goes to a thread that was there before the keeper, as one of `sitecustomize` is.
 SIGNALLED_IN_THREAD = """
 import signal, threading, time
@@ -133,8 +125,9 @@ print(reaper.main(".", "sleep", "30"))
 
 
 @pytest.mark.processes
-def test_a_signal_to_an_earlier_thread_reaches_the_program(tmp_path: Path) -> None:
-    words, pipe = [sys.executable, "-c", SIGNALLED_IN_THREAD], subprocess.PIPE
+@pytest.mark.parametrize("script", [SIGNALLED_AT_FORK, SIGNALLED_IN_THREAD], ids=["fork", "thread"])
+def test_a_signal_to_the_keeper_reaches_the_program(tmp_path: Path, script: str) -> None:
+    words, pipe = [sys.executable, "-c", script], subprocess.PIPE
     with subprocess.Popen(words, cwd=tmp_path, stdin=pipe, stdout=pipe, text=True) as process:
         told, _ = output_at_exit(process)
     assert (process.returncode, told) == (0, f"{-signal.SIGTERM}\n")

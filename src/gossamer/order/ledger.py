@@ -5,10 +5,10 @@ that the site holds and those that it knows to be trained (*done*). The ledger g
 that are in nobody's claim.
 
 A syncer that restarts keeps only the merges that a surviving site has received. So a site is told
-that positions are done only once its own weights include their merge. That holds at a stop too, as
-the run may resume without the syncers' checkpoints. After such a restart the ledger trusts only the
-surviving sites, and frees the positions of lost merges. It also frees those of merges that the run
-has continued without, because the sites that have them were paused or had ended.
+that positions are done only once its own weights include their merge. After such a restart the
+ledger trusts only the surviving sites, and frees the positions of lost merges. It also frees those
+of merges that the run has continued without, because the sites that have them were paused or had
+ended. A stop is no exception, as the run may resume without the syncers' checkpoints.
 """
 
 from __future__ import annotations
