@@ -103,6 +103,14 @@ def test_a_run_that_misses_the_target_has_no_speed(stored: Stored, needed: float
     assert last_row(stored)["**speed**"].startswith("not reached")
 
 
+def test_a_rival_whose_trials_miss_and_are_slower_than_one_machine_gets_no_more(
+    stored: Stored,
+) -> None:
+    runs = runs_of(stored, replace(HEAT, system=POWER_SGD), [0])
+    made = make(stored, runs, lambda run: result_of(run, 1.5, step_s=4.1))
+    assert [(run.size, run.epochs) for run in made] == [(2, 1), (4, 1)]
+
+
 @pytest.mark.parametrize("likes_held_peak", [True, False])
 def test_a_rival_is_tuned_for_time_on_steady_hosts(stored: Stored, likes_held_peak: bool) -> None:
     def outcome(run: Run) -> Result:

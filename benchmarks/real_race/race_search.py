@@ -97,8 +97,8 @@ def tune(stored: Stored, run: Run) -> Generator[Run, None, Run]:
         yield from trials
         best = min(trials, key=lambda trial: _likely_seconds(stored, trial))
     likely = min(_likely_epochs(stored, best), EPOCHS[-1])
-    if _likely_seconds(stored, best) > 2 * stored.results[run.unchanged]["seconds"]:
-        return best  # so long a run is not worth its hour
+    if _likely_seconds(stored, best) > stored.results[run.unchanged]["seconds"]:
+        return best  # `search_epochs` lengthens it only until it is slower than one machine
     return replace(best, epochs=min(EPOCHS, key=lambda epochs: abs(epochs - likely)))
 
 
