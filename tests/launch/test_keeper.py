@@ -131,3 +131,22 @@ def test_a_signal_to_the_keeper_reaches_the_program(tmp_path: Path, script: str)
     with subprocess.Popen(words, cwd=tmp_path, stdin=pipe, stdout=pipe, text=True) as process:
         told, _ = output_at_exit(process)
     assert (process.returncode, told) == (0, f"{-signal.SIGTERM}\n")
+
+
+# Signals its keeper, and says what comes back, for one signal after the other.
+SIGNALS_THRICE = """
+import os, signal
+
+numbers = [signal.SIGINT, signal.SIGHUP, signal.SIGTERM]
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+for number in numbers:
+    os.kill(os.getppid(), number)
+    print(signal.sigwait(numbers).name)
+"""
+
+
+@pytest.mark.processes
+def test_later_signals_reach_the_program_too(tmp_path: Path) -> None:
+    with keeper(tmp_path, sys.executable, "-c", SIGNALS_THRICE) as process:
+        told, _ = output_at_exit(process)
+    assert (process.returncode, told.split()) == (0, ["SIGINT", "SIGHUP", "SIGTERM"])

@@ -10,7 +10,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -459,6 +459,15 @@ def test_an_idle_agent_writes_lines_that_an_answer_does_not_include(
     request = json.dumps(["operator", "mul", None, ["x", 10**6]])
     assert json.loads(opened.exchange(request + "\n")) == {"value": "x" * 10**6}
     opened.close()
+
+
+@pytest.mark.processes
+def test_an_agent_ends_with_its_input() -> None:
+    opened = login.Login(login.LOCALHOST, None, needs_gossamer=False)
+    with closing(opened):
+        assert opened._process.stdin
+        opened._process.stdin.close()
+        assert opened._process.wait(60) == 0
 
 
 def test_a_login_may_be_closed_again() -> None:

@@ -114,6 +114,19 @@ async def test_a_new_checkpoint_interval_is_told_only_if_the_run_gets_to_it(
     assert len(notices.texts("checkpoint_interval")) == num_lines
 
 
+async def test_the_first_checkpoint_interval_is_told_even_in_the_last_round(
+    tmp_path: Path, notices: Any
+) -> None:
+    async with (
+        running(tmp_path, workers=1, rounds=2) as (_, address),
+        workers(address, 1) as (worker,),
+    ):
+        worker.client.saving = Saving(round_s=60.0)
+        assert await worker.report(1, 1)
+    (line,) = notices.texts("checkpoint_interval")
+    assert line.startswith("checkpoints are saved every round")
+
+
 async def test_a_straggler_is_named_once_and_every_site_hears_of_it(tmp_path: Path) -> None:
     size = ModelSize(numel=1, num_bytes=4.0)
     async with (
