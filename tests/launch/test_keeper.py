@@ -97,8 +97,10 @@ def test_a_wrapper_does_not_cut_saving_short(tmp_path: Path, script: str, signal
 
 # The keeper's new child signals it, and is then held up before it can ask to end with it.
 SIGNALLED_AT_FORK = """
-import os, signal, sys, time
+import os, signal, threading, time
 from gossamer.launch import reaper
+
+threading.Thread(target=time.sleep, args=(60,), daemon=True).start()
 
 def signal_keeper():
     os.kill(os.getppid(), signal.SIGTERM)
@@ -131,6 +133,23 @@ def test_a_signal_to_the_keeper_reaches_the_program(tmp_path: Path, script: str)
     with subprocess.Popen(words, cwd=tmp_path, stdin=pipe, stdout=pipe, text=True) as process:
         told, _ = output_at_exit(process)
     assert (process.returncode, told) == (0, f"{-signal.SIGTERM}\n")
+
+
+UNDER_NOHUP = """
+import signal
+from gossamer.launch import reaper
+
+signal.signal(signal.SIGHUP, signal.SIG_IGN)
+reaper.main(".", "sh", "-c", "kill -HUP $$; echo survived; kill -TERM $$; echo twice")
+"""
+
+
+@pytest.mark.processes
+def test_the_program_ignores_only_the_signals_that_its_keeper_did(tmp_path: Path) -> None:
+    words, pipe = [sys.executable, "-c", UNDER_NOHUP], subprocess.PIPE
+    with subprocess.Popen(words, cwd=tmp_path, stdin=pipe, stdout=pipe, text=True) as process:
+        told, _ = output_at_exit(process)
+    assert told == "survived\n"
 
 
 # Signals its keeper, and says what comes back, for one signal after the other.

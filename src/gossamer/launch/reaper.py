@@ -45,12 +45,15 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
     control = _process_control()
     control(PR_SET_CHILD_SUBREAPER, 1)
 
-    def end_with_reaper() -> None:
-        control(PR_SET_PDEATHSIG, signal.SIGTERM)
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    # The program inherits a signal that is ignored, as under `nohup`.
+    ignored = [number for number in _SIGNALS if signal.getsignal(number) == signal.SIG_IGN]
+    arrived = _signals_as_bytes()  # first, or one could end the reaper before its program
 
-    # Until `take_signals` can get them, one would end the reaper before its program.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    def end_with_reaper() -> None:
+        for number in _SIGNALS:
+            signal.signal(number, signal.SIG_IGN if number in ignored else signal.SIG_DFL)
+        control(PR_SET_PDEATHSIG, signal.SIGTERM)
+
     try:
         child = subprocess.Popen(
             words,
@@ -85,7 +88,6 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
             time.sleep(PAUSE_S)
 
     launcher = threading.Thread(target=_wait_for_launcher, args=(child.pid,), daemon=True)
-    arrived = _signals_as_bytes()
     launcher.start()
     _in_thread(take_signals)
     _in_thread(relay.serve)
