@@ -103,6 +103,12 @@ def test_a_run_that_misses_the_target_has_no_speed(stored: Stored, needed: float
     assert last_row(stored)["**speed**"].startswith("not reached")
 
 
+def test_a_trial_that_diverges_is_not_the_row_of_its_rival(stored: Stored) -> None:
+    runs = runs_of(stored, replace(HEAT, system=POWER_SGD), [0])
+    make(stored, runs, lambda run: result_of(run, {2: math.nan, 4: 3}[run.size], step_s=4.1))
+    assert last_row(stored)["settings"] == "rank 4, held peak"
+
+
 def test_a_rival_whose_trials_miss_and_are_slower_than_one_machine_gets_no_more(
     stored: Stored,
 ) -> None:

@@ -100,7 +100,8 @@ def _rank(finishes: Sequence[Finish]) -> tuple[bool, float]:
     """Return the key by which the best settings are greatest."""
     if all(finish.has_reached for finish in finishes):
         return True, mean(finish.interpolated for finish in finishes)
-    return False, -mean(finish.result["loss"] for finish in finishes)
+    loss = mean(finish.result["loss"] for finish in finishes)
+    return False, -math.inf if math.isnan(loss) else -loss
 
 
 def _with_range(values: Sequence[float], digits: int) -> str:
