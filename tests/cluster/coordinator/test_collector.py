@@ -6,7 +6,7 @@ import asyncio
 import json
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -43,7 +43,9 @@ def _two_sites(folder: Path, gossamer: Any) -> None:
 
 
 @asynccontextmanager
-async def serving(*, collects: bool = True) -> AsyncIterator[tuple[Coordinator, list[ProcessLink]]]:
+async def serving(
+    *, collects: bool = True, models: ModelCollector | None = None
+) -> AsyncIterator[tuple[Coordinator, list[ProcessLink]]]:
     names = "coordinator", "site-0", "site-1"
     own, *keys = (read_site_file(Path(f"run/{name}.json")).credentials() for name in names)
     settings = CoordinatorSettings(
@@ -51,7 +53,7 @@ async def serving(*, collects: bool = True) -> AsyncIterator[tuple[Coordinator, 
     )
     coordinator = Coordinator(settings, credentials=own)
     try:
-        address = await coordinator.start(ModelCollector(Path(), None, collects=collects))
+        address = await coordinator.start(models or ModelCollector(Path(), None, collects=collects))
         yield coordinator, [ProcessLink(address, credentials=key) for key in keys]
     finally:
         await coordinator.close(0.1)
@@ -105,6 +107,23 @@ def test_a_model_that_this_machine_has_is_linked(is_equal: bool) -> None:
     delivered = Path("delivered/worker-000/model/model.safetensors")
     assert torch.equal(load_file(delivered)["weight"], WEIGHTS)
     assert delivered.samefile("worker-001/model/model.safetensors") == is_equal
+
+
+async def test_the_wait_for_a_program_that_does_not_come_back_is_explained(
+    monkeypatch: pytest.MonkeyPatch, notices: Any
+) -> None:
+    monkeypatch.setattr(collector, "_QUIET_S", 0.05)
+    monkeypatch.setattr(collector, "RECONNECT_S", 0.2)
+    models = ModelCollector(Path(), None, collects=True)
+    async with serving(models=models) as (coordinator, links):
+        coordinator.membership.seats[0].phase = "finished"
+        site = ModelDelivery(Path("site-0"), links[0], SiteHello(need_bytes=1))
+        async with aclosing(site):
+            await site.finish(is_copied=False, may_revise=True)
+        while models._sites:
+            await asyncio.sleep(0.01)
+        await models.finish()
+    assert len(notices.texts("waits_for_program")) == 1
 
 
 def test_status_shows_the_delivery(monkeypatch: pytest.MonkeyPatch, gossamer: Any) -> None:

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -273,14 +273,18 @@ class ModelCollector:
     async def finish(self) -> None:
         """Wait until the model is fetched, and no site's program can change it any more."""
         await self.collect()
-        began_s = time.monotonic()
-        has_told = False
-        while self._revisers and not self.failure and await self._is_connected(min(self._revisers)):
-            if not has_told and time.monotonic() > began_s + _QUIET_S:
-                has_told = True
-                text = "waiting until the first site's program ends, as it may change the model"
-                notify("waits_for_program", text, severity="info")
-            await asyncio.sleep(_POLL_S)
+        text = "waiting until the first site's program ends, as it may change the model"
+        tell = partial(notify, "waits_for_program", text, severity="info")
+        telling = asyncio.get_running_loop().call_later(_QUIET_S, tell)
+        try:
+            while (
+                self._revisers
+                and not self.failure
+                and await self._is_connected(min(self._revisers))
+            ):
+                await asyncio.sleep(_POLL_S)
+        finally:
+            telling.cancel()
 
     async def _collect_revised(self, worker: int) -> bytes:
         """Fetch the model that a program has changed after its loop, and return any error."""
