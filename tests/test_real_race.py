@@ -31,7 +31,7 @@ from race_runs import (
     Stored,
 )
 from race_search import beside_one_machine, runs_of
-from race_table import COLUMNS, COST_COLUMNS, cost_rows_of, link_line, markdown, rows_of
+from race_table import COLUMNS, COST_COLUMNS, cost_rows_of, finish_of, link_line, markdown, rows_of
 
 HEAT = Run("minilm")
 
@@ -85,6 +85,12 @@ def test_two_whole_runs_enclose_the_target(
         420 / (20 + 100 * min(each for each in tried if each >= needed)), 2
     )
     assert float(row["speed, interpolated"]) == pytest.approx(420 / (20 + 100 * needed), abs=0.02)
+
+
+def test_a_shorter_run_on_slower_cores_does_not_lower_the_speed() -> None:
+    runs = {0.75: {"loss": 1.2, "seconds": 300}, 1: {"loss": 0.8, "seconds": 200}}
+    finish = finish_of(runs, {"loss": 1, "seconds": 400})
+    assert finish.interpolated == finish.speed == 2
 
 
 def test_a_repeated_command_goes_on_where_it_stopped(stored: Stored, tmp_path: Path) -> None:

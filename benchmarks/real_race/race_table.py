@@ -19,7 +19,7 @@ COLUMNS = (
 COST_COLUMNS = (
     *("job", "condition", "epochs", "seed", "seconds", "to the first step", "after the last"),
     *("the plan's seconds", "alone, by the verdict", "our share of the CPU, %"),
-    *("bytes written", "bytes read"),
+    *("bytes written", "bytes read", "cores' speed"),
 )
 GRADIENT_STEPS = (30, 50)
 
@@ -50,7 +50,8 @@ def finish_of(by_epochs: Mapping[float, Result], target: Result) -> Finish:
     if enough and shorter and math.isfinite(by_epochs[max(shorter)]["loss"]):
         short = by_epochs[max(shorter)]
         share = (short["loss"] - target["loss"]) / (short["loss"] - result["loss"])
-        seconds = short["seconds"] * (seconds / short["seconds"]) ** share
+        short_s = min(short["seconds"], seconds)  # it took longer only if its cores were slower
+        seconds = short_s * (seconds / short_s) ** share
     alone_s = target["seconds"]
     speeds = alone_s / result["seconds"], alone_s / seconds
     return Finish(epochs, result, bool(enough), *speeds, core_speed(result, target))
@@ -149,6 +150,9 @@ def cost_rows_of(stored: Stored, heat: Run) -> Iterator[list[str]]:
         figures.append(100 * result["own_cpu_share"])
         figures += [result["bytes_per_parameter"][name] for name in ("written", "read")]
         cells = ["" if figure is None else f"{figure:.0f}" for figure in figures]
+        alone = stored.results.get(run.unchanged)
+        speed = alone and core_speed(result, alone)
+        cells.append(f"{speed:.2f}" if speed else "")
         yield [run.job, run.condition, f"{run.epochs:g}", str(run.seed), *cells]
 
 
