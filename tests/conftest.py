@@ -49,6 +49,8 @@ torch.set_num_threads(1)
 _LONG_AND_LATE = (
     "tests/launch/test_on_ray.py",
     "tests/launch/test_over_ssh.py",
+    "tests/program/test_zero_weights.py",
+    "tests/releases/test_stored_runs.py",
     "tests/scenarios/",
     "tests/sim/test_world_",
     "tests/training/test_devices.py",
