@@ -1,8 +1,9 @@
-# `make demo` and `make test` need nothing but Python 3.11 or newer: they make .venv themselves,
+# `make demo` and `make test` need nothing but Python 3.14 or newer: they make .venv themselves,
 # and again when pyproject.toml or constraints.txt have changed. The demo installs only what it
 # needs; the other targets add everything for development.
 
-PYTHON ?= python3
+# The tests need Ray, which has no build for a later Python than that of .python-version.
+PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 TIER := standard
 WORKERS := auto
 BIN := .venv/bin
@@ -96,9 +97,9 @@ RARELY_IMPORTED := /($(RARE_PACKAGES)|$(RARE_PARTS))/|/transformers/models/(?!au
 
 # compileall uses all cores, and pip only one. Files for another Python fail to compile, harmlessly.
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo 'Gossamer needs Python 3.11 or newer; $(PYTHON) is' "$$($(PYTHON) --version 2>&1)."; \
-	  echo 'Name another one: make PYTHON=/path/to/python3.12 ...'; exit 1; } >&2
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || { \
+	  echo 'Gossamer needs Python 3.14 or newer; $(PYTHON) is' "$$($(PYTHON) --version 2>&1)."; \
+	  echo 'Name another one: make PYTHON=/path/to/python3.14 ...'; exit 1; } >&2
 	@echo 'Making .venv (torch is large: this takes a few minutes the first time)'
 	$(PYTHON) -m venv .venv
 	$(BIN)/python -m pip install --disable-pip-version-check --no-compile \
@@ -120,11 +121,11 @@ data:
 	  echo 'dataset-fashion-mnist. Elsewhere: put its four IDX files (t10k-* and train-*) into a'; \
 	  echo 'folder, and name the folder in the recipe: --set task.data=FOLDER'; exit 1; fi >&2
 
-# Debian 12 has Python 3.11.2, for which the newest pymdown-extensions is not made.
+# PyTorch pins its packages for GPUs itself, and they differ between its builds.
 constraints: $(STAMP)
 	@{ sed -n '/^#/p' constraints.txt; \
 	   $(BIN)/python -m pip freeze --exclude-editable | \
-	   sed 's/+.*//; s/^pymdown-extensions==.*/&; python_full_version >= "3.11.5"/'; } > constraints.new
+	   sed -E 's/[+].*//; /^(cuda|nvidia|triton)[-_=]/d'; } > constraints.new
 	@mv constraints.new constraints.txt
 
 clean:

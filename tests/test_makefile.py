@@ -44,7 +44,7 @@ def make(folder: Path, target: str) -> subprocess.CompletedProcess[str]:
     ("old", "offline", "said"),
     [
         (0, 0, "For the command gossamer in your shell: . .venv/bin/activate"),
-        (1, 0, "Gossamer needs Python 3.11 or newer; ./python is Python 3.9.1."),
+        (1, 0, "Gossamer needs Python 3.14 or newer; ./python is Python 3.9.1."),
         (0, 1, "It needs the network"),
     ],
 )

@@ -210,7 +210,7 @@ def test_our_share_is_all_but_the_loop_and_the_logins() -> None:
     threads = [
         ("python train.py minilm 2 0", "main", 70),
         ("python train.py minilm 2 0", "network", 8),
-        ("/env/bin/python3.11 -P -m gossamer start site.json -- python train.py", "main", 4),
+        ("/env/bin/python3.14 -P -m gossamer start site.json -- python train.py", "main", 4),
         ("/env/bin/python -m gossamer syncer", "main", 8),
         ("sshd: root@notty", "main", 6),
         ("rsync --server", "main", 4),

@@ -19,23 +19,18 @@ env:
 
 jobs:
   test:
-    name: Python ${{ matrix.python }}, ${{ matrix.dependencies }} dependencies
+    name: The ${{ matrix.dependencies }} dependencies
     runs-on: ubuntu-latest
     timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
-        dependencies: [newest]
-        include:
-          # later Pythons are newer than the lowest versions, which have no wheels for them
-          - python: "3.11"
-            dependencies: lowest
+        dependencies: [newest, lowest]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - uses: astral-sh/setup-uv@v7
       - name: Install
         run: >
@@ -55,7 +50,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - uses: astral-sh/setup-uv@v7
       - run: uv pip install --editable '.[dev]'
       - run: gossamer doctor
@@ -70,7 +65,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make lint docs
       - name: Build the package
         run: |
@@ -99,7 +94,7 @@ jobs:
           path: dist
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - uses: astral-sh/setup-uv@v7
       - name: Without extras
         run: |

@@ -23,7 +23,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: astral-sh/setup-uv@v7
       - run: uv pip install --editable '.[dev]'
       - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder --tier full
@@ -37,15 +37,12 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: astral-sh/setup-uv@v7
       - run: uv pip install --resolution lowest-direct --editable '.[hf,deepspeed]' 'accelerate>=1.0'
       - run: uv pip install $TEST_PACKAGES
       - run: python -m pytest $TRAINER_TESTS tests/program/test_{join,zero_weights}.py
-      # The file's first test has a site with FSDP2, which PyTorch 2.6 cannot run on CPUs.
-      - run: >
-          python -m pytest tests/program/test_zero_state.py --tier full
-          -k 'another_stage or loss_scale or refused_with_advice'
+      - run: python -m pytest tests/program/test_zero_state.py --tier full
 
   beside:
     name: Beside ${{ matrix.tool }}, with none of its packages changed
@@ -62,7 +59,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - uses: astral-sh/setup-uv@v7
       - run: uv pip install ${{ matrix.tool }} 'deepspeed${{ matrix.deepspeed }}'
       - run: uv pip freeze > pins.txt
@@ -79,7 +76,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make demo
 
   stress:
@@ -114,7 +111,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: astral-sh/setup-uv@v7
       - run: uv pip install --editable '.[dev]'
       - run: python tests/stress/${{ matrix.check }}

@@ -25,7 +25,10 @@ from harnesses.ssh_hosts import SSHD, put, put_wheel
 pytestmark = [pytest.mark.extended, pytest.mark.processes]
 
 PYTHON = Path(sys.executable).resolve()
-TOO_OLD = "echo 'Unknown option: -P' >&2; exit 2"
+# It takes `-Pc CODE ARGUMENTS`, and has all packages, but calls itself 3.13.
+TOO_OLD = f"""code=$2; shift 2
+NAME=old exec {PYTHON} -Pc "import sys; sys.version_info = (3, 13, 9); $code" "$@"
+"""
 BASHRC = """case $- in *i*) ;; *) return;; esac
 [ -n "$TMUX" ] || exit
 printf Welcome
@@ -49,7 +52,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The home of the host "gpu", whose logins run here."""
     ssh = 'while [ "$1" != -- ]; do shift; done; SHELL=/bin/bash exec sh -c "$3"'
     programs = {"ssh": ssh, "rsync": "", "python": TOO_OLD, "python3": python_named("login")}
-    put_programs(tmp_path / "bin", programs | {"python3.11": python_named("numbered")})
+    put_programs(tmp_path / "bin", programs | {"python3.14": python_named("numbered")})
     put(tmp_path, {".bashrc": BASHRC})
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.defpath}")

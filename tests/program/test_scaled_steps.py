@@ -84,8 +84,6 @@ def transformers_adafactor(parameters, rate):
 
 
 def muon(parameters, rate, **settings):
-    if not hasattr(torch.optim, "Muon"):
-        pytest.skip("this PyTorch has no Muon")
     return torch.optim.Muon(parameters, rate, **settings)
 
 

@@ -190,14 +190,6 @@ def test_a_run_that_begins_anew_has_the_first_weights() -> None:
 # -------------------------------------------------------------------------------------- optimizers
 
 
-def test_muon_is_refused_with_a_pytorch_that_lacks_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(torch.optim, "Muon", raising=False)
-    task = TextTask(model="llama-nano", batch_size=2, sequence_length=16)
-    task.prepare(num_workers=1, seed=0, num_steps=1)
-    with pytest.raises(ConfigError, match=r'"muon" needs PyTorch 2\.9'):
-        Engine(task, Training(optimizer="muon"), seed=0, total_steps=1, real=True).new_replicas(1)
-
-
 def test_muon_is_for_matrices_of_hidden_layers() -> None:
     """A step is an orthogonal matrix, scaled to the size of AdamW's; all else is AdamW's."""
     task = TextTask(

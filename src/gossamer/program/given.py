@@ -64,7 +64,6 @@ class GivenProgram:
         if not self._site.sum([not _is_built(self.model)])[0]:  # rank 0 alone may have the weights
             _ = self.program  # build it now, so that an error points at the call that caused it
 
-    # No `cached_property`: in Python 3.11 all instances share its lock, and this waits for ranks.
     @property
     def program(self) -> UserProgram:
         """The wrapped model and optimizers, made on first use, as a Trainer may build them late."""

@@ -157,7 +157,6 @@ class Registration:
     def has_given_rounds(self) -> bool:
         return self._reservation.settings().has_given_rounds
 
-    # No `cached_property`: in Python 3.11 all instances share its lock, and this waits for ranks.
     @property
     def division(self) -> BatchDivision:
         if self._made_division is None:

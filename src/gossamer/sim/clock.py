@@ -253,7 +253,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         sys.set_asyncgen_hooks(firstiter=self._generator_started, finalizer=self._generator_dropped)
         outer = asyncio._get_running_loop()
         outer_task = None if outer is None else asyncio.current_task(outer)
-        if outer is not None and outer_task is not None:  # Python 3.14 allows one in a thread
+        if outer is not None and outer_task is not None:  # a thread has only one current task
             asyncio._leave_task(outer, outer_task)
         asyncio._set_running_loop(self)
         self._running = True

@@ -221,10 +221,7 @@ class Generators:
 
     def states(self) -> list[Tensor]:
         """Return the generators' states, for `restore`."""
-        # `get_state` holds the generator's lock while Python 3.11 may collect garbage, and so pass
-        # the GIL to a thread that then waits for that lock. No other thread knows a clone.
-        of_cpu, *others = self._all
-        return [generator.get_state() for generator in (of_cpu.clone_state(), *others)]
+        return [generator.get_state() for generator in self._all]
 
     def restore(self, states: list[Tensor]) -> None:
         """Set the generators to states that `states` has returned."""

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.errors import ConfigError
 from gossamer.training.fused_optimizers import FusedAdamW, FusedOptimizer, FusedSGD
 from gossamer.training.layout import ParameterLayout, Slot, embeddings_of, merge
 from gossamer.training.optimizer_classes import is_own, own_optimizer
@@ -190,11 +189,6 @@ def _muon(groups: list[dict[str, Any]], training: Training) -> torch.optim.Optim
 
     Source: J. Liu et al., "Muon is Scalable for LLM Training", 2025, arXiv:2502.16982.
     """
-    if not hasattr(torch.optim, "Muon"):
-        raise ConfigError(
-            f'train.optimizer: "muon" needs PyTorch 2.9 or newer, and this is {torch.__version__}; '
-            f'upgrade PyTorch, or use "adamw"'
-        )
     return torch.optim.Muon(
         groups,
         lr=training.learning_rate,

@@ -6,9 +6,7 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-YOUNG_MAX = 10_000  # new objects between two collections; Python's default is 700
-# Python 3.12 counts some 400 immortal objects as frozen. A program that freezes has over 4,000.
-_IMMORTAL_MAX = 2_000
+YOUNG_MAX = 10_000  # new objects between two collections; Python's default is 2,000
 
 
 @contextmanager
@@ -19,7 +17,7 @@ def large_imports() -> Iterator[None]:
     try:
         yield
     finally:
-        if gc.get_freeze_count() <= _IMMORTAL_MAX:
+        if gc.get_freeze_count() == 0:
             # This moves all objects to the oldest generation, without a look at any.
             gc.freeze()
             gc.unfreeze()
@@ -39,7 +37,7 @@ def light_collector() -> Iterator[None]:
     this threshold itself.
     """
     thresholds = gc.get_threshold()
-    if thresholds[0] == YOUNG_MAX or gc.get_freeze_count() > _IMMORTAL_MAX:  # counting takes 30 ms
+    if thresholds[0] == YOUNG_MAX or gc.get_freeze_count() > 0:  # counting takes 30 ms
         yield
         return
     gc.freeze()

@@ -41,7 +41,7 @@ _FAILURES = {  # by exit code
         "--activate has failed{said}; it must work in the home folder, without ~/.bashrc"
     ),
     python_search.NO_PYTHON: (
-        f"no Python from 3.11 on is found; install one there, or {ACTIVATE_ADVICE}"
+        f"no Python from 3.14 on is found; install one there, or {ACTIVATE_ADVICE}"
     ),
     _SSH_FAILED: "no SSH connection{said}; the host may be down",
 }

@@ -34,7 +34,7 @@ def own_wheel() -> Wheel:
     digest = hashlib.sha256(repr([_record_of(files), requirements]).encode()).hexdigest()
     version = f"{gossamer.__version__}+g{digest[:12]}"
     metadata = ["Metadata-Version: 2.1", "Name: gossamer", f"Version: {version}"]
-    metadata += ["Requires-Python: >=3.11", "Provides-Extra: cluster"]
+    metadata += ["Requires-Python: >=3.14", "Provides-Extra: cluster"]
     metadata += [f"Requires-Dist: {requirement}" for requirement in requirements]
     info = f"gossamer-{version}.dist-info"
     files[f"{info}/METADATA"] = "\n".join([*metadata, ""]).encode()

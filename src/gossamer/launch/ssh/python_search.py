@@ -14,11 +14,15 @@ NO_RSYNC = 96
 ACTIVATE_FAILED = 97
 NO_PYTHON = 98
 
+_OLDEST_MINOR = 14
 _USUAL = ["python3", "python"]
-_NUMBERED = [f"python3.{minor}" for minor in range(11, 20)]
-_FINDS = "import importlib.util, sys; sys.exit(not importlib.util.find_spec(sys.argv[1]))"
+_NUMBERED = [f"python3.{minor}" for minor in range(_OLDEST_MINOR, 20)]
+_FINDS = (
+    "import importlib.util, sys; "
+    f"sys.exit(sys.version_info < (3, {_OLDEST_MINOR}) or not importlib.util.find_spec(sys.argv[1]))"
+)
 _RUNS_AGENT = f"import json; s = json.loads(input()); exec(s[{loader.__name__!r}]); run_agent(s)"
-# Its arguments are a package, and the Pythons that may have it. One before 3.11 fails at -P.
+# Its arguments are a package, and the Pythons that may have it.
 _DEFINES_TRY = f"""try() {{
   package=$1; shift
   for python; do

@@ -5,7 +5,6 @@ Each rank samples the stack of its training loop. Equal samples show that the lo
 
 from __future__ import annotations
 
-import gc
 import sys
 import time
 import traceback
@@ -56,21 +55,13 @@ def position_of(thread: int, steps: int) -> StackSample:
 
 def _stack_of(thread: int) -> list[tuple[str, str]]:
     """Return the module and the source line of each of a thread's frames, the innermost first."""
-    # Python 3.11 may collect garbage while it makes a frame's object. A finalizer then lets the
-    # other thread run, and leave that frame.
-    was_collecting = gc.isenabled()
-    gc.disable()
-    try:
-        innermost = sys._current_frames().get(thread)
-        if innermost is None:
-            return []
-        return [
-            (str(frame.f_globals.get("__name__")), f"{frame.f_code.co_filename}:{number}")
-            for frame, number in traceback.walk_stack(innermost)
-        ]
-    finally:
-        if was_collecting:
-            gc.enable()
+    innermost = sys._current_frames().get(thread)
+    if innermost is None:
+        return []
+    return [
+        (str(frame.f_globals.get("__name__")), f"{frame.f_code.co_filename}:{number}")
+        for frame, number in traceback.walk_stack(innermost)
+    ]
 
 
 def name_hung(positions: Mapping[int, StackSample]) -> str:
