@@ -13,12 +13,12 @@ import socket
 import sys
 import tarfile
 import zipfile
+from compression import zstd
 from pathlib import Path
 from typing import Any
 
 import pyarrow
 import pytest
-import zstandard
 from pyarrow import feather, parquet
 
 from gossamer.errors import ConfigError
@@ -103,7 +103,7 @@ FORMS: dict[str, bytes | str] = {
     "lines.txt": LINES,
     "no-suffix": gzip.compress(LINES),
     "a.jsonl.xz": lzma.compress(LINES),
-    "frames.jsonl.zst": zstandard.compress(LINES[:50]) + zstandard.compress(LINES[50:]),
+    "frames.jsonl.zst": zstd.compress(LINES[:50]) + zstd.compress(LINES[50:]),
     "capitals.jsonl": LINES.replace(b'"text"', b'"Text"') + b'{"Text": NaN}',
     "array.json": json.dumps(ROWS),
     "indented.json": json.dumps(ROWS, indent=2, ensure_ascii=False).encode("utf-16"),
@@ -120,9 +120,16 @@ FORMS: dict[str, bytes | str] = {
 def test_every_form_has_the_same_texts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    if not re.search("zst|parquet|arrow|feather", name):
+    if not re.search("parquet|arrow|feather", name):
         monkeypatch.setitem(sys.modules, "pyarrow", None)
     assert read(put(tmp_path, {name: FORMS[name]})) == TEXTS
+
+
+def test_a_python_without_zstd_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("compression.zstd")
+    monkeypatch.setitem(sys.modules, "compression.zstd", None)
+    with pytest.raises(ConfigError, match="built without zstd; unpack the file"):
+        read(put(tmp_path, {"a.jsonl.zst": zstd.compress(LINES)}))
 
 
 def test_json_is_read_wherever_a_block_ends(
@@ -168,7 +175,8 @@ REFUSED: dict[str, tuple[bytes | str, str]] = {
     "a.tar.gz": (as_archive("tar"), "it is a tar archive; unpack it"),
     "a.xlsx": (as_archive("zip"), "a zip archive or a workbook"),
     "twice.jsonl.gz": (gzip.compress(gzip.compress(LINES)), "packed twice"),
-    "torn.jsonl.zst": (zstandard.compress(LINES)[:-5], "cannot be unpacked"),
+    "torn.jsonl.zst": (zstd.compress(LINES)[:-5], "cannot be unpacked"),
+    "spoilt.jsonl.zst": (zstd.compress(LINES)[:4] + b"\xff" * 40, "cannot be unpacked"),
     "torn.jsonl.bz2": (bz2.compress(LINES)[:-5], "cannot be unpacked"),
     "torn.json": (json.dumps(ROWS)[:-1], "ends before its array does"),
     "torn.csv": ('id,text\n1,a\n2,"b\nc', r"the row at line 3 is not valid CSV"),

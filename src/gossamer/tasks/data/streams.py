@@ -9,26 +9,23 @@ import io
 import json
 import lzma
 import re
-import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from importlib import import_module
 from itertools import chain
 from pathlib import Path
 from typing import IO, Any
 
 from gossamer.errors import ConfigError
-from gossamer.utils.shell import needs_extra
 
 _BLOCK_BYTES = 1 << 14
 
 
 def _open_zstd(file: IO[bytes]) -> Any:
-    """Open with pyarrow: the reader of the package zstandard takes a torn file for a whole one."""
-    with needs_extra("hf", "a file that is packed with zstd"):
-        pyarrow = import_module("pyarrow")
-    own = _BlockFile(iter(lambda: file.read(_BLOCK_BYTES), b""))  # pyarrow closes what it is given
-    return pyarrow.CompressedInputStream(own, "zstd")
+    try:
+        from compression import zstd
+    except ImportError:
+        raise ValueError("this Python was built without zstd; unpack the file") from None
+    return zstd.open(file)
 
 
 # By suffix: the first bytes of such a file, and what opens it.
@@ -95,8 +92,8 @@ def _unpacked(path: Path, raw: IO[bytes]) -> Iterator[bytes]:
     file = raw if unpack is None else unpack(raw)
     try:
         yield from iter(lambda: file.read(_BLOCK_BYTES), b"")
-    except (lzma.LZMAError, zlib.error, EOFError, OSError) as error:
-        if unpack is None:
+    except Exception as error:  # each format has its own class of errors
+        if unpack is None or isinstance(error, MemoryError):
             raise
         raise ConfigError(f"data {str(path)!r} cannot be unpacked: {error}") from None
 
