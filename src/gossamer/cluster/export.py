@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from inspect import signature
 from itertools import groupby
 from pathlib import Path
 from typing import Protocol, runtime_checkable
@@ -45,6 +44,7 @@ from gossamer.utils.heartbeat import beating_while_written
 from gossamer.utils.run_files import EMA_STEPS, EMA_WEIGHTS, OUTSIDE_MODEL
 from gossamer.utils.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
 from gossamer.utils.run_files import worker_folder as worker_folder  # noqa: PLC0414
+from gossamer.utils.signatures import signature_of
 from gossamer.utils.stored_tensors import StoredTensors, read_values
 
 Vectors = tuple[Tensor, Tensor, Tensor]  # parameters [P], buffers [B], counters [I]
@@ -354,4 +354,4 @@ def _by_file(state: Mapping[str, Tensor]) -> Iterator[list[str]]:
 
 def _takes_state(model: SavesPretrained) -> bool:
     """Return whether `save_pretrained` accepts a state dict."""
-    return "state_dict" in signature(model.save_pretrained).parameters
+    return "state_dict" in signature_of(model.save_pretrained).parameters

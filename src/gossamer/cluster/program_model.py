@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Collection, Mapping
-from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +27,7 @@ from gossamer.cluster.storage.loading import OTHER_WEIGHTS, WEIGHTS, Loading
 from gossamer.cluster.storage.read_back import read_back
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.sharding import gathered
+from gossamer.utils.signatures import signature_of
 from gossamer.utils.stored_tensors import StoredTensors
 
 
@@ -153,7 +153,7 @@ def _class_of(model: nn.Module) -> Any:
 def _loader_of(model: nn.Module) -> dict[str, Any]:
     """Return the fields of a `Loading` that say how the model's class reads its folder."""
     kind = _class_of(model)
-    first_argument = next(iter(signature(kind).parameters), "")
+    first_argument = next(iter(signature_of(kind).parameters), "")
     if hasattr(kind, "from_pretrained"):
         way = "from_pretrained"
     elif first_argument.endswith("name_or_path"):

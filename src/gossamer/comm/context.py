@@ -13,8 +13,8 @@ not write to it. What a receiver gets is its own. The simulator checks both.
 
 from __future__ import annotations
 
-import inspect
 from abc import abstractmethod
+from annotationlib import Format, get_annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -98,7 +98,8 @@ class MethodState:
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
-        if "residual" in inspect.get_annotations(cls) and "residual" not in vars(cls):
+        declared = get_annotations(cls, format=Format.FORWARDREF)
+        if "residual" in declared and "residual" not in vars(cls):
             cls.residual = field()  # the subclass's own field, which inherits no default
 
     def last_merge_s(self) -> float:

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Future
 from importlib import import_module
-from inspect import signature
 from typing import Any
 
 from gossamer.integrations.hooks import wrap, wrapped
 from gossamer.notices import notify
 from gossamer.program.trainer_site import TrainerSite
+from gossamer.utils.signatures import signature_of
 
 
 class HubUploads:
@@ -36,7 +36,7 @@ class HubUploads:
         # It still saves the model, for which the site's other ranks wait.
         with wrapped(self._trainer, "is_world_process_zero", lambda _: False):
             push(*given, **named)
-        arguments = signature(push).bind(*given, **named).arguments
+        arguments = signature_of(push).bind(*given, **named).arguments
         commit = self._newest_commit(arguments.get("revision"))
         if arguments.get("blocking", True):
             return commit

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from abc import abstractmethod
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,6 +15,7 @@ from gossamer.tasks.text import TextTask
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
 from gossamer.utils.checks import prefixed
+from gossamer.utils.signatures import signature_of
 from gossamer.utils.text_files import find_file
 
 SHIPPED_TEXTS = ("shakespeare",)
@@ -86,7 +86,7 @@ class ProgramSettings(TaskSettings):
     @classmethod
     def of(cls, task: Task) -> Self:
         """Return what is known of a task: its class, and arguments that are its attributes, too."""
-        names = inspect.signature(type(task).__init__).parameters
+        names = signature_of(type(task).__init__).parameters
         values = {name: getattr(task, name, None) for name in names if name not in SIZES}
         plain = {n: v for n, v in values.items() if type(v) in (bool, int, float, str)}
         return cls(kind=type(task).__name__, settings=plain)

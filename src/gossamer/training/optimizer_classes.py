@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from inspect import signature
 from typing import Any
 
 import torch
@@ -10,6 +9,7 @@ from torch import nn
 
 from gossamer.errors import ConfigError, nearest
 from gossamer.utils.class_loading import load_class
+from gossamer.utils.signatures import signature_of
 
 NAMED = ("adamw", "muon", "sgd")
 
@@ -28,7 +28,7 @@ def own_optimizer(
     or it does not take them.
     """
     kind = load_class(reference, torch.optim.Optimizer)
-    needed = [p.name for p in signature(kind.step).parameters.values() if p.default is p.empty]
+    needed = [p.name for p in signature_of(kind.step).parameters.values() if p.default is p.empty]
     if "closure" in needed:
         raise ConfigError(
             f"{reference}: {kind.__name__} computes the loss several times in a step, which is not "

@@ -7,7 +7,6 @@ gives a pipeline the same order at all sites, and lists the stages that are safe
 from __future__ import annotations
 
 import copy
-import inspect
 import itertools
 import random
 import sys
@@ -23,6 +22,7 @@ from gossamer.program.loaders.sampling import seeded
 from gossamer.program.loaders.shards import Shards
 from gossamer.program.loaders.streams import in_turn, length_of, unsplit
 from gossamer.program.loaders.user_loader import UserLoader, is_of, shallow_copy
+from gossamer.utils.signatures import signature_of
 
 _SHUFFLES = ("_shuffle", "detshuffle")
 _SPLITTERS = ("single_node_only", "split_by_node", "split_by_worker")
@@ -49,7 +49,7 @@ def _arguments(stage: Any) -> dict[str, Any]:
     """Return the arguments of a built-in WebDataset stage by name, without its input iterator."""
     if not hasattr(stage, "f"):
         return dict(vars(stage))
-    bound = inspect.signature(stage.f).bind(None, *stage.args, **stage.kw)
+    bound = signature_of(stage.f).bind(None, *stage.args, **stage.kw)
     bound.apply_defaults()
     return dict(list(bound.arguments.items())[1:])
 

@@ -7,7 +7,6 @@ run wins, so that a site with an outdated program does not undo a change.
 
 from __future__ import annotations
 
-import inspect
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -20,6 +19,7 @@ from gossamer.notices import notify
 from gossamer.program.schedule.schedule_pacing import PacedSchedule
 from gossamer.program.schedule.scheduler_kinds import LAST_BATCH, schedulers_in
 from gossamer.program.state.optimizer import UserOptimizer, groups_of, plain_part
+from gossamer.utils.signatures import signature_of
 
 _OF_GROUPS = ("lr", "weight_decay", "betas", "momentum", "eps", "max_lr", "min_lr", "max_momentum")
 # Arguments that PyTorch's schedulers keep under other names.
@@ -191,7 +191,7 @@ def _places_in(optimizers: Iterable[Any], schedulers: list[tuple[str, Any]]) -> 
     for prefix, scheduler in schedulers:
         attributes = getattr(scheduler, "__dict__", {})
         is_pytorchs = type(scheduler).__module__.startswith("torch.")
-        for name in (*inspect.signature(type(scheduler).__init__).parameters, *_RENAMED):
+        for name in (*signature_of(type(scheduler).__init__).parameters, *_RENAMED):
             if name in attributes and name not in ("last_epoch", LAST_BATCH):
                 places[f"{prefix}.{name.lstrip('_')}"] = _Place(attributes, name, is_pytorchs)
         for function in attributes.get("lr_lambdas", ()):  # as Transformers makes them

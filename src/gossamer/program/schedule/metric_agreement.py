@@ -7,11 +7,11 @@ have no common step, and keep their own values.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 from gossamer.program.schedule.scheduler_kinds import stepping_method
+from gossamer.utils.signatures import signature_of
 
 MeanOfSites = Callable[[int, float], float]
 """Takes the run's step and this site's value, and returns the mean over the sites."""
@@ -29,7 +29,7 @@ class MetricAgreement:
     def __init__(
         self, scheduler: Any, current_step: Callable[[], int], mean_of_sites: MeanOfSites
     ) -> None:
-        self._signature = inspect.signature(getattr(scheduler, stepping_method(scheduler)))
+        self._signature = signature_of(getattr(scheduler, stepping_method(scheduler)))
         self._current_step = current_step
         self._mean_of_sites = mean_of_sites
         self._last_step: int | None = None

@@ -6,12 +6,13 @@ stores its length under another name. These functions give uniform answers.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
+
+from gossamer.utils.signatures import signature_of
 
 # As PyTorch, Transformers and DeepSpeed name them.
 _LENGTHS = ("T_max", "total_steps", "num_training_steps", "total_num_steps")
@@ -84,13 +85,13 @@ def count_of(scheduler: Any) -> int | None:
 def needs_metric(scheduler: Any) -> bool:
     """Return whether a scheduler's `step` takes a metric, as `ReduceLROnPlateau`'s does."""
     step = getattr(getattr(scheduler, "lr_scheduler", scheduler), "step", None)  # timm wraps it
-    return step is not None and "metrics" in inspect.signature(step).parameters
+    return step is not None and "metrics" in signature_of(step).parameters
 
 
 def accepts(method: Any, *arguments: object) -> bool:
     """Return whether a scheduler's method can be called with just these arguments."""
     try:
-        inspect.signature(method).bind(*arguments)
+        signature_of(method).bind(*arguments)
     except TypeError:
         return False
     return True

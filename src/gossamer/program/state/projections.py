@@ -6,7 +6,6 @@ is shorter. A program states them as `gm.join(project=...)`; otherwise see `proj
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Literal
@@ -18,6 +17,7 @@ from gossamer.errors import ConfigError
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import UserParameters, unwrapped
 from gossamer.training.replica import Replica
+from gossamer.utils.signatures import signature_of
 
 ProjectArgument = Callable[[Any], object] | Callable[[], object] | Literal[False] | None
 ProjectModel = Callable[[nn.Module], object]
@@ -51,7 +51,7 @@ def checked_project(given: Any) -> ProjectSetting:
 
 def _takes_model(function: Callable[..., object]) -> bool:
     """Return whether a function needs one argument. Raises `TypeError` if it needs more."""
-    signature = inspect.signature(function)
+    signature = signature_of(function)
     parameters = signature.parameters.values()
     if all(parameter.default is not parameter.empty for parameter in parameters):
         return False

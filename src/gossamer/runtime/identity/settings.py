@@ -17,6 +17,7 @@ from typing import Any
 from torch import nn
 
 from gossamer.training.layout import plain_name
+from gossamer.utils.signatures import signature_of
 
 Found = Iterator[tuple[str, str]]
 
@@ -106,7 +107,7 @@ def _of_transformers(name: str, config: Any) -> Found:
         if kind.__name__.lower() == "pretrainedconfig":
             break
         if "__init__" in vars(kind):
-            declared.update(inspect.signature(vars(kind)["__init__"]).parameters)
+            declared.update(signature_of(vars(kind)["__init__"]).parameters)
     rope = _take_rope(values)
     if rope.get("rope_type") == "default":  # then it only limits the length
         values.pop("max_position_embeddings", None)
