@@ -4,8 +4,6 @@ It receives and checksums each learner's tensors, merges them by direction, take
 and checksums and sends the result. It saves nothing, and survives no failure.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

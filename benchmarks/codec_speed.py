@@ -6,8 +6,6 @@ Times are the process's CPU time with one thread, the best of the repetitions. C
 measured in the same run, so their ratio depends less on the machine than a time does.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable

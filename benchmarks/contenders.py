@@ -4,8 +4,6 @@ A contender's processes start once and stay alive. While one exchanges the other
 their connections would be during training, and a drift of the machine's speed reaches all alike.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

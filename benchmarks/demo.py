@@ -7,8 +7,6 @@ whose finished runs it shares: six trials with one seed. The worker alone is tun
 length. The same command continues a stopped one.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from pathlib import Path

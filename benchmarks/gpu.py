@@ -26,8 +26,6 @@ exit status is 1 where something does not hold.
 - host_memory: `join_costs.py` on the device
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json

@@ -3,8 +3,6 @@
 Its arguments are the device, the model's width, and the file for its result.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

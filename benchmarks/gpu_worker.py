@@ -3,8 +3,6 @@
 A worker that shards its model, with FSDP2 or DeepSpeed, starts itself again under torchrun.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

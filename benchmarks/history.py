@@ -8,8 +8,6 @@ arrived; headless Chromium, if it is installed, then draws it. Last, `gossamer r
 folder with the sites' journals of as many rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -13,8 +13,6 @@ rounds, and a new one joins in its place. Each process notes
     received   what its donor has sent to the joiner, in such copies
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ Weights, gradients and moments are in shared memory, which stands for a GPU's: a
 neither, and the figure, the anonymous PSS of the whole process tree, counts neither.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

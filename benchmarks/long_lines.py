@@ -18,8 +18,6 @@ and each is idle for at least --pause seconds before its turn, as in training. T
 which connections are opened, is shown apart. The systems:
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -13,8 +13,6 @@ fp32 values in main memory. With another release first in PYTHONPATH, the script
 Beside the measured interval stand those of the simulator and of `gossamer plan`, for loops on CPUs.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

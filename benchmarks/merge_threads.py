@@ -6,8 +6,6 @@ The syncer averages two learners' ternary answers, takes the outer step, and enc
 the best of five merges of one fragment.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from types import SimpleNamespace

@@ -10,8 +10,6 @@ texts   Python source is at a site with a quarter of the speed, plays at the oth
         machine that reads the same mixture.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import inspect

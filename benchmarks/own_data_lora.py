@@ -7,8 +7,6 @@ that has only its own generated rows. Site 1 is paced to a third of the measured
 does the recipe's steps at full speed. Needs `transformers` and `peft`, and downloads the model.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ One thread merges a fragment of a model of 100M parameters, for four sites. Time
 for each value, without messages and the loop's copies; `merge_costs.py` has those.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import defaultdict

@@ -11,8 +11,6 @@ memory together, each worker with about five times its model. The systems:
 
     torchft      its `DiLoCo` over gloo, in the interpreter --torchft, which has torchft 0.2"""
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

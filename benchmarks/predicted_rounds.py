@@ -16,8 +16,6 @@ Exits with 1 if a prediction is off by more than a fifth.
     relay-site the same, but the relay's machine is a third site, and trains too
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

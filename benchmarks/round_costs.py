@@ -12,8 +12,6 @@ checkpoints, and the table shows what they add. "Sent" counts
 all traffic on loopback, to show that no system has skipped an exchange. Needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@ lines holds one whole end of a round, with the work that continues beside the ne
 Merges of the whole model are counted by each tensor's first row, which every step changes.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -11,8 +11,6 @@ In `utilisation` and `cut` the workers know their link's rate, as with `--rate` 
 each serves its peers evenly and TCP has nothing to put right; `--rate 0` does not tell them.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

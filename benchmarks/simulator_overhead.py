@@ -11,8 +11,6 @@ Many small replicas, of which the simulator can compute a step in one pass (`run
     python benchmarks/simulator_overhead.py --model mlp --workers 64 --batched
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import gc

@@ -8,8 +8,6 @@ steps. With a core for each rank the busiest one sets the pause, so the figure m
 a machine with fewer cores too. Rank 0 also counts its commands to the others.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import importlib

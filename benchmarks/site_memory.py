@@ -15,8 +15,6 @@ the largest model that the machine holds.
 and prints the peak that the run adds to a site's whole process tree beside the planned one.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import json

@@ -7,8 +7,6 @@ waits for a GPU. The systems run in turn, and a figure is the median of the runs
 steps take a few milliseconds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

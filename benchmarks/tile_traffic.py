@@ -6,8 +6,6 @@ Only shapes are computed, without masks. A load is the busiest rank's values ove
 summed over the fragments, which the ranks do one by one.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 

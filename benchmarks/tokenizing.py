@@ -7,8 +7,6 @@ code is 1 unless ten times the text takes at most twelve times as long, and no m
 what the allocator varies by. One row of JSON is parsed in memory, so `one-row.jsonl` misses that.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import json

@@ -6,8 +6,6 @@ Two programs train on this machine for about a minute. The exit code is 1 if a k
 more than 5 % from the simulation, or the announced traffic more than 15 % from the real one.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

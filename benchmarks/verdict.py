@@ -7,8 +7,6 @@ only in the case "computes" it really works. The same program then runs alone, a
 faster site. The exit code is 1 unless each estimate is one figure within 15 %, and its cause right.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -6,8 +6,6 @@ A cell says how many times as fast as one machine the sites reach its loss, in a
 from scratch. It is the middle of the plan's range. Nothing is trained.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossamer.plan.by_steps import question_by_steps, short_plan

@@ -12,8 +12,6 @@ gradient, two moments of AdamW), those of the method's state tensors, and 1 for 
 adds at most the parameters, the moments and the outer state to the allowance.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -15,8 +15,6 @@ one site's training would otherwise count as the other's blocked time. The varia
 PyTorch huge pages, without which page faults take half of the time.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import json

@@ -1,7 +1,5 @@
 """A DeepSpeed engine for the benchmarks, which needs no compiler."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

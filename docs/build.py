@@ -7,8 +7,6 @@ The reference is made from what `gossamer` prints about itself, so it cannot dif
 build fails for a link that leads nowhere. Neither building nor reading the site needs a network.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import io

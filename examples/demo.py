@@ -6,8 +6,6 @@ recipe, demo.toml:
     python examples/demo.py train.workers=2 train.rounds=60
 """
 
-from __future__ import annotations
-
 import io
 import os
 import signal

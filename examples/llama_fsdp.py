@@ -12,8 +12,6 @@ You can also name `factored_gossip` or `gasloc`, or `local_mixvr-stable` without
 It takes about two minutes, and each site saves the model in runs/fsdp/worker-NNN/model.
 """
 
-from __future__ import annotations
-
 import os
 from itertools import chain, repeat
 

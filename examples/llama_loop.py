@@ -8,8 +8,6 @@ Without a launcher it trains alone, unless you give it a coordinator's address a
 `llama_trainer.py`, `llama_accelerate.py` and `llama_fabric.py` do the same with other libraries.
 """
 
-from __future__ import annotations
-
 import sys
 
 import small_llama

@@ -1,7 +1,5 @@
 """The Llama of `llama_loop.py`, trained by Hugging Face's Trainer; started in the same way."""
 
-from __future__ import annotations
-
 import sys
 
 import small_llama

@@ -3,8 +3,6 @@
 python examples/llama_write.py runs/llama "ROMEO:"
 """
 
-from __future__ import annotations
-
 import sys
 
 import small_llama

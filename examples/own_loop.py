@@ -6,8 +6,6 @@
 Between machines each site starts it from a prepared file: see docs/how-to/cluster.md.
 """
 
-from __future__ import annotations
-
 import sys
 
 import torch

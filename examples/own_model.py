@@ -5,8 +5,6 @@
 writes a copy of this file and a recipe that names it.
 """
 
-from __future__ import annotations
-
 import torch
 from pydantic import Field
 from torch import Tensor, nn

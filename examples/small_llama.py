@@ -3,8 +3,6 @@
 The examples `llama_*.py` train it, each with another library.
 """
 
-from __future__ import annotations
-
 import lzma
 from importlib import resources
 from typing import Any

@@ -4,8 +4,6 @@ Tiny tensors gain nothing from more threads, and CI machines are shared. With it
 the commands that are printed begin with `gossamer` (`test_shell.py` has the other cases).
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

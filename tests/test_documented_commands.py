@@ -1,7 +1,5 @@
 """Every command that is written down somewhere is understood as it stands."""
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import runpy

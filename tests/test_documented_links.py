@@ -1,7 +1,5 @@
 """The pages' links work for a reader of the repository, who lacks the generated reference."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The manual's table of a syncer's memory has what a syncer demands before it starts."""
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """Programs, sections of recipes and tutorials work as the pages show them."""
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The scripts that the pages name can be started, and agree with the pages."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Makefile installs what each target needs, and says what to do next however that ends."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Notices within a process: printing, repeats and limits."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The scaled race's rivals are the systems that they stand for, and its search finds the best."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The real race finds each system's fastest run, goes on where it stopped, and reports it truly."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Runs of a program that are kept in folders and read back."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import signal

@@ -1,7 +1,5 @@
 """The benchmark at equal epochs trains the program that it is compared with."""
 
-from __future__ import annotations
-
 import math
 import runpy
 import subprocess

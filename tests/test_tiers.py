@@ -1,7 +1,5 @@
 """The tiers of the suite lose no test, and no value of a matrix; the workers fit the machine."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -1,7 +1,5 @@
 """The parts of `gossamer.torchtitan` that run without torchtitan; see also `tests/stress`."""
 
-from __future__ import annotations
-
 from functools import partial
 from importlib import metadata
 from itertools import islice

@@ -1,7 +1,5 @@
 """The warm Python behaves as a new one does, so that tests of processes can trust it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -15,8 +15,6 @@ Streams do their work at once. Within `sanitized()` their order is checked, ther
 and Gossamer takes its branches for CUDA. Autocast and compilation are not covered.
 """
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import os

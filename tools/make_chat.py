@@ -3,8 +3,6 @@
 python tools/make_chat.py src/gossamer/data/chat.jsonl.xz
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import lzma

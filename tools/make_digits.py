@@ -5,8 +5,6 @@
 1797 images of 8 x 8 in 17 grey levels. Every fifth one of each class is held out.
 """
 
-from __future__ import annotations
-
 import gzip
 import sys
 from pathlib import Path

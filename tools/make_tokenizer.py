@@ -6,8 +6,6 @@
 the end of a text.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

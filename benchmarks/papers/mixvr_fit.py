@@ -9,8 +9,6 @@ no R that was tried is. Then the exponent of N in that R, by least squares over 
 known, with two 95 % intervals: from the residuals of the line, and from a bootstrap over the seeds.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import lzma

@@ -23,8 +23,6 @@ held out. That is done for three (two) numbers of rounds; a final training takes
 the one most like it, in rounds (minibatch methods) or in inner steps a round (the others).
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -10,8 +10,6 @@ processes. Local SGD, the simplest method with local steps, is only simulated, a
 number of rounds.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sys
@@ -72,7 +70,7 @@ def simulated(trial: Trial, seed: int) -> float:
             measure=gm.Measure(every=0),
             listener=NullListener(),
         )
-    except (NonFiniteError, RunFailed):
+    except NonFiniteError, RunFailed:
         return math.inf
     return float(task.excess_loss(result.parameters.mean(dim=0)))
 

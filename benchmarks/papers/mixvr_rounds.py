@@ -13,8 +13,6 @@ The loops are vectorised over step sizes, seeds and workers, as N goes to a mill
 that they give the iterates of the methods run by `gossamer.simulate`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

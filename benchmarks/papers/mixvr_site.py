@@ -3,8 +3,6 @@
 Its argument is a `Trial` as JSON. It writes its last excess loss to excess-WORKER.txt.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import dataclass

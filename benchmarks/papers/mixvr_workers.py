@@ -7,8 +7,6 @@ samples are fixed, and so many workers share them that one round is not enough. 
 MixVR needs a number of rounds that is proportional to M. What the file lacks is measured first.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A run between sites in network namespaces, started with the commands of the how-to."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

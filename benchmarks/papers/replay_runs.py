@@ -7,8 +7,6 @@ are killed, one comes back, and nothing gets through between two others for a wh
 replay` has to end with the `parameters_sha256` of each worker.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import json

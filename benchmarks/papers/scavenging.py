@@ -12,8 +12,6 @@ and the longest time between two merges before somebody came and after. `real` u
 repository.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

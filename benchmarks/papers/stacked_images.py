@@ -6,8 +6,6 @@ of them is a handful of batched matrix products. The batches, the initial weight
 those of the simulator; `largest_difference` compares the two, parameter by parameter.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from fractions import Fraction

@@ -6,8 +6,6 @@ All runs train on the same number of tokens in each step; only the workers' shar
 runs are in the file, and are not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

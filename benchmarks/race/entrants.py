@@ -1,7 +1,5 @@
 """The systems in a heat, and the search for the run with which each reaches one machine's loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The race's jobs and conditions. A *heat* is one job in one condition."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

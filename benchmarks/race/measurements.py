@@ -1,7 +1,5 @@
 """The race's kinds of measurements, each stored by just what it depends on."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, replace
 from pathlib import Path

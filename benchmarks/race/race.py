@@ -11,8 +11,6 @@ Each run is stored when it ends, so the same command continues a race. `--only` 
 The first two do not depend on the machine's load. The last needs root and a quiet machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

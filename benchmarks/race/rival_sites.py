@@ -1,7 +1,5 @@
 """The programs of a rival's real sites: PyTorch's DDP, and torchft's streaming DiLoCo."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

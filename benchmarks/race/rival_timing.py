@@ -7,8 +7,6 @@ killed, and as many steps follow. Steps, links and the site's absence share one 
 as their imports would take more CPU time than their steps.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -5,8 +5,6 @@ batch makes the model of four ranks. Streaming DiLoCo follows torchft's schedule
 in turn. Each timed run compares these losses with its own.
 """
 
-from __future__ import annotations
-
 import os
 from functools import cache
 from unittest.mock import patch

@@ -4,8 +4,6 @@ On GPUs, PowerSGD can send 16 bits for a value, and torchft 8. Here both send 32
 faster in proportion, and they lose nothing by rounding.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The race's systems, and their rows in its table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from statistics import mean

@@ -3,8 +3,6 @@
 Several commands may add to one file at a time. Delete the lines whose code you change.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Collection

@@ -4,13 +4,11 @@ Settings that cost no time are chosen once for a job, by the loss. The rank or t
 chosen for each heat, by the calculated time to one machine's loss.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from entrants import Field
 from heats import PROGRAMS, Heat
@@ -20,8 +18,6 @@ from store import Missing
 from time_to_loss import LENGTHS
 
 from tasks import TASKS
-
-T = TypeVar("T")
 
 RATES = tuple(2.0**power for power in range(-5, 6))
 SIZES = {POWER_SGD: (32, 16, 8, 4, 2, 1), DILOCO: (2, 6, 12, 24, 48, 96, 192, 384)}
@@ -35,7 +31,7 @@ GAIN_LEAST = 0.03  # of a step's time, for which less traffic is tried
 RARE_MERGES = 48  # from this interval, trials have twice the epochs, for momentum to show
 
 
-def descend(values: Sequence[T], first: T, loss: Callable[[T], float]) -> T:
+def descend[T](values: Sequence[T], first: T, loss: Callable[[T], float]) -> T:
     """Return a value whose neighbours have no lower loss, by steps from `first`."""
 
     def loss_at(index: int) -> float:

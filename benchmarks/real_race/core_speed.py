@@ -1,7 +1,5 @@
 """The speed of this machine's cores, which on a shared machine changes from hour to hour."""
 
-from __future__ import annotations
-
 import os
 import time
 from multiprocessing.pool import ThreadPool

@@ -1,7 +1,5 @@
 """Shares of the CPU as Linux control groups, and what the threads in them use."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

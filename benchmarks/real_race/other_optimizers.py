@@ -11,8 +11,6 @@ To *flatten*, a site replaces its last four steps by 1.4 times their sum, with e
 in each matrix. Muon takes the hidden matrices, at AdamW's learning rate and size of updates.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import itertools

@@ -6,8 +6,6 @@ It needs root, openssh-server, rsync and two quiet cores. Each run is stored whe
 same command continues a race. benchmarks/README.md has the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import shutil

@@ -1,7 +1,5 @@
 """A run's times and costs, from what its hosts have recorded."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise

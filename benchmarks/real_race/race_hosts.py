@@ -1,7 +1,5 @@
 """The real race's hosts: each has an sshd, a home folder, a slow link and a share of the CPU."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """A run of the real race, from a system's command to the score of its model."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The real race's data and pretrained models, and the score of a model that has arrived."""
 
-from __future__ import annotations
-
 import csv
 import lzma
 import shutil

@@ -1,7 +1,5 @@
 """The real race's jobs, systems and runs, and the file of their results."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path

@@ -4,8 +4,6 @@ Each function is a generator of the runs that it needs. It reads a run's result 
 so the caller stores that first. Stored runs are yielded too, which lets a command go on anywhere.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import replace

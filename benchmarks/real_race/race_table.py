@@ -1,7 +1,5 @@
 """The real race's tables, from its stored runs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

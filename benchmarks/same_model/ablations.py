@@ -7,8 +7,6 @@ without one rule, over runs with equal seeds. It is bold if the loss rises with 
 The other options are those of `table.py`. All cells take many hours, and `--cases` chooses a part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -4,8 +4,6 @@ Prints the first syncer's merges in each period, and each site's final error and
 Sites are network namespaces, so this needs root.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -11,8 +11,6 @@ A true factor is *searched* with longer runs. Where these are missing it is *inf
 with ~: it is the factor by which one machine could shorten its run and still have the sites' loss.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Sequence
@@ -212,7 +210,7 @@ def print_cells(cells: Sequence[Cell]) -> None:
             truly_sooner(cell, cells),
         )
     ranges = [cell.planned.factors for cell in cells]
-    inside = sum(map(Cell.lies_in, cells, ranges))
+    inside = sum(map(Cell.lies_in, cells, ranges, strict=True))
     widest = max((each.high / each.low for each in ranges if each), default=1)
     print(f"\n{inside} of {len(cells)} factors lie in their range; the widest spans x{widest:.2f}.")
 

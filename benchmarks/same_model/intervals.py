@@ -5,8 +5,6 @@
 The sites divide the batch. Nothing is trained. Each figure stands beside that of `gossamer plan`.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from dataclasses import asdict, replace

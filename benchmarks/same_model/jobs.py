@@ -3,8 +3,6 @@
 As in a launched run, three or more sites have a syncer each, and two have one at site 0.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import gossamer as gm

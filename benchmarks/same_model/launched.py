@@ -3,8 +3,6 @@
 Each host is a network namespace, so this needs root. The coordinator shares the first site's link.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 None has dropout, so that a run depends only on its first weights and its batches.
 """
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -6,8 +6,6 @@ The options and the *share* are those of `table.py`. The speed includes the fina
 planner's pauses for copies and arithmetic.
 """
 
-from __future__ import annotations
-
 from itertools import product
 
 from runs import Run

@@ -17,8 +17,6 @@ A simulated hour takes about two CPU minutes. `--bound` saves the undisturbed ru
 the time of the steps alone, so the true share is higher.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Callable

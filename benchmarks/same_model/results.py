@@ -4,8 +4,6 @@ A stored run is not repeated. Delete a task's lines when you change it, and thos
 when you change its rules.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 DDP with the program's batch makes the model of the program alone, so one run stands for both.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ The sites draw that program's batches from one queue, as `run.prepare` lets them
 optimizer differs from the program's in one way: only matrices have weight decay.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -6,8 +6,6 @@ The options and the *share* are those of `table.py`. The first table has the def
 links, and the others have harder cases. The first seed chooses the rates.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 

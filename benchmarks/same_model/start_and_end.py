@@ -3,8 +3,6 @@
 They depend on the weights' values, so a small model with real values is timed as a large one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -5,12 +5,9 @@ its crashes in advance. So one simulation finds when the sites have saved, and i
 processes end at that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 from unittest.mock import patch
 
 from gossamer.comm.context import MethodState
@@ -19,7 +16,6 @@ from gossamer.sim.disks import Disk, MemoryCheckpoint, state_bytes
 from gossamer.sim.update_store import SimUpdateStore
 from gossamer.sim.worker import SimWorker
 
-T = TypeVar("T")
 _NEVER_S = 1e7
 _EXIT_S = 0.001
 
@@ -28,7 +24,7 @@ class _AllSaved(Exception):
     """Ends the first simulation."""
 
 
-def with_signal(simulate: Callable[[float], T], sites: Sequence[int], signal_s: float) -> T:
+def with_signal[T](simulate: Callable[[float], T], sites: Sequence[int], signal_s: float) -> T:
     """Return the result of `simulate`, which is given the time at which the sites are to crash."""
     with _signalled(sites, signal_s, aborts=True) as saved_s, suppress(_AllSaved):
         simulate(_NEVER_S)

@@ -6,8 +6,6 @@ The options and the *share* are those of `table.py`. Each run is stored when it 
 command continues a sweep. The lines below a table name the cells that break either rule.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

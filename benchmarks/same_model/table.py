@@ -9,8 +9,6 @@ DDP with the program's batch has 100. Figures are means over seeds, with half th
 number unless it is three.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@
 CC BY 4.0; in the GitHub repository PolyAI-LDN/task-specific-datasets). Activations are kept there.
 """
 
-from __future__ import annotations
-
 import csv
 import lzma
 import os
@@ -190,7 +188,7 @@ def points(noise: int, count: int) -> Data:
     """Return pairs of a generator's noise and a point of a normal distribution in a plane."""
     drawn = torch.randn(2, count, noise + 2, generator=torch.Generator().manual_seed(0))
     real = 1 + drawn[..., noise:] * torch.tensor([1.0, 0.5])
-    return Data(*map(TensorDataset, drawn[..., :noise], real))
+    return Data(*map(TensorDataset, drawn[..., :noise], real, strict=True))
 
 
 @cache

@@ -6,8 +6,6 @@ Fine-tuning trains all transformer layers, or adapters in all of them. Its embed
 except in `VOCABULARY`, whose tasks train an embedding and a head.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 A learning rate decays over the whole run, so no point of a longer run stands for a shorter one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 

@@ -198,7 +198,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
             log_notice("interrupted", f"interrupted: {error}", "info")
             return INTERRUPTED
         return _fail("interrupted", error, INTERRUPTED)
-    except (KeyboardInterrupt, typer.Abort):
+    except KeyboardInterrupt, typer.Abort:
         return INTERRUPTED  # what there is to say was said where it happened
     except (GossamerError, OSError) as error:
         return _print_error("\n".join([f"error: {error}", *_notes(error)]), RUN_FAILED)

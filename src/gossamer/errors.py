@@ -41,8 +41,6 @@ GossamerError
     └── Restarting                stopped for a rollback or new settings, and started again
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable
 

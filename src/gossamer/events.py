@@ -5,8 +5,6 @@ add kinds and fields, so a reader should skip those that it does not know. In re
 "boundary" and "round" also have the fields of `gossamer.metrics.METRICS` that are known.
 """
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 

@@ -3,8 +3,6 @@
 The training data are read only to renew the statistics of batch normalisation.
 """
 
-from __future__ import annotations
-
 import ast
 import filecmp
 import json

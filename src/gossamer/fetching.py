@@ -1,7 +1,5 @@
 """Exports the model of a run on other machines: from its sites, its coordinator or its bucket."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -5,8 +5,6 @@ A new metric is an entry of `METRICS`, and a field of that name in the worker's 
 the mapping `logged`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

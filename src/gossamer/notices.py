@@ -8,8 +8,6 @@ The severity alone decides what a console shows. Under `gossamer launch` and `go
 "detail" goes to the process's log file instead, unless the user has given `--verbose`.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import os

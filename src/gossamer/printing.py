@@ -1,7 +1,5 @@
 """Text that is safe to print on a terminal."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -4,8 +4,6 @@ Recipe sections, hyperparameters of methods, network and fault plans are all `Se
 value or an unknown name raises `ConfigError` when the object is built, never later.
 """
 
-from __future__ import annotations
-
 from enum import Flag, auto
 from typing import Any, get_args
 

@@ -1,7 +1,5 @@
 """`gm.choose_subset`: the blocks that Mix2 should average, for the model of a user's own loop."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass

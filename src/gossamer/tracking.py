@@ -4,8 +4,6 @@ Each tracker has its own thread. If it fails or hangs, there is a warning, and t
 without it.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import threading

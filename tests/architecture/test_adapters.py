@@ -1,7 +1,5 @@
 """Adapters use `program` and `cluster` by their public names only."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

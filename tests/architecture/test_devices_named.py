@@ -3,8 +3,6 @@
 Otherwise a vote or a header would be on the GPU in the user's thread, and on the CPU in the others.
 """
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Messages are for people: the code decides by types, codes and fields."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

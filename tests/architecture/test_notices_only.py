@@ -1,7 +1,5 @@
 """Notices are the only way to tell the user about a run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Other libraries' private attributes are written by `set_private`, which notices a renaming."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """docs/reference/api.md lists the public API: all that is exported, documented or released."""
 
-from __future__ import annotations
-
 import importlib
 import re
 from pathlib import Path

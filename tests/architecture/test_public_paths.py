@@ -1,7 +1,5 @@
 """Import paths that users' programs and recipes name, those of moved modules included."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import pkgutil

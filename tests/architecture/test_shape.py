@@ -4,8 +4,6 @@ The lists of exceptions are ratchets: an entry that is no longer needed fails th
 only become shorter.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import importlib

@@ -1,7 +1,5 @@
 """`outer = "auto"` is resolved once, printed, stored and kept, and never hides a written value."""
 
-from __future__ import annotations
-
 import json
 import runpy
 from collections.abc import Callable

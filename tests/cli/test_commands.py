@@ -1,7 +1,5 @@
 """The commands: what they print where, what they leave, and how they end."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

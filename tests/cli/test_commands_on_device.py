@@ -1,7 +1,5 @@
 """Each command that takes a recipe, on a device that is not the CPU; and which device is taken."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

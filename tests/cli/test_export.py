@@ -1,7 +1,5 @@
 """`gossamer export`, and which of the workers' files make up the model of a run."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The first minutes: a recipe to begin with, the reference of all keys, methods explained."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Image recipes on the command line: training, comparing, planning and looking into what came."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

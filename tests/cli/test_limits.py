@@ -1,7 +1,5 @@
 """Beyond each limit comes one line and exit code 2, before anything is made."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

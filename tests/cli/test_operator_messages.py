@@ -1,7 +1,5 @@
 """Refusals, advice and last lines fit the run that they are about."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Methods and tasks of one's own, named in recipes and commands by file or module."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

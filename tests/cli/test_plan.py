@@ -1,7 +1,5 @@
 """`gossamer plan` and `gossamer probe` on the command line."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

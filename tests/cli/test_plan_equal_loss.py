@@ -1,7 +1,5 @@
 """`gossamer plan` compares at equal loss; the expected figures are worked out here."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What `gossamer plan` says of distance, of the limits that a probe found, and of a relay."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

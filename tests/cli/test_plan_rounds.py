@@ -1,7 +1,5 @@
 """`gossamer plan rounds`: the published ratios, the rates behind the formulas, the words."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """`gossamer plan` for short runs: from steps and their time, and with fewer sites."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The commands at the end of a plan start its run."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

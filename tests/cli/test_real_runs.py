@@ -1,7 +1,5 @@
 """The command line over the real simulator: one short run of each kind."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """How a command that trains is stopped: by signals, and by a terminal that is closed."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """`gossamer topology`: figures that are the library's, a drawing that is the graph, mistakes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

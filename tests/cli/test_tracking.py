@@ -1,7 +1,5 @@
 """Experiment trackers get a run's measurements, and can do it no harm."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

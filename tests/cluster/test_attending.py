@@ -1,7 +1,5 @@
 """Commands that look after a run which goes on: `gossamer status`, `watch`, `stop` and `drain`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

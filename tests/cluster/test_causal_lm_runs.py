@@ -1,7 +1,5 @@
 """A model of Hugging Face from a recipe: simulated, and between processes, one of them killed."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

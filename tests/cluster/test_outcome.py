@@ -1,7 +1,5 @@
 """An ending keeps its kind on its way from a process to its supervisor, whatever its message."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

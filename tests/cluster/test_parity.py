@@ -1,7 +1,5 @@
 """The cluster and the simulator give the same bits: processes over gRPC, three rounds each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What counts as a change of a program, and what a scheduler may vary."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shlex

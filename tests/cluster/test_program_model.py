@@ -1,7 +1,5 @@
 """Models that save themselves in their own way are saved once, and whole."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The pace and the figures of a console's progress lines, on a clock of the test's own."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs of real processes, one of which is killed and comes back, done again from their tapes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

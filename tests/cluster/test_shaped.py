@@ -4,8 +4,6 @@ Hosts are network namespaces; where there can be none, these tests are skipped w
 `benchmarks/shaped_links.py` measures the same at full length on a quiet machine.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Sites of a recipe choose `accumulate` and `precision` themselves."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

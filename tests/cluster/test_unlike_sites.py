@@ -1,7 +1,5 @@
 """Sites that draw other initial weights, build another model, or read the same batches."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -1,7 +1,5 @@
 """SparseLoCo's messages: what they keep, whatever the blocks and ranks are, and what is refused."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor, nn
@@ -71,7 +69,7 @@ def test_small_blocks_of_a_sharded_vector_give_the_same_bits(
     monkeypatch.setattr(chunks, "_BLOCK_VALUES", 500)
     with shard_groups(3) as groups:
         in_parts = results(sharded(groups[0], VECTOR, [5000, 77]))
-    assert all(map(torch.equal, whole, in_parts))
+    assert all(map(torch.equal, whole, in_parts, strict=True))
 
 
 @pytest.mark.parametrize(

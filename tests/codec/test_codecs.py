@@ -1,7 +1,5 @@
 """Codecs: exact sizes, error bounds, determinism, and what they refuse."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

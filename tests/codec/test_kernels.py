@@ -1,7 +1,5 @@
 """The compiled kernels give the bits of the PyTorch forms, and refuse what those refuse."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

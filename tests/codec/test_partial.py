@@ -1,7 +1,5 @@
 """Partial payloads: their tiles, their size, and what their factors and slices hold."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

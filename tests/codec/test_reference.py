@@ -1,7 +1,5 @@
 """Payloads and decoded values have the bits of the formats, written plainly in NumPy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

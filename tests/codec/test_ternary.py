@@ -1,7 +1,5 @@
 """The ternary codec beside a reference in plain Python, and the properties that merges rely on."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import struct

@@ -1,7 +1,5 @@
 """Averages that all adopt: a worker that hands out or holds other bits than the rest is found."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

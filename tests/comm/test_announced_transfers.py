@@ -1,7 +1,5 @@
 """Worker 0 receives 1 MB in one piece, over a link whose bandwidth gives the expected times."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext, suppress
 from dataclasses import replace

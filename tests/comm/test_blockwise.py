@@ -1,7 +1,5 @@
 """Exchanges block by block give the bits of whole vectors, and refuse the same payloads."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Agreement on buffers: the mean of floats, the maximum of integers, in groups, with failures."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor, nn

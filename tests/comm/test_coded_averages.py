@@ -1,7 +1,5 @@
 """Averages whose payloads a codec writes: equal bits, stated errors, exact bytes, nothing lost."""
 
-from __future__ import annotations
-
 import weakref
 
 import pytest

@@ -1,7 +1,5 @@
 """Mixes whose payloads a codec writes conserve their sum, whatever the codec loses or the links."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Collectives in the simulated world: exact sums, equal bits, conserved means, charged bytes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

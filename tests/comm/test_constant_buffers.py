@@ -1,7 +1,5 @@
 """Large buffers are sent only where workers differ in them, with the result of sending all."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Worker 0 fetches weights from worker 1, which has version 7 of two fragments."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

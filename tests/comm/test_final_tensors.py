@@ -1,7 +1,5 @@
 """A best model, an EMA and unmerged steps travel as differences, and keep their quality."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The end of a simulated run: all sites get the syncers' weights, and only what they lack."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The ledger: what is added is what is there, however it is asked for."""
 
-from __future__ import annotations
-
 from random import Random
 
 import torch

@@ -1,7 +1,5 @@
 """The arithmetic of a round on vectors of several blocks and segments."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Mixing with neighbours: the matrix, agreement of both ends on each edge, and what is charged."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -3,8 +3,6 @@
 Vectors are constant, so that each part of them has the norm of its value, and means are numbers.
 """
 
-from __future__ import annotations
-
 import math
 
 import pytest

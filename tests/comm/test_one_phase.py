@@ -1,7 +1,5 @@
 """Two workers average in one phase, with the bits of two."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 from unittest.mock import patch

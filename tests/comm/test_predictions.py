@@ -1,7 +1,5 @@
 """The JS distance between workers: few bytes, close to the exact one, and "mix" if unknown."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Workers that crash during `average_survivors` cost the others no deadline."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """The task group: joins, errors and cancellation, in one order only."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

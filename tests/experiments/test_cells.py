@@ -1,7 +1,5 @@
 """Tables whose cells are runs in several processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`gossamer compare` with seeds, sweeps and tuning."""
 
-from __future__ import annotations
-
 import math
 import multiprocessing
 import statistics

@@ -1,7 +1,5 @@
 """`gossamer compare --alone`: the row of one worker alone, and the time to its final loss."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -6,8 +6,6 @@ with a list of all merges and of all lives of learners. `Accounts.check` holds w
 recorded against them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Worker checkpoints of a tiny model whose parameters show their round."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossamer.cluster.job import Job

@@ -1,7 +1,5 @@
 """Closed forms with which tests compare the product: mixing, goodput and the codecs' errors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import numpy as np

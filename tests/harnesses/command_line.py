@@ -4,8 +4,6 @@ The stand-in makes the tests of the command line quick and lets them choose how 
 the real simulator fits behind it is what `test_real_runs.py` is for.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Work with the compiled kernels or without them, whatever the size of its vectors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """A coordinator in the test's event loop, a manual clock, and stand-ins for its workers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

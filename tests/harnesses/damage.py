@@ -1,7 +1,5 @@
 """Damaged payloads, as a faulty worker sends them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

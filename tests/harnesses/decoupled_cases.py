@@ -1,7 +1,5 @@
 """Random runs of Decoupled DiLoCo with every kind of simulated fault."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Small simulated runs of Decoupled DiLoCo, and sums over their results."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """A check of a page's figures without a browser: Bokeh's Python classes validate their parts."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,13 +1,8 @@
 """Random draws for test cases, the same for the same name in every version of numpy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TypeVar
 
 from gossamer.utils.seeding import stream
-
-T = TypeVar("T")
 
 
 class Draw:
@@ -32,6 +27,6 @@ class Draw:
         """Return a whole number, both ends included."""
         return low + int((high - low + 1) * self.random())
 
-    def choice(self, options: Sequence[T]) -> T:
+    def choice[T](self, options: Sequence[T]) -> T:
         """Return one of the options."""
         return options[self.randint(0, len(options) - 1)]

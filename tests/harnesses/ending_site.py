@@ -3,8 +3,6 @@
 It tells the exit code of each rank. A frozen one is left to the caller.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

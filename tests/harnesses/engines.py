@@ -1,7 +1,5 @@
 """An engine around a model, without a run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

@@ -1,7 +1,5 @@
 """Simulated runs with random fault plans, and the rules that must hold after each."""
 
-from __future__ import annotations
-
 import functools
 import math
 import re

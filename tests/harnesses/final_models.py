@@ -1,7 +1,5 @@
 """Learners at the end of a run, with their final models: two fragments, and rounds of 10 steps."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pytest

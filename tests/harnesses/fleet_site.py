@@ -6,8 +6,6 @@ Each example moves its own value of `seen`, so an example whose work was lost le
 A step lasts the seconds in FOLDER/pace, and appends its time and round to a file in FOLDER.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -4,8 +4,6 @@ The launcher, its agents and rsync are real. A host answers while its folder exi
 file `hidden`.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 python -m harnesses.fsdp_trainer ADDRESS FOLDER NUM_SITES
 """
 
-from __future__ import annotations
-
 import multiprocessing.connection
 import os
 import sys

@@ -1,7 +1,5 @@
 """Runs of Decoupled DiLoCo on links of a given load, with a model that shows whose work it has."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Literal
 

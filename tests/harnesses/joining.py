@@ -1,7 +1,5 @@
 """A coordinator in a thread, and workers that join it with `gm.join`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

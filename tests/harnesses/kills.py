@@ -5,8 +5,6 @@ drawn from a seed: after so many events, or while one process is held in the mid
 next life has to go on from where the run was, and leave no files that nobody needs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

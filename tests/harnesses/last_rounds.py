@@ -5,8 +5,6 @@ long time. Or it begins in the second round, and ends at each event in the last 
 run that it has disturbed. An event is an instant at which the simulator's trace has any entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from itertools import product

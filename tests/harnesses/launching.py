@@ -1,7 +1,5 @@
 """What the tests of `gossamer launch` share: a user's program."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossamer.report.run_folder import RunFolder

@@ -3,8 +3,6 @@
 Files in the run's folder direct it: a newcomer waits for "come", and all slow down until "go".
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sites in threads, whose programs fit a line."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import torch

@@ -1,7 +1,5 @@
 """Listeners that tests of several folders share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossamer.sim.listener import NullListener

@@ -1,7 +1,5 @@
 """Random faults in runs with update logs, whose disks also lose, refuse and damage entries."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Importing what they need takes longer than their training.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

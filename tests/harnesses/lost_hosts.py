@@ -3,8 +3,6 @@
 Each example also lowers a weight of its own, its *mark*, which shows that it is in a model.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The `gossamer start` commands of a run, as real processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import ExitStack

@@ -6,8 +6,6 @@ runs each `FOLDER/KIND/advice*.py` where `model` is that kind's untrained base, 
 outputs of the model that results, or the error, beside it.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import traceback

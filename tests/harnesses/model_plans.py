@@ -1,7 +1,5 @@
 """Random fault plans for programs with a data order, and rules that look at the model."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The notices of this process, for tests that match their codes."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator

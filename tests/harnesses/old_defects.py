@@ -1,7 +1,5 @@
 """Former defects of the membership, put back to test that random fault plans find them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any

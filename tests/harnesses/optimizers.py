@@ -1,7 +1,5 @@
 """Small optimizers that keep their state in the ways that published ones do."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

@@ -4,8 +4,6 @@ The sites run `order_site.py`. What counts as trained is read from their own not
 rounds that a kill or a rollback has lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

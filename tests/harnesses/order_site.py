@@ -6,8 +6,6 @@ It holds at the run's step that the file "gate" has. With several ranks its mode
 With "checks" it fails unless each learning rate is that of the run's step.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Polling for a condition: `wait_until` in a thread, and `until` in a coroutine."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import time

@@ -4,8 +4,6 @@ A port that was merely free may go to a parallel test first. These stay bound un
 ends, without listening: the system gives them to nobody, and a server can still listen there.
 """
 
-from __future__ import annotations
-
 import atexit
 import socket
 from contextlib import ExitStack, suppress

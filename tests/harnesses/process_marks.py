@@ -1,7 +1,5 @@
 """The mark `processes`: added where a fixture implies it, and asked for where it is missing."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Generator
 from multiprocessing.process import BaseProcess

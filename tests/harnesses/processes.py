@@ -1,7 +1,5 @@
 """Real processes for tests: started by forking, told apart, killed and stopped; see `programs`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

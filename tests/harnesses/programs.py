@@ -22,8 +22,6 @@ The points, each with a round (or null: the first time):
 `python programs.py '{...}'` is one worker that prints its events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -7,8 +7,6 @@ Sites are unequally far apart and send unequally far ahead, vectors have several
 crashes aim at the exchanges. Half of the crashes take the disk along.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A real Prometheus on loopback, with the shipped alert rules."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import tempfile

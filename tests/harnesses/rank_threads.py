@@ -1,7 +1,5 @@
 """The ranks of a site as threads that take turns, for tests of loaders without processes."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A Ray cluster of three nodes on this machine, which keeps to loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

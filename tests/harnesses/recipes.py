@@ -1,7 +1,5 @@
 """The recipe that the tests of the cluster's commands share."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

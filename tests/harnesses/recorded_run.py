@@ -1,7 +1,5 @@
 """One scenario, started in three ways: a worker dies and returns; stop; resume; finish."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 A closed site listens at 127.0.0.1 and gives its peers 127.0.0.2, where nobody does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import socket

@@ -1,7 +1,5 @@
 """Random fault plans in which an operator kills all workers, rolls back, and starts them again."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace

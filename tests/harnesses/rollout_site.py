@@ -1,7 +1,5 @@
 """TRL's Trainers with rollouts, for a tiny model; as a script, the program of an attached site."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import json

@@ -4,8 +4,6 @@ Each rank of site 0 is a process, as it has a device of its own. The coordinator
 second site, on the CPU, are threads of the test, which needs the fixture `warm_python`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

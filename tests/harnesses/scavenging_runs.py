@@ -1,7 +1,5 @@
 """Learners of real processes that come and go, and the accounts of every token."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The run that the failure scenarios share, and its simulation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossamer.measure.settings import Measure

@@ -1,7 +1,5 @@
 """The public schedulers of PyTorch, Transformers and DeepSpeed, and some that people write."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from functools import cache, partial

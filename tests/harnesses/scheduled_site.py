@@ -5,8 +5,6 @@ Files in the working directory steer it: `hang-SITE` makes that site's last rank
 weights' hash and largest error.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import signal

@@ -1,7 +1,5 @@
 """Named nodes for a real scheduler on one machine, in namespaces that end with the check."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

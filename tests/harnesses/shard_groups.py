@@ -1,7 +1,5 @@
 """The ranks of a site as threads of one process, connected by real gloo groups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager

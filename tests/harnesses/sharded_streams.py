@@ -1,7 +1,5 @@
 """Numbered examples in shards of unequal lengths, in the formats of three stream libraries."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

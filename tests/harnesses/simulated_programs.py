@@ -4,8 +4,6 @@
 in for the user's loop and for the call to the coordinator, on the virtual clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence

@@ -3,8 +3,6 @@
 Each gets the address of a coordinator of its own, for one worker with `METHOD`.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import threading

@@ -4,8 +4,6 @@ It holds at the round until the file "go" exists, or a worker that was killed is
 a one writes "again" before it joins and "back" afterwards, and the others leave it time for that.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -5,8 +5,6 @@ they tell is a JSON object a line. A site of which a process dies is started aga
 `restarts` times, when its other processes have noticed that and have ended.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Simulated runs of the default rule with slow links or sites, and whose work their merges have."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Sequence
 from itertools import count

@@ -1,7 +1,5 @@
 """Random faults among spread syncers with partial merges, whose tables of owners disagree."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace

@@ -5,8 +5,6 @@ reaches through gpu3 as a jump host. Each login prints a banner. All keys and se
 temporary folder. Hosts that are `rent`ed accept only SSH, and have a Python without Gossamer.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Simulated runs that are stopped, and go on from what they have saved."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -8,8 +8,6 @@ A race is one of these:
 The target of a non-blocking copy to the host holds NaN (integers: -1) until the host has waited.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A quick walk over the statements of a source file."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 

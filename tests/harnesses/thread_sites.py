@@ -1,7 +1,5 @@
 """Whole sites under `gm.join` whose ranks are threads, with real channels and transports."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path

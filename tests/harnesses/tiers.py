@@ -11,8 +11,6 @@
   test with the mark `quick`. It leaves out those with the mark `slow`.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

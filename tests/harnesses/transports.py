@@ -1,7 +1,5 @@
 """Two transports on this machine that know each other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager

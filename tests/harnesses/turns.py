@@ -1,7 +1,5 @@
 """A user's loop in a thread, whose turns a test takes in place of a method."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Copies of a worker's folder at a URL, made on demand."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

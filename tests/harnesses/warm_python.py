@@ -14,8 +14,6 @@ A launcher's `report.html` has no figures.
 One server serves a whole session, xdist's workers included. It imports when it is first asked.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -4,8 +4,6 @@
 Each rank appends its steps to `steps-WORKER-RANK.jsonl`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

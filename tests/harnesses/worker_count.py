@@ -1,7 +1,5 @@
 """The number of pytest's workers that suits this machine."""
 
-from __future__ import annotations
-
 import os
 
 from gossamer.runtime.memory import free_host_bytes

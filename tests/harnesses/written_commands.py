@@ -1,7 +1,5 @@
 """The commands that pages, recipes and docstrings show, and a parser for them."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Each rank is forked from a server that has imported DeepSpeed, which takes seconds.
 """
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -4,8 +4,6 @@ Its gradients are exact in 16 bits and do not depend on the weights. So all site
 precisions, must have the moments and master weights of plain PyTorch.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import multiprocessing

@@ -1,7 +1,5 @@
 """`--attach`: the start-up hook, and a launch of an unedited Trainer."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """`gossamer export --best` after runs of processes, and the exit codes of a failed delivery."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import signal

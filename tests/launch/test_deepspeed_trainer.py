@@ -1,7 +1,5 @@
 """An unedited Trainer with ZeRO, as two sites of two ranks under DeepSpeed's launcher."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Hosts as providers deliver them: odd Pythons, no pip, uv, a wrong PyTorch, and a new key."""
 
-from __future__ import annotations
-
 import base64
 import os
 import pty

@@ -1,7 +1,5 @@
 """The default method divides a program's batch between real processes, also after a resume."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """What each ending of a run leaves, for each way to start it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`gossamer export` with a coordinator's file or a URL, and the model that a run leaves behind."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A supervisor whose disk is full; each write to /dev/full fails in that way."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

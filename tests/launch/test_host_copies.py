@@ -1,7 +1,5 @@
 """Over SSH, a model travels only if it is needed: to a new host, and home at the run's end."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

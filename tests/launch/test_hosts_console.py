@@ -1,7 +1,5 @@
 """What the user of `launch --hosts` reads: names of hosts, whole words, and the run's bill."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The keeper of a user's program: it ends like the program, and leaves nothing of it behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

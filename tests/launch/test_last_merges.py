@@ -1,7 +1,5 @@
 """The end of a run with the default method: last merges at a stop, and a site that is late."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`gossamer launch` and its parts: what is added up, who is started again, whole runs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

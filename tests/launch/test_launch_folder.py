@@ -1,7 +1,5 @@
 """`gossamer launch` and its folder: what a refused command leaves, and what it must not touch."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

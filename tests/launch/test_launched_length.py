@@ -1,7 +1,5 @@
 """`gossamer launch` without --rounds: the program gives the length."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

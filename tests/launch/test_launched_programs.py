@@ -1,7 +1,5 @@
 """`gossamer launch ... -- PROGRAM`: programs of the user's own that join by themselves."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Lightning's Trainer with the documented callback, as two launched sites."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

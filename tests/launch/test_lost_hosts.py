@@ -1,7 +1,5 @@
 """A run over SSH outlives any of its hosts. More real runs are in tests/stress/lost_hosts.py."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

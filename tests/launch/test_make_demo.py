@@ -1,7 +1,5 @@
 """The program of `make demo`, in a short version."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

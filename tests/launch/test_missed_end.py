@@ -1,7 +1,5 @@
 """A site that is not there when its run ends: its `gossamer start` ends as the run did."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

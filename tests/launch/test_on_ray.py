@@ -1,7 +1,5 @@
 """`gossamer launch --on ray` with a real Ray: three nodes on this machine."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The record of a launched program; `tests/stress/one_record.py` has the other ways to start."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`gossamer launch --hosts`. The failures of a run are in tests/stress/over_ssh.py."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The Ray that `--on ray` starts where there is no cluster, in a network that has only loopback."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

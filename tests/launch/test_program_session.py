@@ -1,7 +1,5 @@
 """When a launcher ends the user's programs: a real coordinator, and stand-ins for the processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """Between real processes, the run's model has its program's bounds and its last changes."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The ports, variables and failure reports of the tools that start a site's ranks."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """`launch --hosts` on hosts that accept only SSH, and lack Gossamer."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

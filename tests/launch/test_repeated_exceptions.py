@@ -1,7 +1,5 @@
 """A supervisor gives up at the second identical exception, unless a restart may help."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from functools import partial

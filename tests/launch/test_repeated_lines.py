@@ -1,7 +1,5 @@
 """A launcher's console shows one host's program, and any other line once."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A launched run's model and summary, when files are in the way, missing or incomplete."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from functools import partial

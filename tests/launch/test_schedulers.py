@@ -3,8 +3,6 @@
 `make sites` runs them on the real schedulers.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

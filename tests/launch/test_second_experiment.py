@@ -1,7 +1,5 @@
 """A changed program, and `--new-run`, with the site files of an earlier run."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sys

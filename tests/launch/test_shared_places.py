@@ -1,7 +1,5 @@
 """Machines with one `site.json` each get a place of their own, or wait as spares."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """`gossamer prepare` writes site files, and `gossamer start` refuses those that it cannot use."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A site's tunnel to another site, through real sshds on loopback."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

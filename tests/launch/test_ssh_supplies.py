@@ -1,7 +1,5 @@
 """Code, data, environments, GPUs and disk use on the hosts of `launch --hosts`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

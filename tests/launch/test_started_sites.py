@@ -1,7 +1,5 @@
 """`gossamer start` between real processes: restarts, stops, resumes and exit codes."""
 
-from __future__ import annotations
-
 import re
 import socket
 import sys

@@ -1,7 +1,5 @@
 """L2 consensus against its definition, pair by pair."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """Jensen-Shannon measures against numpy in fp64, closed forms, and the axioms of a distance."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The properties of the epochs' factor that any fit must have."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 

@@ -1,7 +1,5 @@
 """When measurements are due."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.errors import ConfigError

@@ -1,7 +1,5 @@
 """The loss that progress lines show."""
 
-from __future__ import annotations
-
 import math
 
 from gossamer.measure.recent_loss import RecentLoss

@@ -1,7 +1,5 @@
 """The block that makes workers disagree is found, proposed, and written as a recipe selects it."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 

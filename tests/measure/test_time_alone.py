@@ -1,7 +1,5 @@
 """The verdict's time alone, against the sum of the steps and evaluations of a program alone."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pytest

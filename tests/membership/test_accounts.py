@@ -1,7 +1,5 @@
 """The coordinator's sums of goodput, over deaths, restarts and stops."""
 
-from __future__ import annotations
-
 import json
 
 from gossamer.membership.goodput import Accounts

@@ -1,7 +1,5 @@
 """The rounds that sites save and keep, when they follow a real membership's views."""
 
-from __future__ import annotations
-
 import json
 from itertools import pairwise
 from typing import Any

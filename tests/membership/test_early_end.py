@@ -1,7 +1,5 @@
 """The decision to end a run early."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When a learner starts from a syncer, and what a resume with other workers keeps."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

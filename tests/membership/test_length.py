@@ -1,7 +1,5 @@
 """The rounds that a program's length needs."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.errors import ConfigError

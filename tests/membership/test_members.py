@@ -1,7 +1,5 @@
 """Membership by round: what has begun stays, and equal epochs mean equal members."""
 
-from __future__ import annotations
-
 import json
 
 from hypothesis import given

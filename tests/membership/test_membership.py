@@ -1,7 +1,5 @@
 """The membership's rules, over all short and many long sequences of events. No time passes."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Text in the coordinator's messages arrives without control codes."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.membership.protocol import Busy, Event, Refusal, Report, Status, decode, encode

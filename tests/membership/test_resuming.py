@@ -1,7 +1,5 @@
 """How far a run goes back by itself, and who may take it further back."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Runs that grow, workers that are retired, and resumes with workers that were not planned."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The division of a model's fragments among spread syncers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sites' names, and what consoles say while something is wrong. No time passes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The verdict from the coordinator's accounts, over stops and resumes."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

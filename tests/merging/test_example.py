@@ -1,7 +1,5 @@
 """The plain loop of `examples/default_method.py` and the simulator make nearly the same model."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 

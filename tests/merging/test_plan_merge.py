@@ -1,7 +1,5 @@
 """A merge's plan, the record that switches its rules, and the setting of its momentum."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import asdict, fields
 from pathlib import Path

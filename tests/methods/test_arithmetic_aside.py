@@ -1,7 +1,5 @@
 """Methods for large models leave all arithmetic on their vectors to `ctx.compute`."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Sequence

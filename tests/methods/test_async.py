@@ -1,7 +1,5 @@
 """Asynchronous DiLoCo: delayed Nesterov, steps by speed, and that nothing counts twice."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

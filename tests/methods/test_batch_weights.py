@@ -1,7 +1,5 @@
 """Syncers weight workers by their batch sizes, even if the task does not count its samples."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """A codec keeps what is learned where the updates are far smaller than the weights."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

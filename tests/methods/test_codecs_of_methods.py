@@ -1,7 +1,5 @@
 """Every method takes a codec, or says why not; what was lost is kept, saved, and nobody else's."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """DAdam and Local-DAdam against a plain loop, and what they reduce to."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decoupled DiLoCo: what it reduces to, what it counts, and that nobody waits for the dead."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decoupled DiLoCo's tokens: each is accounted for, and in at most one merge of a fragment."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st

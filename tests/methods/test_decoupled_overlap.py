@@ -1,7 +1,5 @@
 """Decoupled DiLoCo at its defaults: the learners' work reaches the model, and nobody is held up."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

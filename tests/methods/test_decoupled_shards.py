@@ -1,7 +1,5 @@
 """Syncers that each have learners of their own, and keep copies of one state alike."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest import mock
@@ -12,6 +10,7 @@ from pydantic import PrivateAttr
 
 from gossamer.cluster.job import Job
 from gossamer.comm.context import Context, MethodState
+from gossamer.comm.syncers.letters import LetterContext
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.methods.base import state_of
@@ -161,6 +160,7 @@ def test_a_resumed_syncer_tells_of_what_it_has_merged_for_another() -> None:
         now=lambda: 0.0, poll=lambda *_: None, arrived=tuple,
         mail=mock.AsyncMock(side_effect=Interrupted),
     )  # fmt: skip
+    ctx.__class__ = LetterContext
     ctx.compute = mock.AsyncMock(side_effect=lambda work, *args: work(*args))
     with pytest.raises(Interrupted):
         asyncio.run(method.run_syncer(ctx, state))

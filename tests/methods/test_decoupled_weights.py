@@ -1,7 +1,5 @@
 """Decoupled DiLoCo with `train.data_weights`: a site's data has its share on any hardware."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """D-SGD and LD-SGD against matrices, what they reduce to, and what they cost."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Eager DiLoCo: its rule against a loop of modules, how far workers differ, and what it hides."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

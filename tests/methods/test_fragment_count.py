@@ -1,7 +1,5 @@
 """The number of Decoupled DiLoCo's fragments: by the model's size, and as a stored run began."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

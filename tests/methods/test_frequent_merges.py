@@ -1,7 +1,5 @@
 """`merge_every = "auto"`: the interval that occurs, and the outer step for it."""
 
-from __future__ import annotations
-
 import math
 from itertools import accumulate, count
 

@@ -1,7 +1,5 @@
 """GASLoC against a plain loop of the paper's Algorithm 1, what it reduces to, and its cost."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """GASLoC's accelerated form against its update with matrices, and the theory's rates of gossip."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """GASLoC where links fail, workers are slow, leave and return, or the network falls apart."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """GASLoC's rules for a slow link: "by_time" exchanges during training, "by_link" cuts steps."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The gossip family in the simulated world: resuming, losses, one worker, buffers, no numerics."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Gossip rounds take no fresh memory, and their fused passes give the bits of separate ones."""
 
-from __future__ import annotations
-
 import gc
 from types import SimpleNamespace
 from typing import Any

@@ -3,8 +3,6 @@
 All in fp64 on a non-linear loss unless said otherwise.
 """
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

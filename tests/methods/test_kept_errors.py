@@ -3,8 +3,6 @@
 The loss is linear in the weights, so the right result is known without training.
 """
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

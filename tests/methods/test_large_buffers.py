@@ -1,7 +1,5 @@
 """Large buffers that change, such as an EMA's, share a slow link with the default's merges."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """The default rule's merges at a learner's end, after an outage, and of buffers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

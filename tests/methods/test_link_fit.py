@@ -1,7 +1,5 @@
 """The gossip presets average slices on slow links, and keep their own exchanges on fast ones."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Syncers that lose their disks go on from a learner's values; those that stay away spoil a run."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from dataclasses import fields

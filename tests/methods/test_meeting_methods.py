@@ -1,7 +1,5 @@
 """AD-PSGD and A2CiD2 against an atomic replay of their meetings, and what meetings conserve."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

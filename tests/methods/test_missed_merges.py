@@ -1,7 +1,5 @@
 """Steps that a merge of Decoupled DiLoCo has missed reach the model, or are read again."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS

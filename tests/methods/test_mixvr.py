@@ -1,7 +1,5 @@
 """Local MixVR and mu^2-SGD: textbook loops, identities, costs and faults."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from fractions import Fraction

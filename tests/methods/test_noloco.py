@@ -1,7 +1,5 @@
 """NoLoCo against a textbook loop, as FG-DiLoCo with a lazy pair mix, and where it is stable."""
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

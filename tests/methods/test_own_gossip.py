@@ -1,7 +1,5 @@
 """A user's gossip method: the how-to's works as written, and the usual mistakes are named."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

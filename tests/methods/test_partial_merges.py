@@ -1,7 +1,5 @@
 """Simulated runs of the default method, on links that are too slow for frequent dense merges."""
 
-from __future__ import annotations
-
 from functools import cache
 from itertools import pairwise
 from pathlib import Path

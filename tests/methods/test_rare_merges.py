@@ -1,7 +1,5 @@
 """The default method on slow links: its outer momentum, its inner rate, and its last merge."""
 
-from __future__ import annotations
-
 import mmap
 from pathlib import Path
 from types import SimpleNamespace

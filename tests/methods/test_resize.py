@@ -1,7 +1,5 @@
 """Every method goes on from its checkpoints with more workers, and with fewer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Simulated restarts of the default method on slow links, which cost only what they have missed."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Local MixVR's rivals: textbook loops, reductions, costs, faults, resuming."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """SGP against matrices, push-sum's conservation under failures, and what it reduces to."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

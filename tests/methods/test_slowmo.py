@@ -1,7 +1,5 @@
 """SlowMo and the methods that it becomes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

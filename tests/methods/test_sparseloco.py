@@ -1,7 +1,5 @@
 """SparseLoCo: its rule against a loop of modules, its identities, its bytes, and faults."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Streaming DiLoCo: what it reduces to, its schedule against a loop of modules, what it hides."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Simulated spread syncers, which take each other's fragments over on slow links."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The token count that ends a run, and its traffic."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

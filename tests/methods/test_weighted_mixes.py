@@ -1,7 +1,5 @@
 """With `train.data_weights` a site's data gets its stated share, whatever its speed and batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

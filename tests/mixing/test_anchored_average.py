@@ -1,7 +1,5 @@
 """The final model of the default rule: the newest anchors, and the progress that they lack."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace
@@ -83,7 +81,7 @@ def test_programs_agree_on_the_same_model(name: str) -> None:
     assert not run_workers(2, work, task=TwoValues()).lost
     (workers, first), (_, second) = ended
     case.check(first)
-    assert all(map(torch.equal, first, second))
+    assert all(map(torch.equal, first, second, strict=True))
     assert workers == ((1,) if name.startswith("cut off") else (0, 1))
 
 

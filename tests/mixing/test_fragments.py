@@ -1,7 +1,5 @@
 """Fragments: a partition of the tensors, deterministic, and packed as well as theory promises."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

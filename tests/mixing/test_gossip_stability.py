@@ -1,7 +1,5 @@
 """Gossip with momentum: the second-moment operator, its table, and the optimal pair."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Matchings are fair, pure functions of (seed, round, members, name), and never leave a hole."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Mixing matrices conserve the mean, and contract disagreement as fast as the theory says."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

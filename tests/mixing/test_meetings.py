@@ -1,7 +1,5 @@
 """Meetings: their numbers, times and pairs, and the constants that A2CiD2 takes from them."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Merge rules: what is promised of weights, weighted averages and Radial-Directional Averaging."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Closed forms of rho, chi and the gap against numpy, and random mixers against draws."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

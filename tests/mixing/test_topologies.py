@@ -1,7 +1,5 @@
 """Topologies: the graphs they are named after, alike on all workers, for any members."""
 
-from __future__ import annotations
-
 import networkx as nx
 import numpy as np
 import pytest

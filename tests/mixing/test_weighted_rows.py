@@ -1,7 +1,5 @@
 """Gossip with data weights is convex, counts changes by their weights, and is no less stable."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import numpy as np

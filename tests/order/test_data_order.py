@@ -1,7 +1,5 @@
 """The data order through random failures, against a model that counts each example."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

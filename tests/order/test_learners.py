@@ -1,7 +1,5 @@
 """The data order of asynchronous sites: real positions and a ledger, with scripted merges."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

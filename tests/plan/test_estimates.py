@@ -1,7 +1,5 @@
 """What is planned from a few rounds is what a long simulation shows, and what papers have."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The size of a Hugging Face `config.json` is the published size of its model."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Plans with unequal directions, distance and a relay, against calculations by hand."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

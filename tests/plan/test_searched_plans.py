@@ -1,7 +1,5 @@
 """The planner's search, its rule for the loss, fine-tuning, and the needs of a run."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise, product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The adapter of docs/how-to/write-an-adapter.md trains a little framework."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import ThreadPoolExecutor
 

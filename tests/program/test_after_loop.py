@@ -1,7 +1,5 @@
 """What a program does to its trained weights after its loop becomes the run's model."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import pickle

@@ -1,7 +1,5 @@
 """A program without a launcher or address trains alone."""
 
-from __future__ import annotations
-
 import copy
 import json
 import os

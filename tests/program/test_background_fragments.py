@@ -1,7 +1,5 @@
 """A large learner checks, encodes and decodes during its steps, and sends nothing spoilt."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

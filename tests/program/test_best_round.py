@@ -1,7 +1,5 @@
 """The round with the lowest held-out loss is kept, named and exported."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Runs that continue with other settings, against schedules that PyTorch computes alone."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

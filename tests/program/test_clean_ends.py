@@ -1,7 +1,5 @@
 """Programs that leave their loop early: a clean end saves one model, and a failure saves none."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Methods that make their own steps, around a user's loop: `run.step(closure)`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

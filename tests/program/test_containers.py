@@ -1,7 +1,5 @@
 """Containers of optimizers and of schedulers, with the interface of torchtitan's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

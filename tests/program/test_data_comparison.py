@@ -1,7 +1,5 @@
 """Sites list one order from any sampler, and find out when their data differs."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """`run.prepare`, `run.epochs` and `run.steps`, with sites in threads."""
 
-from __future__ import annotations
-
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Under a Trainer, ranks that get equal batches alone keep them, as sequence-parallel ones must."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

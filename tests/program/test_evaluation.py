@@ -1,7 +1,5 @@
 """Held-out loss, disagreement and early stopping in users' loops."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

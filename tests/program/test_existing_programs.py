@@ -1,7 +1,5 @@
 """The habits of existing training programs: own counters, a last save, work between epochs."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor

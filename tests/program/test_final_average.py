@@ -1,7 +1,5 @@
 """Programs with `gm.join` end with one model, also after methods whose workers differ."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor

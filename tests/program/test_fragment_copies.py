@@ -1,7 +1,5 @@
 """Between steps `gm.join` copies only the fragments that a method uses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

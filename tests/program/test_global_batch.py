@@ -3,8 +3,6 @@
 The loss is linear in the weights, so a step's gradient is the mean of its examples' numbers.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import threading

@@ -1,7 +1,5 @@
 """A new process loads a run's `model/` as the last lines advise, and gets the program's outputs."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil
@@ -165,8 +163,11 @@ def test_a_coordinator_does_not_present_an_earlier_delivery_as_the_model(tmp_pat
     site.options = SimpleNamespace(recipe=None)
 
     def end_beside_coordinator() -> Path | None:
-        with closing(sqlite3.connect(tmp_path / "run.sqlite")) as store:
-            store.backup(sqlite3.connect(tmp_path / STORE_FILE))
+        with (
+            closing(sqlite3.connect(tmp_path / "run.sqlite")) as store,
+            closing(sqlite3.connect(tmp_path / STORE_FILE)) as copy,
+        ):
+            store.backup(copy)
         results = write_beside_coordinator(site, Outcome("finished"))
         assert results is not None
         return results.model

@@ -1,7 +1,5 @@
 """Trainers at two sites upload each save once, to a mock of the hub."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`run.prepare` with any iterable, with endless loaders, and beside Fabric."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import tracemalloc

@@ -1,7 +1,5 @@
 """A training loop of one's own: two processes, and the turns that two threads take."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

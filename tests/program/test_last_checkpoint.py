@@ -1,7 +1,5 @@
 """A large program's model comes first, and its last checkpoint after its loop."""
 
-from __future__ import annotations
-
 import errno
 import gc
 import math

@@ -1,7 +1,5 @@
 """Lightning's Trainer as a worker, compared with a plain loop."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from collections.abc import Iterator

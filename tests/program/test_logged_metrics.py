@@ -1,7 +1,5 @@
 """A metric's way from a user's loop to journal, history, page, trackers and Prometheus."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A program's clipping and SGD's learning rate, when sites divide its batch."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

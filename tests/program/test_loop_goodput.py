@@ -1,7 +1,5 @@
 """The goodput of a user's loop, against the loop's own clock."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

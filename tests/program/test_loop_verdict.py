@@ -1,7 +1,5 @@
 """The verdict on a run of programs, against the examples that their loops have seen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

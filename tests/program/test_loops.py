@@ -1,7 +1,5 @@
 """Hugging Face models in the training loops of the examples: killed, back, saved and reported."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path

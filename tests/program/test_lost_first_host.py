@@ -1,7 +1,5 @@
 """The coordinator, the syncer and the first site are lost together, with their disks."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Sites give `ReduceLROnPlateau` one metric, or are told that their learning rates differ."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """The state of users' models under `gm.join`: frozen, constant, sparse, sharing memory."""
 
-from __future__ import annotations
-
 import json
 import threading
 import warnings

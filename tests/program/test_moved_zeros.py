@@ -1,7 +1,5 @@
 """A run warns if its merges undo pruning that the loop does not repeat, and of no other zeros."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

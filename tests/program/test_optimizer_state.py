@@ -1,7 +1,5 @@
 """Optimizers with copies of the weights, wrappers, and states of any form, under `gm.join`."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

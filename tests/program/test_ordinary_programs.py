@@ -1,7 +1,5 @@
 """Ordinary programs get the same weights at one site as alone, in about the same memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial

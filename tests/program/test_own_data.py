@@ -1,7 +1,5 @@
 """Sites with data of their own, and streams, in runs that end and are continued."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """A user's own model, optimizers and schedulers, without a run around them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -162,7 +160,7 @@ def test_a_loop_that_trains_only_a_part_is_told_to_freeze_the_rest() -> None:
         with noticed() as notices:
             engine_of(model, optimizer).check_loop()
         found = notices.texts("parameters_not_trained")
-        assert len(found) == len(told) and all(map(str.__contains__, found, told))
+        assert len(found) == len(told) and all(map(str.__contains__, found, told, strict=True))
 
 
 def test_a_frozen_base_of_another_precision_is_the_same_base() -> None:

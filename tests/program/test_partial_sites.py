@@ -1,7 +1,5 @@
 """Programs whose links seem slow merge by factors, in sites of one rank or of several."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

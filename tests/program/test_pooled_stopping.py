@@ -1,7 +1,5 @@
 """Early stopping by the pooled metric, beside a site whose accuracy rises until round `TURN`."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

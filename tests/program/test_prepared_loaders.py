@@ -1,7 +1,5 @@
 """`run.prepare` with the loaders, samplers and streams of real programs, without a network."""
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import random

@@ -1,7 +1,5 @@
 """A prepared scheduler has the rates of the plain program, at each point of the data."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """An earlier round of a program's run loads with `from_pretrained`."""
 
-from __future__ import annotations
-
 import copy
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A site's own data stays at the site: a marked text is in no file of another machine."""
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Callable, Iterator

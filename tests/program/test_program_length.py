@@ -1,7 +1,5 @@
 """Runs whose programs give the length, and loops that end before their run."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress

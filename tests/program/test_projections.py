@@ -1,7 +1,5 @@
 """A loop's own clamp or projection follows each merge, and holds in the final model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

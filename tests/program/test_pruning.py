@@ -1,7 +1,5 @@
 """A loop that constrains its weights is no overwriting optimizer, and its zeros reach the model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Restarted and resized programs have the rates and random numbers of uninterrupted ones."""
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """A large EMA at a site that returns: it comes from the site's own disk, and crosses no link."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """TRL's Trainers with rollouts as sites."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

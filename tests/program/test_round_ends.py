@@ -1,7 +1,5 @@
 """A round's end copies a large model's weights to the flat vector only if something needs them."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A run trains the examples that its program trains alone, whichever sampler the program has."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import Counter

@@ -4,8 +4,6 @@ Seeded programs combine a scheduler with a way to step it. One site runs each wi
 queue of steps and its `LoopRates`; the other sites show in the data that this site is granted.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from contextlib import suppress

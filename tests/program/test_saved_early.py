@@ -1,7 +1,5 @@
 """Models that save themselves: adapters that PEFT loads, and failures that are found early."""
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from typing import Any

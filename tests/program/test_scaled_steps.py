@@ -1,7 +1,5 @@
 """The step factor in programs. With a constant gradient, Adam moves a weight by its rate."""
 
-from __future__ import annotations
-
 import math
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -1,7 +1,5 @@
 """A user's schedule follows the run, compared with the same schedule stepped by itself."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """TorchScript and quantisation-aware training, in a user's loop and as a task's model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

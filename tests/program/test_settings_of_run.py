@@ -1,7 +1,5 @@
 """Programs and syncers take the run's settings from its coordinator, and never its code."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """What a program trains beside one model: parameters outside it, further models, and an EMA."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

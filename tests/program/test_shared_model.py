@@ -1,7 +1,5 @@
 """With data weights, sites evaluate and export the shared model, and train on with their own."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

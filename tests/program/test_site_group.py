@@ -1,7 +1,5 @@
 """The gloo groups of a site: failures to connect name the variable to set; exits are clean."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

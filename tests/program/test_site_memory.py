@@ -1,7 +1,5 @@
 """Host memory under `gm.join`: forks keep none of the worker's, and frozen bases are not copied."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import multiprocessing

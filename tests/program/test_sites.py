@@ -1,7 +1,5 @@
 """Sites of several processes, each of them one worker."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

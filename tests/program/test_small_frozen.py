@@ -1,7 +1,5 @@
 """Small frozen tensors that sites have drawn at random come from one site, as under DDP."""
 
-from __future__ import annotations
-
 import copy
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`gm.join` without a `with`: `Run.start`, `Run.finish`, and programs that end between them."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Sites of the default method come and go at any step, as the syncer has the run's model."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

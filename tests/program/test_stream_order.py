@@ -1,7 +1,5 @@
 """A program's streams on a GPU, checked by PyTorch's sanitizer on the toy device."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`gm.choose_subset`, on the checkpoints of two users' loops."""
 
-from __future__ import annotations
-
 import copy
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Methods with syncers around a user's own loop; the syncers get the model from a learner."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

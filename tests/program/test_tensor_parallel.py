@@ -1,7 +1,5 @@
 """Ranks that read the same batch count its tokens once."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

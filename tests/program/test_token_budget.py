@@ -1,7 +1,5 @@
 """Users' loops and Trainers in a run that `train.tokens` ends."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Hugging Face's Trainer that is resumed or fails, and Accelerate's schedules in a site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

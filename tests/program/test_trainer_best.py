@@ -1,7 +1,5 @@
 """Trainers that keep a best checkpoint end with one model, which is the run's."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Trainers' losses, evaluations and early stopping, beside a second site with a plain loop."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The room that a host's budget leaves for a Trainer's files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

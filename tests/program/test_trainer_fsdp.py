@@ -1,7 +1,5 @@
 """A Hugging Face Trainer with FSDP2 trains between sites as one process does alone."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

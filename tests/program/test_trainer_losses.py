@@ -1,7 +1,5 @@
 """Parts of the callbacks without a run around them: tokens and seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Both Trainers on the run's data order, with sites in threads."""
 
-from __future__ import annotations
-
 import json
 import re
 import threading

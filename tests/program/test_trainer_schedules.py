@@ -1,7 +1,5 @@
 """A Trainer by epochs has the schedule that it has alone, over the same examples."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Ordinary Trainer programs that freeze layers, turn NaN, are resumed, or search for settings."""
 
-from __future__ import annotations
-
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A user's loop takes a turn in one hand-off, and its other steps only count."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from typing import Any

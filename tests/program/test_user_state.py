@@ -1,7 +1,5 @@
 """`gm.join(state=...)`: the data of a restarted worker goes on where it was."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Sites that get SIGTERM, or of which a rank hangs. Rounds have two steps; every third is saved."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Averages of the weights keep their horizon on several sites, and Lightning's become the model."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

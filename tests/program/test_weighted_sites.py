@@ -1,7 +1,5 @@
 """Real workers with data weights, of which one is a sharded site, end with the weighted model."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The update guard around users' loops, whose peers' norms come from a real coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a worker that trains by a loop of its own leaves: a model by name, and its rounds."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from pathlib import Path

@@ -1,7 +1,5 @@
 """DeepSpeed's optimizer, schedules and counters in a run, against sites without DeepSpeed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from concurrent.futures import as_completed
 from contextlib import ExitStack, nullcontext

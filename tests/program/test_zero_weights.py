@@ -1,7 +1,5 @@
 """The weights of DeepSpeed sites, against those of plain sites and DeepSpeed's own saves."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

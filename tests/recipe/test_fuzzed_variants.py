@@ -1,7 +1,5 @@
 """Any text of `--method`, `--set` or `--tune` gives a value or a `ConfigError`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Recipes: what is read is what was written, and what is wrong is named."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """No setting of a recipe is accepted and ignored: it is used, refused, or named in a note."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Recipes with `train.data_weights`, whose sites each read their own file."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Stores tiny runs and the public names of a release: python store_release.py COMMIT."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

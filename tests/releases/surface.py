@@ -1,7 +1,5 @@
 """Prints the public names, arguments and flags of the gossamer that is imported."""
 
-from __future__ import annotations
-
 import importlib.util
 import inspect
 from collections.abc import Iterator

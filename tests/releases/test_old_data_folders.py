@@ -1,7 +1,5 @@
 """A run of 0.2.0 on a data folder resumes with the files that it began with."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Public names of all releases exist, and methods that were written for the first one run."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Recipes, settings and flags of the first release are accepted, with a line about the new ones."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

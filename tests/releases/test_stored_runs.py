@@ -1,7 +1,5 @@
 """Runs that each release has stored go on, and end where that release's uninterrupted ones end."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """What a later release has written is refused in one line, and stays as it is."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Stores the tapes that release 0.3.0 writes for the cases of `threaded.py`, and their results."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

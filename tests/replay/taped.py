@@ -1,7 +1,5 @@
 """Simulated runs whose processes write event tapes, as real ones do: any method in no time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Calls of `Context.compute` are no part of a tape: a replay may make more of them, or fewer."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

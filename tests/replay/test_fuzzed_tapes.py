@@ -1,7 +1,5 @@
 """A tape with any damage is read, or refused with one of our errors."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

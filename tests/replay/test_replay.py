@@ -1,7 +1,5 @@
 """Replays from event tapes: the run's bits, for every method, and what may differ from the run."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """Tapes of release 0.3.0 with an event for each computation, as large models had them."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

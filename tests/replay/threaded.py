@@ -3,8 +3,6 @@
 Release 0.3.0 runs this file too, with its own `taped.py`; see `store_threaded_tapes.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

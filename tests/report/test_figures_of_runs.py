@@ -1,7 +1,5 @@
 """The figures of runs as a reader sees them: colours, the part that is shown, sweeps, time left."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

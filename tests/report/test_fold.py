@@ -1,7 +1,5 @@
 """The fold of events into a run's record, from events and from the journals of all releases."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A label, a folder's name and a site's name stay text in every output."""
 
-from __future__ import annotations
-
 import html
 import io
 import json

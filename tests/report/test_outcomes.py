@@ -1,7 +1,5 @@
 """Losses at equal time and failed runs, on measurement series made by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The top of the page: what is wrong, the sites, and the marks on the loss curve."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import replace

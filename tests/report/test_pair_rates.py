@@ -1,7 +1,5 @@
 """The rates of pairs, from the processes' reports and events to the status and the report."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """The page of `gossamer report` and `gossamer watch`: what it shows is what `metrics.jsonl` has."""
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """Tables, pictures and progress: what people see of a run."""
 
-from __future__ import annotations
-
 import io
 import multiprocessing
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The page of a run that was rolled back."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

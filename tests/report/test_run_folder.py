@@ -1,7 +1,5 @@
 """Run folders: made late, never overwritten, never half written."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

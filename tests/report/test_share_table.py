@@ -1,7 +1,5 @@
 """The sites' shares, from their events to `gossamer status` and the page."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

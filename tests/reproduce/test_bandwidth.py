@@ -1,7 +1,5 @@
 """The bandwidth that a site needs, by runs, against the times that follow from the bytes."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.reproduce.bandwidth import (

@@ -1,7 +1,5 @@
 """`gossamer reproduce`: every table can be made, and the quick ones agree with the papers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Goodput and uptime of the published tables' cells, by runs."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Races at equal time, and the tables that are read from the same runs."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from itertools import pairwise

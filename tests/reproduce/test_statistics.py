@@ -1,7 +1,5 @@
 """Intervals cover what they promise, and verdicts follow them."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

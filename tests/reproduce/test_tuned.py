@@ -1,7 +1,5 @@
 """Tuned comparisons: equal trials, nothing run twice, and what may be called a difference."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Only large models load Numba, wherever it is installed, and sites without it train along."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

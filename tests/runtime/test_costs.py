@@ -1,7 +1,5 @@
 """What a round and a joiner cost: memory, passes that would hold up the network, and bytes."""
 
-from __future__ import annotations
-
 import traceback
 import weakref
 from collections import Counter

@@ -1,7 +1,5 @@
 """The weights that methods give to the sites' data, and the warning about them."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The update guard when a site's learning rate or data change, for good or ill."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A host's budget, in bytes for each parameter of a model with AdamW."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The memory estimate of a simulation, against the tensors that are alive at its peak."""
 
-from __future__ import annotations
-
 import weakref
 from functools import partial, partialmethod
 from pathlib import Path

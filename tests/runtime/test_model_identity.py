@@ -1,7 +1,5 @@
 """Models differ if they compute different functions, and only then."""
 
-from __future__ import annotations
-
 import json
 from itertools import permutations
 from pathlib import Path

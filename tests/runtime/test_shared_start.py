@@ -1,7 +1,5 @@
 """Three workers begin with the first one's weights, and receive only the blocks that differ."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

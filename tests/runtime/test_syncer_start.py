@@ -1,7 +1,5 @@
 """A syncer of programs on a link of its own, over which the model takes 20 s in fp32."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

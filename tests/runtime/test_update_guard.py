@@ -1,7 +1,5 @@
 """The update guard in simulated runs: what it drops, and what it leaves alone."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

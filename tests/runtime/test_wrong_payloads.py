@@ -1,7 +1,5 @@
 """One worker whose payloads have another shape, another dtype or NaN: the others do without it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

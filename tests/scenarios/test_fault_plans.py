@@ -3,8 +3,6 @@
 `tests/stress/fault_plans.py` runs them by the thousand, and one alone with its plan.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

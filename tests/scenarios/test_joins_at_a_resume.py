@@ -1,7 +1,5 @@
 """A joiner may ask a resumed syncer before any learner has told that syncer of its state."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

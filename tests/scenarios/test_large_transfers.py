@@ -4,8 +4,6 @@ The other scenarios have models of a few hundred bytes, and the simulator derive
 fits its links. Neither shows what a real model does on a slow link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fault plans that judge the model; `tests/stress/model_plans.py` runs many more."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import patch
 

@@ -4,8 +4,6 @@ Damaged files and signals are tested where they occur (`test_checkpoints.py`, `t
 `test_stopping.py`).
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

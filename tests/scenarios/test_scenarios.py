@@ -4,8 +4,6 @@ A scenario is a fault plan for the simulator, and the same done to real processe
 workers that it names are evicted for the reason that it names, come back, and agree with all.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """A site is frozen early in a run, as a laptop that sleeps, and wakes when the other is done."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

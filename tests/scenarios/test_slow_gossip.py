@@ -1,7 +1,5 @@
 """Gossip waits for a slow worker, not for a dead one, and says so when it has stopped mixing."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

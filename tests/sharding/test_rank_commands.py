@@ -1,7 +1,5 @@
 """Commands to the ranks: posted ones do not wait, keep their order, and hide no error."""
 
-from __future__ import annotations
-
 import math
 import socket
 import threading
@@ -132,5 +130,5 @@ def test_a_loop_over_blocks_is_one_command_with_the_bits_of_plain_tensors(numel:
             function(*vectors)
             assert (group.num_calls, group.num_posts) == (0, 1), name
             function(*plain)
-            assert all(map(torch.equal, map(gathered, vectors), plain)), name
+            assert all(map(torch.equal, map(gathered, vectors), plain, strict=True)), name
         assert distance(*vectors[1:]) == pytest.approx(float(torch.dist(*plain[1:])), rel=1e-4)

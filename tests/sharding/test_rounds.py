@@ -1,7 +1,5 @@
 """Rounds of whole sites: rank 0 seldom waits for its ranks, and the bits are a single process's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

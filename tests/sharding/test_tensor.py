@@ -1,7 +1,5 @@
 """Sharded tensors against plain ones, which are the reference."""
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What `simulate` refuses, and what it takes in more than one form."""
 
-from __future__ import annotations
-
 import textwrap
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The lines on stragglers and on links that cannot carry a run, and that their settings help."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """The virtual loop: time, total order, deadlock, errors that must not be lost, clean ends."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

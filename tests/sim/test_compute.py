@@ -1,7 +1,5 @@
 """The compute model: exact times, jitter that keeps its mean, slow phases and hangs."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

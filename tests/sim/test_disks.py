@@ -1,7 +1,5 @@
 """Simulated disks charge the time and the bytes of checkpoints, restarts and the final model."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 from pathlib import Path

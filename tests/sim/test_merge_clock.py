@@ -1,7 +1,5 @@
 """The simulator charges the CPU time of merges, as `plan` and the interval rule do."""
 
-from __future__ import annotations
-
 import math
 import time
 from typing import Any

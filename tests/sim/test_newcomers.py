@@ -1,7 +1,5 @@
 """Learners that join a running Decoupled run and leave it: nobody waits, and no token is missed."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 from typing import Any

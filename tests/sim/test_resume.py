@@ -1,7 +1,5 @@
 """A resumed run is the uninterrupted run, bit for bit: parameters, trace, ledger, history."""
 
-from __future__ import annotations
-
 import functools
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs with syncers are the same with and without checkpoints, and when resumed, bit for bit."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import Any

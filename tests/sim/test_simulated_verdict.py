@@ -1,7 +1,5 @@
 """The verdict on simulated runs, against times that follow from their settings."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

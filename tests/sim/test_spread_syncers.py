@@ -1,7 +1,5 @@
 """Syncers that share their sites' links, and the traffic that a run expects."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The goodput of simulated runs, against times that follow from their settings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Several simulations in one pass against each of them alone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

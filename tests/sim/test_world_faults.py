@@ -1,7 +1,5 @@
 """Whole runs in the simulated world under faults: crashes, hangs, partitions, NaN."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import Any

@@ -1,7 +1,5 @@
 """Whole runs in the simulated world: cost, consensus, determinism."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

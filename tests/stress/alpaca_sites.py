@@ -6,8 +6,6 @@ Fails unless the two sites' held-out loss on answers is below the one's after eq
 their export answers and stops. Downloads 270 MB. Runs that `--out` has are not repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

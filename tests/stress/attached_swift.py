@@ -11,8 +11,6 @@ network is needed. `swift_on_cpu/sitecustomize.py` records the steps, kills the 
 libraries run without a GPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ each site. Both runs must have the planned rates and checkpoint names, and TRL's
 be the model of both sites. The model and the data are made here, so no network is needed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

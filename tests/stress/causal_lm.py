@@ -7,8 +7,6 @@ round and comes back, in the simulator and by `kill -9`. Undisturbed simulations
 over seeds. Prints the held-out loss of each run, and what the last model writes in transformers.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

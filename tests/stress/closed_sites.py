@@ -19,8 +19,6 @@ the worker is killed. With syncers, each worker must be in a merge after its ret
 is 1 if a check fails; the logs are then kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -6,8 +6,6 @@ In "failures" and "resumed" one site has two ranks under FSDP2. The scenarios ar
 `tests/harnesses/order_scenarios.py`. The exit status is 1 if one fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -17,8 +17,6 @@ weights have a syncer's bits.
 objects of Python, letters and tasks, tenth by tenth.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -8,8 +8,6 @@
 recipe that cannot run here, as its data is missing for example, is named and skipped.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterator

@@ -29,8 +29,6 @@ that are drained or retired; half of the runs that grow then resume, often with 
 is printed with the command that repeats it, and with `--out` written at once.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

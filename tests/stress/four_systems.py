@@ -18,8 +18,6 @@ nothing, so its lost tokens are read from the checkpoint that it has written jus
 The exit status is 1 if a difference exceeds 1e-5, or a token is not accounted for.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -8,8 +8,6 @@ each, and keeps what is not hung up on. The run shall end as if nothing had happ
 parameters of the simulated run, bit for bit. Memory is that of worker 0.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -12,8 +12,6 @@ file and no process stays which nobody needs.
 It needs the tests of the repository, whose processes it uses.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

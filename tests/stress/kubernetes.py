@@ -12,8 +12,6 @@ There is no kubelet: this script reports the pods' states, and runs their comman
     preset     The same with the default method, whose syncer is in the coordinator's pod.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

@@ -8,8 +8,6 @@ in its model, and leave no key on a host that answers. Its loss may exceed the m
 undisturbed runs by at most three of their standard deviations. The files of a failed case are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import subprocess

@@ -12,8 +12,6 @@ python tests/stress/model_plans.py ends
 python tests/stress/model_plans.py ends --every 21     # a sample; odd, as two lengths alternate
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

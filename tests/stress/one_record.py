@@ -7,8 +7,6 @@ and `decoupled_diloco`. Its report must say "finished", show the return on one t
 with the summary, the journals and the programs' own count of steps. Otherwise the exit status is 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -7,8 +7,6 @@ on the laptop, and that no process is left. If a check fails, the hosts' files a
 `rented` downloads wheels, and needs a /usr/bin/python3 of this Python's version.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -8,8 +8,6 @@ folders there. Commands that take longer than `--at-most` are stopped by Ctrl-C,
 only curious would. What is printed somewhere and not pasted is listed at the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import os

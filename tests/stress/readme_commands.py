@@ -6,8 +6,6 @@ It installs the last commit by the README's lines, in an empty home and without 
 Then it runs each `gossamer` command that needs no other host.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

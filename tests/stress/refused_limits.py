@@ -6,8 +6,6 @@ Each has to end with exit code 2 and one line within 5 s, most of which PyTorch'
 use a quiet machine. tests/cli/test_limits.py runs the same commands in one process.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import shlex

@@ -9,8 +9,6 @@ must have every example, and a held-out loss like those of undisturbed runs with
 more than their range above the worst. The exit status is 1 if a method fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

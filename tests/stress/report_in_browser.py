@@ -7,8 +7,6 @@ watch` shows it. No page may write an error to the console, ask another server, 
 screen, and the report must be below 3 MB. A page with the first three faults checks the check.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

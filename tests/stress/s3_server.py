@@ -8,8 +8,6 @@ at all sites and in the bucket. Most of the examples from before the loss must n
 again. The exit status is 1 if a check fails; the logs are then kept.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -13,8 +13,6 @@ Methods with a syncer depend on timing, so for them only the loss and the agreem
 count. Exits with 1 if a difference exceeds 1e-5 or a loss does not fall.
 """
 
-from __future__ import annotations
-
 import importlib
 import multiprocessing
 import os

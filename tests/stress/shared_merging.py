@@ -6,8 +6,6 @@ Each case must have all examples in its model, and leave no key on a host that a
 a failed case are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import signal

@@ -10,8 +10,6 @@ All commands must end with 0, even when they are run again. The sites must have 
 model, and no pair may be relayed. The exit status is 1 if a check fails; the logs are then kept.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -7,8 +7,6 @@ rounds. It prints how far their parameters are from those of three single proces
 the same batches. Then it does the same again and kills the node of a site, which has to come back.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -8,8 +8,6 @@ that was recorded for it. No link may carry as many bytes as the model has in fp
 the reboot or the end. Merges count too, but the model's way to the laptop does not.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -14,8 +14,6 @@ Its three nodes are network namespaces, and their GPUs are only counted. The cas
                over from a task that saves and queues again, which then is the spare until the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import os

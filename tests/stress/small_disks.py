@@ -14,8 +14,6 @@ killed   That disk has room for the syncer's checkpoints, but not for the worker
          are killed, and the run resumes from the syncer's state.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -9,8 +9,6 @@ of the run, in which the C library's pools fill), by least squares; medians are 
 of the run, so that one sees where it ends.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -26,7 +24,7 @@ from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -45,8 +43,6 @@ FORK = multiprocessing.get_context("fork")  # torch is imported once
 PAGE_KIB = os.sysconf("SC_PAGE_SIZE") // 1024
 SAMPLE_EVERY = 5
 SILENCE_S = 60.0
-
-T = TypeVar("T")
 
 
 def make_job(options: argparse.Namespace) -> Job:
@@ -84,7 +80,7 @@ def show_tasks(name: str) -> None:
     sys.stderr.flush()
 
 
-async def explained(name: str, work: Coroutine[Any, Any, T]) -> T:
+async def explained[T](name: str, work: Coroutine[Any, Any, T]) -> T:
     """`work`, with its tasks shown where a signal asks for them."""
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGUSR1, show_tasks, name)

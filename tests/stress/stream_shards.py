@@ -7,8 +7,6 @@ that the sites may read 1.2 times the data. The exit status is 1 otherwise, or i
 litdata is no dependency of the project, and has to be installed first.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

@@ -6,8 +6,6 @@ It runs `gossamer compare` twice, here in turn and on the cluster, and compares 
 runs, with the digests of their parameters and of the order of their events.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

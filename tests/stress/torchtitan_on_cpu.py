@@ -4,8 +4,6 @@ It replaces what torchtitan has only for CUDA, configures a small Llama, and rec
 torchtitan itself reads and logs. Its argument is the degree of tensor parallelism.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import runpy

@@ -7,8 +7,6 @@ docs/how-to/torchtitan.md says, by way of `torchtitan_on_cpu.py`, with gradient 
 validation and torchtitan's checkpoints. The reference is what torchtitan itself reads and logs.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

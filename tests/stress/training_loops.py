@@ -6,8 +6,6 @@
 The plain loop runs undisturbed with three seeds too, for the spread. A run takes three minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -15,8 +15,6 @@ that has imported torch. It needs Debian's `prometheus` and `chromium-driver`. L
 each page stay in `--out`.
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

@@ -3,8 +3,6 @@
 No test reaches the network: the hub's libraries are told that they are offline.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Conversations and LoRA adapters, compared with what transformers and peft make of them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

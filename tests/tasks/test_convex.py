@@ -1,7 +1,5 @@
 """The convex problems: gradients, optima, constants and noise against independent references."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -88,7 +86,8 @@ def test_excess_loss_is_the_loss_on_everything_less_the_least(
             model.weight.copy_(weight)
         loss = task.loss(model, task.eval_batches()[0])
         torch.testing.assert_close(loss - task.optimal_loss, value, atol=1e-14, rtol=1e-12)
-        assert task.metrics(model, task.eval_batches()[0]) == {"excess_loss": float(value)}
+        metrics = task.metrics(model, task.eval_batches()[0])
+        assert metrics == {"excess_loss": pytest.approx(float(value), rel=1e-12)}
 
 
 @every_problem

@@ -1,7 +1,5 @@
 """The shape of the hard convex problem's additive noise."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

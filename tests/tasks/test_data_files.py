@@ -1,7 +1,5 @@
 """Files and folders as users have them give the texts of clean JSON Lines, or a refusal."""
 
-from __future__ import annotations
-
 import bz2
 import csv
 import gzip

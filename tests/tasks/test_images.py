@@ -1,7 +1,5 @@
 """Image classification as a task: batches, epochs, models, statistics, metrics, refusals."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A long text reaches the tokenizer in short windows, and has the tokens that it has as a whole."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from functools import partial

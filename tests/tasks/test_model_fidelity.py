@@ -1,7 +1,5 @@
 """A recipe's loss is the model's own, and its export means the same to other programs."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

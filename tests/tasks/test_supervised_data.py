@@ -1,7 +1,5 @@
 """Supervised data give the tokens, labels and loss of TRL's `SFTTrainer`, or a note or refusal."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

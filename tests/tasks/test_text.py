@@ -1,7 +1,5 @@
 """How a text is divided, read and refused."""
 
-from __future__ import annotations
-
 import gzip
 import lzma
 import math

@@ -1,7 +1,5 @@
 """The small problems against their closed forms."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -5,8 +5,6 @@
 The device computes with the bits of the CPU, so each run has to give what it gives there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """Many replicas in one pass against the loop: every method, and what cannot be done together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Blocks partition any model, and their patterns select exactly their slices."""
 
-from __future__ import annotations
-
 import torch
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A model's buffers: what is agreed on, what is left alone, what is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

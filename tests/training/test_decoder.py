@@ -1,7 +1,5 @@
 """Subsets and fragments find the parts of a decoder, whatever their names."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Devices, precision, batches in parts, optimizers of every kind, and the memory of a run."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Training through the simulator against plain PyTorch, and models of every kind."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Callable, Iterable

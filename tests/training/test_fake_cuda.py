@@ -3,8 +3,6 @@
 The tensors are fake, so this needs PyTorch's CUDA build, but no driver.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

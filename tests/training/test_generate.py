@@ -1,7 +1,5 @@
 """Sampling: what is drawn, from which context, and how bytes become text."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 

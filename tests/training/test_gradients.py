@@ -1,7 +1,5 @@
 """`Context.gradients`: gradients at points of a method's own choice, on batches loaded once."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine

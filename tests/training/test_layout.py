@@ -1,7 +1,5 @@
 """The flat layout: every trainable tensor once, in a fixed order, found by name."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """Norms of long vectors are exact, and those of short ones keep their bits."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """No forward pass beside training is larger than a micro-batch, and the results stay."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Statistics of batch normalisation in a final model, compared with PyTorch's `update_bn`."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The learning rate as a function of the step, and optimizers on flat vectors."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tasks whose loss changes the model: followed, or refused by name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

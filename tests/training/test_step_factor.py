@@ -1,7 +1,5 @@
 """The rule of the step factor, and its use in simulations."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """What could not be saved after the last round is refused before the first."""
 
-from __future__ import annotations
-
 import errno
 import json
 from collections.abc import Mapping

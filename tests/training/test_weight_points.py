@@ -1,7 +1,5 @@
 """An optimizer that a recipe names continues from where a method has put the weights."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

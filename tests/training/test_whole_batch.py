@@ -1,7 +1,5 @@
 """A divided batch is clipped as the whole one is, and SGD's rate goes by its noise."""
 
-from __future__ import annotations
-
 import json
 import math
 

@@ -1,7 +1,5 @@
 """The limits of a process's own control group, in the layouts of schedulers and containers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Threads for a round's arithmetic under torchrun."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

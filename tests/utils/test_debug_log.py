@@ -1,7 +1,5 @@
 """The debug log, and the ranges for PyTorch's profiler."""
 
-from __future__ import annotations
-
 import logging
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """The collector is light while something runs, and as it was afterwards."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Turns among a machine's processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Pinned blocks are lent to one update at a time, and only the training thread allocates them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Streams are pure functions of their names, and differ where the names differ."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Commands for the user to paste: a new shell runs this installation, and pip installs extras."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """A file of tensors is replaced whole, and needs no copy of them in memory."""
 
-from __future__ import annotations
-
 import tracemalloc
 from pathlib import Path
 from unittest.mock import Mock

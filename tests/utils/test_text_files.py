@@ -1,7 +1,5 @@
 """Text files as people and their programs save them."""
 
-from __future__ import annotations
-
 import codecs
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Quantities and GPUs as people type them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from pathlib import Path

@@ -6,8 +6,6 @@ SETTINGS is a JSON object with the fields of `Settings`. The hosts find each oth
 of `torch.distributed`, and divide the program's batch.
 """
 
-from __future__ import annotations
-
 import json
 import runpy
 import sys

@@ -3,8 +3,6 @@
 The first host also serves the quorums, and the store at which the hosts meet.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import ExitStack

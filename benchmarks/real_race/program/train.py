@@ -5,8 +5,6 @@
 It reads the folder `data`, and saves its model in `out/final`.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -1,7 +1,5 @@
 """Saves a model with PEFT's adapters in PEFT's format, whichever library has added them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from importlib import import_module
 from pathlib import Path

@@ -3,8 +3,6 @@
 It compares two configurations (`Job.configuration`), for the coordinator and for the launchers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

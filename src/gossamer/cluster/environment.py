@@ -1,7 +1,5 @@
 """The environment variables that tell a launched program which worker of which run it is."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

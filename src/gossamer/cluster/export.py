@@ -1,7 +1,5 @@
 """Writes the trained models of cluster runs."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

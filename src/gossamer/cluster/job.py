@@ -1,14 +1,12 @@
 """The part of a recipe that all processes of a cluster run must agree on."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property, wraps
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -47,8 +45,6 @@ _RELEASED_ARGUMENTS = (
     "tape",
 )
 """The arguments of `Job` in earlier releases, in their order."""
-
-J = TypeVar("J")
 
 
 class StepEngine(Protocol):
@@ -281,7 +277,7 @@ class SyncerWork(Work, Protocol):
         """Return an engine with the model's first values; None if only the learners have them."""
 
 
-def _accepts_released_arguments(cls: type[J]) -> type[J]:
+def _accepts_released_arguments[J](cls: type[J]) -> type[J]:
     """Let `Job` also take the fields of `SharedSettings` singly, as earlier releases did."""
     init: Callable[..., None] = cls.__init__
 

@@ -5,8 +5,6 @@ the first one counts. `start` empties the file before each attempt: NFS would hi
 for a while. A line is `ENDING[:REASON] MESSAGE`. Only people read the message.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -4,8 +4,6 @@ A supervisor takes the fingerprint of its command line. The process that joins a
 files and modules, which a shell or another wrapper may hide from the supervisor.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -4,8 +4,6 @@ The model's library writes the folder, which is then read back. Trained tensors 
 has left out, or that its loader would drop, are added. A `Loading` records how to load it all.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Collection, Mapping

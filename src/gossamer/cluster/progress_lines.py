@@ -1,7 +1,5 @@
 """The console's line about a run: round, step, loss, goodput, time left, and what is wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

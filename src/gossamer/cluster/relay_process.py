@@ -4,8 +4,6 @@ It tells the coordinator where it is, and learns whom to serve. Without the coor
 with what it knows. It keeps no state, so it can be killed and started again at any time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Settings of a run between real processes: a recipe's `[cluster]`, and its coordinator."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Annotated, Any, Self

@@ -5,8 +5,6 @@ joined processes connect to a socket of their reaper, which also tells it when t
 need not be its descendants, as below `srun`, and one rank on its machine ends the whole site.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

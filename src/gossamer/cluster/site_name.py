@@ -1,7 +1,5 @@
 """The name by which people know a site: a given one, or its host name."""
 
-from __future__ import annotations
-
 import os
 import socket
 

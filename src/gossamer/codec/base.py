@@ -4,8 +4,6 @@ Codecs are pure functions. All who decode a payload get the same values. Its sen
 instead of the original ones, so that all hold the same bits.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import torch

@@ -8,8 +8,6 @@ values: PyTorch takes several times as long for them as for arithmetic. Where
 `gossamer.codec.kernels` take a piece, they do the same in one pass.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from abc import abstractmethod

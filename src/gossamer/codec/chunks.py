@@ -22,8 +22,6 @@ Source: A. Sarfi et al., "Communication Efficient LLM Pre-training with SparseLo
 arXiv:2508.15706, and the authors' code.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator, Sequence

@@ -11,8 +11,6 @@ The small decompositions run on the host. On a GPU they would start cuSOLVER in 
 there may be no memory for it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -7,8 +7,6 @@ The bits of encoding may differ between machines.
 Layout: the exponent, the scales, then each term's left and right levels, five to a byte.
 """
 
-from __future__ import annotations
-
 import math
 from functools import cache
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Codecs that round each value to a floating-point format."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

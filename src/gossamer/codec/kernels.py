@@ -8,8 +8,6 @@ only a process with a large model imports it.
 This module checks all sizes before it passes addresses to `gossamer.codec.loops`.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Iterable, Sequence
@@ -93,7 +91,7 @@ def _compiled() -> Kernels | str:
         return "NUMBA_DISABLE_JIT is set"
     try:
         return Kernels(loops, is_cached=True)
-    except (OSError, RuntimeError):  # no folder for the cache can be written to
+    except OSError, RuntimeError:  # no folder for the cache can be written to
         return Kernels(loops, is_cached=False)
 
 

@@ -5,8 +5,6 @@ not: optimizers divide by the roots of such means. They are no payload of a meth
 up what is lost; a joiner's optimizer forgets it.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -17,8 +17,6 @@ Numba's cache notices changes of this file only, so the loops use nothing from o
 # Numba takes the types from the calls, and a pointer has no type in Python.
 # mypy: allow-untyped-defs, allow-untyped-calls, allow-untyped-decorators
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

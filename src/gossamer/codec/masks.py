@@ -16,8 +16,6 @@ Layout: the flag for zeros, the magnitude, then a deflated bit for each row, col
 without the zero bytes at the end. A mask of no bytes covers nothing.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import zlib

@@ -9,8 +9,6 @@ Layout: the three numbers of the `PartialFormat`, then each tile's factors and d
 the tiles' masks unless all are empty. A receiver knows a partial payload by its size.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -133,7 +131,7 @@ class PartialCodec:
 
     def check(self, payload: Tensor) -> None:
         """Raise `EncodingError` unless a payload decodes to finite values."""
-        if not all(map(TileCodec.is_finite, self.of_tiles, self.split(payload))):
+        if not all(map(TileCodec.is_finite, self.of_tiles, self.split(payload), strict=True)):
             raise EncodingError("factors: a value is not finite")
         for tile, mask in zip(self.tiles, self.masks(payload), strict=True):
             if mask != NOTHING:

@@ -1,7 +1,5 @@
 """Vectors as the payloads that a method sends: encoded by a codec's name, or as they are."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gossamer.codec.blocks import BlockCodec

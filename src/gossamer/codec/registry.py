@@ -1,7 +1,5 @@
 """Codecs by the names that recipes use."""
 
-from __future__ import annotations
-
 import functools
 
 import torch

@@ -4,8 +4,6 @@ Each rank encodes whole blocks, so the few values of a block that two ranks shar
 For top-k the ranks find the smallest magnitude that is kept by counting, digit by digit.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import numpy as np

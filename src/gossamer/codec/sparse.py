@@ -1,7 +1,5 @@
 """The top-k codec: only the largest values are sent, with their indices."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

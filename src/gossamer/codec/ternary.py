@@ -11,8 +11,6 @@ Magnitudes are summed as integers, so the bytes depend neither on threads nor on
 instructions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 

@@ -3,8 +3,6 @@
 Each is a kernel (`gossamer.codec.kernels`), or else plain PyTorch with the same bits.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

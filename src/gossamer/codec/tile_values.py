@@ -4,8 +4,6 @@ Any range of a tile can be decoded alone, with the same bits on all machines. So
 decode the rows that they hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property

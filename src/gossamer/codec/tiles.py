@@ -4,8 +4,6 @@ A large matrix is halved by rows. That bounds the memory of a tile's arithmetic,
 for the same CPU time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import IntEnum
 from functools import lru_cache

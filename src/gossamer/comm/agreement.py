@@ -13,8 +13,6 @@ voted against thirty. It ends itself if it notices that; as it may not, the othe
 (`Context.blame`).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ only in the means, while these are in the cache, and votes against such a result
 read each message first, so that its sender can be named.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gossamer.comm.checks import Digest, ShapeCheck

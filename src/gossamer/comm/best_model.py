@@ -1,7 +1,5 @@
 """Gives all sites one site's model, such as the best checkpoint that a Trainer has chosen."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial

@@ -8,8 +8,6 @@ A buffer's *mark* is the 32 bits of its CRC, each as a float. The workers' buffe
 mean of marks is neither 0 nor 1, so all that agree on the mean select the same buffers.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate, pairwise
 
 import torch

@@ -6,8 +6,6 @@ Float buffers are averaged with the parameters and never reach an outer optimize
 buffers only those are sent in which the workers differ (`buffer_marks`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -5,8 +5,6 @@ A tensor of the wrong shape or dtype, or with values that are not finite, counts
 pairs and neighbours refuse it. A process warns of the first invalid tensor from each peer.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -56,7 +54,7 @@ def checksum_from_sums(parts: Sequence[Tensor], sums: Sequence[int | None]) -> i
 def checksum_of_runs(parts: Sequence[Tensor]) -> int:
     """Return the `checksum` of a vector in parts, without copying them."""
     offsets = accumulate((part.nbytes for part in parts), initial=0)
-    return checksum_from_sums(parts, list(map(_sum_of_words, parts, offsets)))
+    return checksum_from_sums(parts, list(map(_sum_of_words, parts, offsets, strict=False)))
 
 
 class Digest:

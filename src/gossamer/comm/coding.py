@@ -13,8 +13,6 @@ Error feedback is on by default only with `topk`, which would otherwise never se
 other codecs lose little, and a residual takes another vector of memory.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

@@ -26,14 +26,11 @@ case their first messages were lost. `average_survivors` waits for a peer as lon
 progress (`Context.waiting_for`), so its result does not depend on the deadline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import compress
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -65,8 +62,6 @@ from gossamer.errors import (
     PayloadCorrupt,
 )
 from gossamer.training.layout import copy_of
-
-R = TypeVar("R")
 
 ATTEMPTS_MAX = 1000  # of one all-reduce; far beyond any link that is worth using
 
@@ -150,7 +145,7 @@ async def _with_coding(ctx: Context, values: Tensor, coding: Coding) -> EncodedV
     return coding.of(values) if coding.residual is None else await ctx.compute(coding.of, values)
 
 
-async def _repeated(
+async def _repeated[R](
     ctx: Context,
     round_: Round,
     kind: str,

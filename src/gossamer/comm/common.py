@@ -1,7 +1,5 @@
 """Averages of vectors that were equal on all members before their local steps."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

@@ -18,7 +18,7 @@ from annotationlib import Format, get_annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, ClassVar, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Protocol
 
 import torch
 from torch import Tensor
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from gossamer.comm.transfers import Transfers
     from gossamer.training.replica import Replica
 
-P = ParamSpec("P")
-R = TypeVar("R")
 Read = Callable[[Tensor], Tensor]
 
 
@@ -268,7 +266,7 @@ class Context(Outlet, Protocol):
         computes the same bits, so the answer is not on a tape. See `outer_gradient`.
         """
 
-    async def compute(self, work: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+    async def compute[**P, R](self, work: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Run `work`, arithmetic on vectors as long as the model, and return its result.
 
         It runs in a thread, so that the process keeps sending and receiving. It completes even if

@@ -1,7 +1,5 @@
 """Messages that are sent again while the link loses them."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gossamer.comm.context import Context

@@ -6,8 +6,6 @@ each piece that differs. The peer passes these blocks to `gossamer.comm.fetch.se
 process calls `fetch_pieces`. Any vector may be sharded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 

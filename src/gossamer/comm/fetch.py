@@ -5,8 +5,6 @@ the syncers; a late site from a finished worker. Each fragment comes with its ve
 on meanwhile. Of the global weights only missed updates travel (`comm.syncers.updates.recovery`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -16,7 +14,6 @@ from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.messages import (
     Fetch,
     FetchMetadata,
-    M,
     Message,
     Metadata,
     NoWeights,
@@ -145,7 +142,7 @@ class Fetcher:
         request = FetchMetadata(step=0, min_version=min_version, generation=generation)
         return await self._ask(peer, request, (Metadata,))
 
-    async def _ask(self, peer: int, request: Message, answers: Sequence[type[M]]) -> M:
+    async def _ask[M: Message](self, peer: int, request: Message, answers: Sequence[type[M]]) -> M:
         ctx, seen = self.ctx, 0
         keys = {(peer, expected.kind, request.part) for expected in answers}
         heard_s = asked_s = repeat_at_s = ctx.now()

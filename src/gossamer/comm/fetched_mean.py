@@ -15,8 +15,6 @@ Between two votes of the members, each of six batches is in another stage:
 6. All decode them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """The average with which a run ends, if its method leaves the workers with different models."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count

@@ -1,7 +1,5 @@
 """The mean of the sites' EMAs, with which a program's run ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial

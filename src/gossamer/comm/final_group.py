@@ -1,7 +1,5 @@
 """The members that end a run together, and their exchanges of numbers and payloads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass

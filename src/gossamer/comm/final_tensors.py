@@ -8,8 +8,6 @@ Members compare each tensor's checksum, and it takes the cheapest way that keeps
 3. The rest goes exactly: small tensors, and those that are far from their base or lack one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ compares versions, and fetches the fragments that are still stale. Fragments wit
 those of a syncer that does not answer, are left to `gossamer.comm.final_average`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

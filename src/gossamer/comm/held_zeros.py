@@ -5,8 +5,6 @@ the final model has lost compare their masks, and restore the zeros that all of 
 sites wait for that, so the masks travel as bits, and those of many tensors together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial, reduce

@@ -1,7 +1,5 @@
 """The ledger: sent bytes, by round, kind, sender and receiver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple

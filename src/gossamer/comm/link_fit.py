@@ -8,8 +8,6 @@ through the model, and their size follows the time that the last one took.
 Later rounds are not probed: that needs all workers, which gossip must not wait for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

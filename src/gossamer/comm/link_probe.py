@@ -1,7 +1,5 @@
 """Measures whether the links can carry a method's exchanges; all members get the same answer."""
 
-from __future__ import annotations
-
 from gossamer.comm.collectives import average_survivors, gather_numbers
 from gossamer.comm.context import Context, Round
 from gossamer.comm.slow_links import slices_of

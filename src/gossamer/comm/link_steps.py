@@ -5,8 +5,6 @@ same for all. The paper takes both times as known. Here each worker measures its
 others' from their news (`gossamer.comm.news`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from torch import Tensor

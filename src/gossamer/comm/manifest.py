@@ -7,8 +7,6 @@ The ranks of a site encode and decode their own ranges. A payload has the same b
 of ranks.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence

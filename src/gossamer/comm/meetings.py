@@ -1,7 +1,5 @@
 """One worker's meetings of a round, held by a task that runs concurrently with its steps."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 

@@ -5,8 +5,6 @@ If the link fails for longer than the deadline exactly while the last acknowledg
 of them mixes alone. No protocol can exclude this.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

@@ -8,8 +8,6 @@ From the rows follow the local steps of a worker, so that none waits long for a 
 links are slow (`slow_links`, `link_steps`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The outer gradient (pseudo-gradient), its all-reduce, and the outer step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -1,7 +1,5 @@
 """Averages of two workers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import Tensor

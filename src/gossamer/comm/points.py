@@ -10,8 +10,6 @@ weight by less than that, so encoding the weights themselves would round the rou
 - For syncers see `gossamer.comm.syncers.updates.downlink`.
 """
 
-from __future__ import annotations
-
 import zlib
 from functools import partial
 

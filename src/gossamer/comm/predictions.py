@@ -5,8 +5,6 @@ At most `POSITIONS_MAX` positions are compared. Their predictions are sent whole
 else as a sample of classes, which the peer answers with one number for each position.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

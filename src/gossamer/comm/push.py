@@ -1,7 +1,5 @@
 """Push-sum: shares of a mass are pushed along directed edges, and none of it is ever lost."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import Tensor

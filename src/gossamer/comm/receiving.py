@@ -1,7 +1,5 @@
 """The messages of one step of a collective, from all peers within one deadline."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ An all-reduce needs none of this, as it goes in segments. An edge holds or fails
 peer's whole payload lies in memory before any of it is mixed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

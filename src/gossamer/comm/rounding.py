@@ -6,8 +6,6 @@ their own in the same way, once, before the outer step, and so hold the same bit
 without a joiner never rounds. The anchor changes by at most 2^-16 of its size.
 """
 
-from __future__ import annotations
-
 import importlib
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The rules that differ between releases or runtimes, and that a replay takes from its tape."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

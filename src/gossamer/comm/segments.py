@@ -7,8 +7,6 @@ compute the mean. That gives the owners' bits on any two devices, as halving is 
 weights or clipping would not, so these keep the owners.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

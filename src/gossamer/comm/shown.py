@@ -1,7 +1,5 @@
 """The view of a worker's values that it shares with mixing partners; must be finite."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

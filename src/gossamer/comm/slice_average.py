@@ -11,8 +11,6 @@ Few bits suffice only for differences to recent weights that both ends hold. Gos
 its partners change, and would send eight bits for a worse mix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial

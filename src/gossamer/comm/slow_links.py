@@ -12,8 +12,6 @@ Where any two workers may be peers, the straggler's two therefore exchange with 
 Every exchange is timed, so a link that slows down or recovers is noticed within a round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Container, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ The messages (`codec.chunks`) are gathered, and every worker combines the same o
 order, so all get the same bits and the mean is not compressed again.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,10 +1,8 @@
 """A method's state as named tensors and plain values: for checkpoints and for joiners."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,8 +16,6 @@ from gossamer.training.replica import Replica
 from gossamer.utils.forks import has_loop, private
 from gossamer.utils.run_files import EMA_STEPS
 from gossamer.utils.stored_tensors import DTYPE_NAMES
-
-S = TypeVar("S", bound=MethodState)
 
 PROGRESS = (
     "steps_completed",
@@ -122,7 +118,9 @@ def has_optional_fields(state: MethodState) -> bool:
     return any("optional" in f.metadata and f.name in used for f in dataclasses.fields(state))
 
 
-def with_tensors(kind: type[S], tensors: dict[str, Tensor], scalars: dict[str, Any]) -> S:
+def with_tensors[S: MethodState](
+    kind: type[S], tensors: dict[str, Tensor], scalars: dict[str, Any]
+) -> S:
     """Return a state of `kind` from what `state_tensors` and `state_scalars` gave."""
     fields: dict[str, Any] = {n: t for n, t in tensors.items() if not n.startswith(f"{_OWN}.")}
     own = {n.removeprefix(f"{_OWN}."): t for n, t in tensors.items() if n not in fields}

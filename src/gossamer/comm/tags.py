@@ -3,8 +3,6 @@
 This module needs no PyTorch, so that commands which only ask a coordinator start at once.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -4,18 +4,14 @@
 first error itself and cancels in the order of starting, so that a run is the same every time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-async def uninterrupted(future: asyncio.Future[T]) -> T:
+async def uninterrupted[T](future: asyncio.Future[T]) -> T:
     """Return a future's result; a cancellation of the caller is raised only when it is done."""
     try:
         return await asyncio.shield(future)
@@ -51,7 +47,7 @@ class TaskGroup:
     async def __aenter__(self) -> TaskGroup:
         return self
 
-    def start(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run `coroutine` concurrently with the parent; await the returned task for its result."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._children.append(task)

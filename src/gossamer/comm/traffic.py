@@ -1,7 +1,5 @@
 """The two classes of traffic, and how both runtimes treat them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.notices import notify_once

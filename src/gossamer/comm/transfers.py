@@ -5,8 +5,6 @@ its purpose, size and time, and shows its progress. This only observes: it sends
 task, and is on no tape.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager

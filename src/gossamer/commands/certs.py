@@ -1,7 +1,5 @@
 """`gossamer certs`: issue, renew and revoke the certificates of a run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Help pages whose examples can be pasted, command lines that end in a program's, and refusals."""
 
-from __future__ import annotations
-
 import re
 from copy import copy
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """`gossamer recipes`, `methods` and `doctor`: included recipes and methods, and a self-test."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import os

@@ -1,7 +1,5 @@
 """`gossamer init`: a commented recipe to begin with."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The words and tables in which `gossamer plan` answers."""
 
-from __future__ import annotations
-
 import math
 
 from rich.table import Table

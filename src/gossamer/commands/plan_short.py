@@ -1,7 +1,5 @@
 """The input and the answer of the short form of `gossamer plan`."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Mapping, Sequence

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from gossamer.cluster.probe import MeasuredLinks
     from gossamer.cluster.probe.findings import Finding
 
-T = TypeVar("T")
 
 JoinOption = Annotated[
     str | None,
@@ -208,7 +207,7 @@ def _write(measured: MeasuredLinks, out: Path) -> None:
     write_file(out, text + tomli_w.dumps({"network": table}))
 
 
-def _matrix(measured: MeasuredLinks, value: Callable[[Finding], T], other: T) -> list[list[T]]:
+def _matrix[T](measured: MeasuredLinks, value: Callable[[Finding], T], other: T) -> list[list[T]]:
     """Return a value of each pair's finding, and `other` where there is none."""
     sites = range(len(measured.addresses))
     findings = measured.findings

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -36,8 +36,6 @@ RunArgument = Annotated[
         "--store, the folder of that store, or the folder of a launched run.",
     ),
 ]
-
-T = TypeVar("T")
 
 
 def status(
@@ -185,7 +183,7 @@ def _print_if_finished(run: str, *, json: bool) -> bool:
     return True
 
 
-def ask(
+def ask[T](
     run: str,
     certs: Path | None,
     question: Callable[[Client], Awaitable[T]],

@@ -1,7 +1,5 @@
 """`gossamer topology`: draw a mixing graph, and show how fast workers converge on it."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The rows of `gossamer demo`: one worker alone, and four methods with their learning rates."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -24,11 +24,8 @@ _JOBS_MAX = 64
 
 JobsOption = Annotated[int, typer.Option(min=1, max=_JOBS_MAX, help="Number of processes to use.")]
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-def run_cells(run: Callable[[T], R], cells: Sequence[T], *, jobs: int, label: str) -> list[R]:
+def run_cells[T, R](run: Callable[[T], R], cells: Sequence[T], *, jobs: int, label: str) -> list[R]:
     """Return the result of `run` for each cell, and show the progress.
 
     Args:

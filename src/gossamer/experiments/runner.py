@@ -3,8 +3,6 @@
 All three simulate a run with `run_entry`, and leave the same files.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import select
@@ -327,7 +325,7 @@ def _run(
 ) -> None:
     try:
         run_simulation(plan, folder, label=name, display=display, stop=stop, **how)
-    except (ConfigError, Interrupted):
+    except ConfigError, Interrupted:
         raise
     except GossamerError as error:  # which is in the folder now
         display.say(f"{name} has failed: {error}")

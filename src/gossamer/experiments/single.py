@@ -1,7 +1,5 @@
 """Simulate a prepared run in its folder: progress, Ctrl-C, results, advice after errors."""
 
-from __future__ import annotations
-
 import os
 import sys
 import sysconfig
@@ -162,7 +160,7 @@ def simulate_prepared(
             resume=resume,
             stop=stop,
         )
-    except (GossamerError, OSError):
+    except GossamerError, OSError:
         raise
     except Exception as error:
         raise _failure_of_user_code(error) from error

@@ -12,8 +12,6 @@ Accelerate and Lightning Fabric need no callback: pass the results of `accelerat
 `fabric.setup` to `gm.join` or `run.use`.
 """
 
-from __future__ import annotations
-
 from gossamer.integrations.hugging_face import GossamerCallback
 from gossamer.integrations.lightning import LightningCallback
 from gossamer.program.trainer_run import TrainerRun

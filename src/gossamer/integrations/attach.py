@@ -1,7 +1,5 @@
 """`--attach`: joins the Hugging Face Trainer of an unedited program to the launcher's run."""
 
-from __future__ import annotations
-
 from functools import partial, wraps
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Ends a run whose Trainers keep a best checkpoint with one such model at all sites."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gives a Trainer's evaluations to the run, and the pooled results to its early stopping."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from itertools import islice

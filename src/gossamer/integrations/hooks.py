@@ -1,7 +1,5 @@
 """Hooks for what Trainers do not tell their callbacks: a step's loss and its tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps

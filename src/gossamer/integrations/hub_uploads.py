@@ -3,8 +3,6 @@
 They would share every site's slow link with the merges. Under DDP only rank 0 uploads too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The callback for Hugging Face's Trainer, and for Trainers that are built on it."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import math

@@ -1,7 +1,5 @@
 """Gives a Hugging Face Trainer, and its DeepSpeed engine, its site's part of the batch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any

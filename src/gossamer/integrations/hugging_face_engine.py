@@ -1,7 +1,5 @@
 """Hooks for the functions by which a Hugging Face Trainer sets up its DeepSpeed engine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any

@@ -1,7 +1,5 @@
 """Keeps the step, the epoch and the logs of a Hugging Face Trainer at the run's position."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any

@@ -3,8 +3,6 @@
 Lightning can only set them from a checkpoint, before it trains, so this uses its private names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

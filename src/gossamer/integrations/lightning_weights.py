@@ -4,8 +4,6 @@ Such hooks swap an average in for each validation, and make it the model when tr
 must then evaluate and save those weights, and not its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial

@@ -4,8 +4,6 @@ Sites write in turn, and the first one to reach a step saves its checkpoint. So 
 after training alone, whichever site is lost.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable, Iterator
@@ -31,7 +29,7 @@ def read_state(checkpoint: Path | str) -> dict[str, Any]:
     """Return the `TrainerState` of a checkpoint; empty if a site was lost while it saved."""
     try:
         return dict(json.loads(Path(checkpoint, _STATE_FILE).read_bytes()))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
 
 

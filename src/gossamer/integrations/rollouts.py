@@ -5,8 +5,6 @@ Trainer's batches. The run divides the prompts, and one of its steps is the fewe
 that use up whole rollouts. So no merge, checkpoint or handover of data falls within a rollout.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The checkpoints that a Trainer saves itself, for which its host's budget leaves room."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from pathlib import Path

@@ -3,8 +3,6 @@
 The run then moves that schedule by its count of examples, as it does for `Run.prepare`.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Samples of a model's weights, which show whether a program's hooks have swapped others in."""
 
-from __future__ import annotations
-
 from torch import nn
 
 from gossamer.program.state.parameters import sampled

@@ -1,7 +1,5 @@
 """The results of a run of site files, which `gossamer start` writes beside its coordinator."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

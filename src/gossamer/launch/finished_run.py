@@ -3,14 +3,12 @@
 `gossamer status` and `gossamer start` read the run's end from its bucket, its store or a site.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from gossamer.cluster.coordinator.bucket import read_state
 from gossamer.cluster.coordinator.programs import Programs
@@ -44,8 +42,6 @@ from gossamer.utils.urls import below, scrubbed, without_secrets
 
 BUCKET_TIMEOUT_S = 10.0
 NEW_RUN_LOOKS = 3  # further waits of a changed program for the coordinator of a new run
-
-T = TypeVar("T")
 
 
 class FinishedRun(NamedTuple):
@@ -169,7 +165,7 @@ def _newest_state(
     return max(copies, key=lambda copy: copy[0].get("saves", 0), default=None)
 
 
-def at_url(url: str, work: Callable[[UrlStore], T]) -> T:
+def at_url[T](url: str, work: Callable[[UrlStore], T]) -> T:
     """Return the result of some short work in a bucket. Raises `RunFailed`."""
     errors: list[BaseException] = []
     with ThreadPool(1) as pool:  # unlike an executor's, its thread does not delay the exit

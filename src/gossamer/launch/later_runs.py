@@ -5,8 +5,6 @@ bucket; the first run's is empty. A machine takes the latest stamp that it knows
 back. No file of an earlier run is moved.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta

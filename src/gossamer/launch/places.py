@@ -4,8 +4,6 @@ The machine keeps a mark in the place's folder. By it a machine that returns ask
 whose checkpoints it has, and a site's further nodes find the place of their node 0.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import uuid

@@ -1,7 +1,5 @@
 """The folder of a prepared run: its certificate authority, and a file for each site."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The method of a run of programs, as the text NAME:key=value,... that the run stores."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

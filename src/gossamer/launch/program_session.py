@@ -1,7 +1,5 @@
 """A launched run whose workers are programs of the user's own: from its plan to the summary."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The tools that start a site's ranks, such as torchrun: their number, ports and reports."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ a node of its own where there are enough. An actor that is lost with its node lo
 that was killed, and is started again elsewhere.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -11,8 +11,6 @@ A signal goes to the processes that have joined the run, and to the program only
 saved and ended; see `cluster.signal_relay`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,13 +1,11 @@
 """The launched run of a recipe, from its plan to the summary."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -46,8 +44,6 @@ from gossamer.utils.run_files import (
     worker_folder,
 )
 from gossamer.utils.units import format_bytes
-
-R = TypeVar("R")
 
 STORE = "coordinator.sqlite"  # the coordinator's, in the run's folder
 
@@ -259,16 +255,16 @@ class Measurer:
             self._engine = self._job.on_host().build_evaluator()
         return self._engine
 
-    def with_engine(self, work: Callable[[Engine], R]) -> R:
+    def with_engine[R](self, work: Callable[[Engine], R]) -> R:
         """Call `work` on the device, or on the CPU if the device is unusable."""
         result = self._on_device(work)
         return self._on_host(work) if result is None else result
 
-    def _on_host(self, work: Callable[[Engine], R]) -> R:
+    def _on_host[R](self, work: Callable[[Engine], R]) -> R:
         with torch.device("cpu"):  # whatever default a task's module has set
             return work(self.engine)
 
-    def _on_device(self, work: Callable[[Engine], R], note: str | None = None) -> R | None:
+    def _on_device[R](self, work: Callable[[Engine], R], note: str | None = None) -> R | None:
         """Return the result of `work` on the recipe's device; None if the CPU has to do it."""
         is_alone = self.workers_have_ended
         if self._job.on_host() is self._job or self._failed_when == is_alone:

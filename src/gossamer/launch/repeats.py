@@ -7,15 +7,11 @@ next line of that form. A text that several nodes print is shown once. Errors ar
 a warning is left out only for an equal one.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
-
-N = TypeVar("N", bound=Hashable)
+from typing import NamedTuple
 
 WAIT_S = 5.0  # for the lead's like line
 FORM_KEPT_S = 300.0  # for so long a site's line stands for the like lines of the others
@@ -49,7 +45,7 @@ def _form_of(line: str) -> str:
     return _NUMBER.sub("0", _BAR.sub("a bar", _text_of(line))).strip()
 
 
-class _Waiting(NamedTuple, Generic[N]):
+class _Waiting[N: Hashable](NamedTuple):
     node: N
     line: str
     is_repeat: bool
@@ -57,14 +53,14 @@ class _Waiting(NamedTuple, Generic[N]):
 
 
 @dataclass
-class _Counts(Generic[N]):
+class _Counts[N: Hashable]:
     """The counts of one text: its lines that were shown, and those that each node has printed."""
 
     shown: int = 0
     printed: Counter[N] = field(default_factory=Counter)
 
 
-class _Form(NamedTuple, Generic[N]):
+class _Form[N: Hashable](NamedTuple):
     """The node whose lines of a form are shown, and the time of its last.
 
     Attributes:
@@ -76,7 +72,7 @@ class _Form(NamedTuple, Generic[N]):
     num_ahead: int = 0
 
 
-class RepeatFilter(Generic[N]):
+class RepeatFilter[N: Hashable]:
     """Takes the nodes' lines, and returns those to show, each with its node. It has no clock.
 
     Attributes:
@@ -168,6 +164,6 @@ class RepeatFilter(Generic[N]):
         _drop_oldest(self._forms)
 
 
-def _drop_oldest(kept: dict[str, _Counts[N]] | dict[str, _Form[N]]) -> None:
+def _drop_oldest[N: Hashable](kept: dict[str, _Counts[N]] | dict[str, _Form[N]]) -> None:
     if len(kept) > _TEXTS_KEPT:
         del kept[next(iter(kept))]

@@ -1,7 +1,5 @@
 """Where the processes of a launched run are started: on this machine, or on Ray's nodes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ One worker's `failure` spoils the run, and is in the run's summary. The model is
 and then the launcher exits with code 3.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass

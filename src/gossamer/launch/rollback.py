@@ -3,8 +3,6 @@
 One write decides it: that of the store or its copy in a bucket, or the folder's `rollbacks.json`.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The part that all launched runs share: coordinator, processes and the live view."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod

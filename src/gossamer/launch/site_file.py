@@ -4,8 +4,6 @@ A site's file names no program or module, as it comes from somebody else. Its ch
 not forgery, and is taken of the content, so that other indentation or line ends do no harm.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -224,7 +222,7 @@ def read_site_file(path: Path, *, may_be_expired: bool = False) -> SiteFile:
     try:
         file = SiteFile.model_validate(content)
         end = min(identity_of(pem).end for pem in _public_certificates(file))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise _damaged(path) from None
     if end <= expiry.utc_now() and not may_be_expired:
         raise ConfigError(
@@ -270,7 +268,7 @@ def _checked_content(path: Path) -> dict[str, Any]:
         raise ConfigError(f"cannot read {path}: {error.strerror}; {wanted}") from None
     try:
         content = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         if _FORMAT.encode() in data or not data:
             raise _damaged(path) from None
         content = None

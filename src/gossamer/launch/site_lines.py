@@ -1,7 +1,5 @@
 """The lines of the sites' programs on the console of a local launch."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The processes that `gossamer start` runs for a site file, and their command lines."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

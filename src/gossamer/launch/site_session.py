@@ -12,8 +12,6 @@ A spread syncer outlasts its site's worker while the run stops or ends, and all 
 could take over from it. With `--only-syncer` it is the main process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os
@@ -540,7 +538,7 @@ class SiteSession:
     async def _status_if_there(self) -> Status | None:
         try:
             return await self._status(ASK_S)
-        except (TimeoutError, ConfigError):  # another run may have the address by now
+        except TimeoutError, ConfigError:  # another run may have the address by now
             return None
 
     async def _status_unless_ended(self, number: int) -> Status:

@@ -1,7 +1,5 @@
 """Programs under Slurm's `srun`, which answers SIGTERM by killing them, and adds to their log."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket
@@ -20,7 +18,7 @@ def signal_tasks(srun_pid: int, number: int) -> bool:
         if step is not None:
             # This fails for a job that Slurm is ending, whose tasks have the signal already.
             _output("scancel", f"--signal={number}", step[1])
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return step is not None
 

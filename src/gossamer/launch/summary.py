@@ -1,7 +1,5 @@
 """The summary of a launched run, from its journals and its coordinator; see `events.Summary`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NotRequired, get_origin, get_type_hints

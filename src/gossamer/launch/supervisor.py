@@ -4,8 +4,6 @@ A process has died unless it has an outcome (`Child.outcome`), or has ended with
 It is not restarted after the same exception twice without a further round (see `tracebacks`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

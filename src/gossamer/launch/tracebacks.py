@@ -1,7 +1,5 @@
 """Tracebacks in a program's output: which would recur at a restart, and which were shown."""
 
-from __future__ import annotations
-
 import re
 
 _HEADER = "Traceback (most recent call last):"

@@ -6,8 +6,6 @@ site. Other work, such as validation, is taken to follow the steps, of which the
 more alone.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossamer.measure.costs import RunCosts, Tally

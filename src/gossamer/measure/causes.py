@@ -4,8 +4,6 @@ The ideal run has all sites as fast as the fastest, always training, and only on
 program alone. Each cause is charged the sites' time by which it keeps the run from that.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossamer.measure.alone import (

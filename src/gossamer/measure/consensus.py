@@ -1,7 +1,5 @@
 """Distances between the workers' parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """A run's workload and its sites' costs, as both runtimes give them to `measure.verdict`."""
 
-from __future__ import annotations
-
 from typing import Annotated, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field

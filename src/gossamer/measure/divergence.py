@@ -7,8 +7,6 @@ Source: arXiv 2606.22768, published as "Jensen-Shannon distance between the work
 output distributions"; the base, the square root and the order of the means are reconstructed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

@@ -5,8 +5,6 @@ divide the program's batch. `benchmarks/same_model/epochs.py fit` prints `FIT` a
 A run's length is no part of it, as 600 and 2,400 steps have needed about the same factor.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Literal, NamedTuple

@@ -3,8 +3,6 @@
 The windows count rounds, so that one rule suits rounds of any length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from statistics import median

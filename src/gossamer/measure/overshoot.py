@@ -1,7 +1,5 @@
 """The warning for a run that ends well above its lowest held-out loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median

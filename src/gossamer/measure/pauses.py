@@ -1,7 +1,5 @@
 """Pauses in a program's loop, such as a validation, found from the times of its steps."""
 
-from __future__ import annotations
-
 from statistics import median_low
 
 _BLOCK = 32  # steps that are judged together, as a loop's pace may change during a run

@@ -1,7 +1,5 @@
 """One held-out result from those of all sites: by their data weights, or else by their counts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

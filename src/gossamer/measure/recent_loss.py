@@ -1,7 +1,5 @@
 """The training loss of a worker's newest steps, for its progress lines and its status."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

@@ -1,7 +1,5 @@
 """The table of what holds runs back and what helps, for warnings and for the verdict."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal, NamedTuple
 

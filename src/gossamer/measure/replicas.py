@@ -1,7 +1,5 @@
 """Measurements at a finished boundary: loss of the averaged model, and disagreement."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Sequence

@@ -16,8 +16,6 @@ Source: T. Dahan et al., arXiv:2606.01128, Table 1, by way of a summary; the ent
 ours, from its rate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -10,8 +10,6 @@ estimate has no bias. The likeliest classes alone, or sums over groups of classe
 of the distance between flat predictions. All tensors are in host memory.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

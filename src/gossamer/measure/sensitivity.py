@@ -7,8 +7,6 @@ Source: arXiv 2606.22768 uses the distance as the signal for choosing the subset
 procedure is reconstructed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 

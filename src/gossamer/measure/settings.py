@@ -1,7 +1,5 @@
 """Settings of the measurements during a run: the recipe's `[measure]` section."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """Each site's share of a run's samples, and the weight that its data has in the model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """Small samples of a replica, from which the disagreement between distant sites is estimated."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

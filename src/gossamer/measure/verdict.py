@@ -3,8 +3,6 @@
 Consoles, `summary.json` and reports all show this record. It compares times, not models.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ applies from a round that no worker has reached, so all save the same rounds, an
 without a coordinator. Ages are rounds times a round's length: a pause makes no checkpoint older.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 

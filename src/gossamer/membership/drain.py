@@ -7,8 +7,6 @@ That takes up to two rounds, and more for a straggler that is behind. So if a ru
 is stopped, gossip workers, which need no common round, end after their present one.
 """
 
-from __future__ import annotations
-
 from gossamer.membership.protocol import View
 from gossamer.membership.records import workers_of
 from gossamer.membership.retirement import is_away

@@ -9,8 +9,6 @@ It takes two steps, so that all end after the same round however late they hear 
 Learners of a run with syncers count their own rounds, and each then ends at its next boundary.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossamer.membership.protocol import EarlyEnd, Report

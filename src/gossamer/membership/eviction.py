@@ -15,8 +15,6 @@ keepalives (`RunSpec.link_check_s`), in which the transports would report it. A 
 evicted as faulty joins again once, and ends if it is soon evicted a second time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

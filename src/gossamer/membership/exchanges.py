@@ -9,8 +9,6 @@ left do not count. Such a worker writes its results with a `failure` in its summ
 coordinator, and raises `RunFailed`. The simulator only warns, since its faults are the experiment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from gossamer.membership.protocol import PEERS_SHOWN, Mixing

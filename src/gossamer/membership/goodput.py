@@ -9,8 +9,6 @@ crash or an eviction loses the training since the last boundary, and a run that 
 checkpoint loses the rounds since.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The number of rounds that a program's length needs, from the run's beginning or a checkpoint."""
 
-from __future__ import annotations
-
 import math
 from fractions import Fraction
 

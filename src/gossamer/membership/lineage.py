@@ -4,8 +4,6 @@ A rollback begins a generation. Its checkpoints are those of one round, and noth
 earlier generation is resumed from. Earlier rounds stay, for later rollbacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

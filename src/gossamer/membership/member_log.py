@@ -8,8 +8,6 @@ The version of the member list (its *epoch*) is part of every message tag, so wo
 lists never mix wrong values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ weight above 0 has missed the run's last rounds: more than a tenth of all rounds
 One round may always be missed. The cause does not matter, and neither does an earlier absence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A coordinator's choice of the fragments' owners, from its processes' reports; see `shares`."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

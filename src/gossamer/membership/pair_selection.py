@@ -1,7 +1,5 @@
 """Chooses the pairs whose rates a report or a status carries, as their number is bounded."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

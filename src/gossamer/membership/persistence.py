@@ -1,7 +1,5 @@
 """Stores, loads and rebuilds a membership."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -6,13 +6,11 @@ envelope and the body of a `Refusal` stay as they are in every version, so that 
 tell each other what is wrong.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from enum import IntEnum
 from functools import cached_property
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import (
     AfterValidator,
@@ -1174,8 +1172,6 @@ KINDS: dict[str, type[Message]] = {
 }
 NAMES = {kind: name for name, kind in KINDS.items()}
 
-M = TypeVar("M", bound=Message)
-
 
 class MalformedMessage(ValueError):
     """Raised for bytes that are not a valid message; `code` as in `Refusal`."""
@@ -1192,7 +1188,7 @@ def encode(message: Message) -> bytes:
     return json.dumps(envelope, separators=(",", ":"), allow_nan=False).encode()
 
 
-def decode(data: bytes, kind: type[M]) -> M | Refusal:
+def decode[M: Message](data: bytes, kind: type[M]) -> M | Refusal:
     """Return the message in `data`, of this kind or a refusal. Raises `MalformedMessage`."""
     if len(data) > MAX_MESSAGE_BYTES:
         raise MalformedMessage("malformed", f"a message of {len(data)} bytes is too long")
@@ -1247,7 +1243,7 @@ def _without_control_codes(value: Any, exempt: tuple[str, ...] = ()) -> Any:
     return value
 
 
-def _validated(body: str, kind: type[M]) -> M:
+def _validated[M: Message](body: str, kind: type[M]) -> M:
     try:
         return kind.model_validate_json(body)
     except ValidationError as error:

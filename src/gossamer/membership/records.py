@@ -8,8 +8,6 @@ A resumed run goes back by one round at most (`choose_round`): older checkpoints
 workers that were lost long before.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence

@@ -8,8 +8,6 @@ reported. Otherwise the run waits for that checkpoint, or for `gossamer rollback
 count: one with old merges takes the values that the learners have.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -7,8 +7,6 @@ worker to return still waits for the others. A syncer that holds a copy is retir
 A retired place is awaited by nothing, and does not count in goodput. Any process may take it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from gossamer.membership.records import MemberRecord, workers_of

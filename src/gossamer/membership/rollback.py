@@ -1,7 +1,5 @@
 """Decides a rollback, from the checkpoints that the processes have reported (see `lineage`)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.membership.lineage import is_abandoned, last_generation, possible_rounds, series_of

@@ -3,8 +3,6 @@
 A value that is not finite travels as None. `gossamer.events` describes the kinds.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated, Self
 

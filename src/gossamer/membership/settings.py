@@ -1,7 +1,5 @@
 """The settings of a membership, which simulated and real coordinators share."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Annotated, Literal
 

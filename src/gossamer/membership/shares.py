@@ -5,15 +5,11 @@ A fragment's *owner* is the syncer that merges it. A table of owners repeats: fr
 fragment loses its outer momentum, so as few as possible move.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Container, Mapping, Sequence
 from statistics import median_high
-from typing import NamedTuple, TypeVar
-
-Site = TypeVar("Site")
+from typing import NamedTuple
 
 SLOW_BELOW = 0.6
 """A link's share of the median rate below which its own worker's messages are enough for it.
@@ -49,7 +45,7 @@ def repeated(owners: Sequence[int], num_fragments: int) -> tuple[int, ...]:
     return tuple(owners[p % len(owners)] for p in range(num_fragments))
 
 
-def relative_rates(rates: Mapping[tuple[Site, Site], float]) -> dict[Site, float]:
+def relative_rates[Site](rates: Mapping[tuple[Site, Site], float]) -> dict[Site, float]:
     """Return each site's link as a share of the median one, from rates by source and destination.
 
     A pair has the rate of its slower end, so a link is judged by its best pair in each direction.

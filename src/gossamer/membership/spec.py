@@ -1,7 +1,5 @@
 """The plan of a run, and the small types of its membership."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple

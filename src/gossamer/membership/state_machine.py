@@ -29,8 +29,6 @@ The rules:
   been evicted.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

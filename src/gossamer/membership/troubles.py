@@ -3,8 +3,6 @@
 A process is in trouble long before the deadline evicts it. Nothing is decided by these findings.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import NamedTuple

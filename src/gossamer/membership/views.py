@@ -1,7 +1,5 @@
 """Builds the views of a run for workers, and its status and notes for users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from gossamer.measure.costs import Bill, RunCosts

@@ -1,7 +1,5 @@
 """The longer outer step of partial merges in 0.10.0, which stored runs and tapes keep."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The outer step of `merge_every = "auto"` up to 0.8.0, which stored runs and tapes keep."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ A link needs no term here. A slow one gets smaller messages (`sizes`), and a fra
 again before its last merge is done.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossamer.migrations.modules import former_names

@@ -5,8 +5,6 @@ corrects its rounding, and the error of an overdue merge is as large as many usu
 have more bits where the links allow it, and otherwise a scale that does not shorten them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from gossamer.merging.rounding import Rounding

@@ -11,8 +11,6 @@ Momentum needs a lower rate, as in DiLoCo's 0.7. Divided batches get it in their
 learning-rate scaling is off; otherwise the outer step has it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

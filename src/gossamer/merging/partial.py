@@ -12,8 +12,6 @@ values that are unchanged now, and that the learner's previous answer has covere
 covers those that all its answers do. So the masks of most matrices are soon empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import compress

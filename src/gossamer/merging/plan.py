@@ -1,7 +1,5 @@
 """The plan of one merge: all that the syncer decides before it touches the answers' values."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from gossamer.codec.partial import PartialFormat

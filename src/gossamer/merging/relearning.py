@@ -11,8 +11,6 @@ If the relearning lasts, the factors' bytes go to the slices. Factors cause most
 their rounding keeps the global weights from settling, which would spoil the last merge.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple

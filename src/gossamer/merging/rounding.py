@@ -8,8 +8,6 @@ usual rounding is `gossamer.codec.ternary`: in each block of 320, values below a
 largest become 0, and the others their sign times their mean magnitude.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Protocol
 

@@ -6,8 +6,6 @@ what the slowest process can compute in that time. `gossamer.codec.partial.forma
 bytes: up to 70 % for the factors, and the rest for the slice.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossamer.codec.partial import DENSE, SIZE_MAX, PartialCodec, PartialFormat, format_for

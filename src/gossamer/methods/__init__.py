@@ -6,8 +6,6 @@ Each method is one module with a subclass of `base.Method`; `diloco` is the one 
 `base` imports `codec`: a method declares in `sends` which payloads may be encoded.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossamer.errors import ConfigError, nearest

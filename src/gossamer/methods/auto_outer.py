@@ -5,8 +5,6 @@ stored and compared. Where a run has values already, in a checkpoint or at its c
 stands for them, so that more rounds, other workers or a later rule change nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal, Self, TypeGuard
 

@@ -3,12 +3,10 @@
 A method file reads like its paper's algorithm box. It does everything through `Context`.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Annotated, Any, ClassVar, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import ConfigDict, Field, model_validator
 from torch import Tensor
@@ -34,8 +32,6 @@ from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 from gossamer.training.settings import OWN_STEPS, Training, with_own_steps
 from gossamer.training.step_factor import ScalingRule
-
-S = TypeVar("S", bound=MethodState)
 
 SHARED: dict[str, Any] = {"shared": True}
 """Marks a hyperparameter that comparisons carry over from one method to the next."""
@@ -635,7 +631,7 @@ def outer_momentum(default: float = 0.9) -> Any:
     )
 
 
-def state_of(kind: type[S], state: MethodState) -> S:
+def state_of[S: MethodState](kind: type[S], state: MethodState) -> S:
     """Return `state` as the method's own type. Raises `ConfigError` if it is of another."""
     if not isinstance(state, kind):
         raise ConfigError(f"state of {type(state).__qualname__} given, {kind.__qualname__} needed")

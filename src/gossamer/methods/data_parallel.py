@@ -24,8 +24,6 @@ Cost        sent per worker and round: H 2 (M-1)/M P values, blocking; a byte pe
 Fails       as DiLoCo: the step's all-reduce is repeated until it succeeds.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from gossamer.comm.buffers import synchronise_buffers

@@ -87,8 +87,6 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
             death cost is recorded (`lost_tokens`), unless no process is left to do so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -37,8 +37,6 @@ Fails       a lost or damaged message fails the whole all-reduce, which all work
             anything is sent.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar

@@ -55,8 +55,6 @@ Fails       a failed pair keeps its own values; a global mix averages the surviv
             conserved). Nothing is retried. A non-finite outer gradient ends its worker.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

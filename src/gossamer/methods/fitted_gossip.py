@@ -1,7 +1,5 @@
 """The setting `merge_every` of the gossip methods, with which their presets fit slow links."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from typing import Annotated, ClassVar, Literal
 

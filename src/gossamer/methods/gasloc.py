@@ -57,8 +57,6 @@ Fails       a failed edge leaves its weight with both ends' own y, so the mean o
             continues by itself, and `reached` counts those that it still has news of.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -38,8 +38,6 @@ Fails       a failed edge leaves its weight on both ends' diagonal, so the mean 
             nothing is retried. A slow peer is waited for.
 """
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass
 from typing import ClassVar, Literal

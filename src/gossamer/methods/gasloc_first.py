@@ -24,8 +24,6 @@ Cost        as gasloc_accelerated, and 32 M bytes of news to each neighbour
 Fails       as gasloc.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 

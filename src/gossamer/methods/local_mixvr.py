@@ -67,8 +67,6 @@ Fails       as DiLoCo: each all-reduce is repeated until it succeeds, and a work
             worker before anything is sent.
 """
 
-from __future__ import annotations
-
 import math
 from fractions import Fraction
 from typing import ClassVar

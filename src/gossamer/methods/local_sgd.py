@@ -23,8 +23,6 @@ Cost        sent per worker and round: 2 (M-1)/M P values, blocking; a byte per 
 Fails       as DiLoCo: the whole all-reduce is repeated until it succeeds.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from gossamer.comm.buffers import synchronise_buffers

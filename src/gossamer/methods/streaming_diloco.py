@@ -40,8 +40,6 @@ Fails       as DiLoCo, fragment by fragment: the all-reduce is repeated until it
             overlapped with training while that lasts. A non-finite outer gradient ends its worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,15 +1,11 @@
 """Records whose fields have moved, and which still take them in their released order."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-Record = TypeVar("Record", bound=type)
+from typing import Any
 
 
-def released_order(names: str) -> Callable[[Record], Record]:
+def released_order[Record: type](names: str) -> Callable[[Record], Record]:
     """Let a dataclass take positional arguments in this order; spaces separate the names."""
 
     def decorate(record: Any) -> Any:

@@ -1,7 +1,5 @@
 """Checkpoints of the first release, which have no checksums."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

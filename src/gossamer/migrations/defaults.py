@@ -6,15 +6,11 @@ those values to the settings that the user has left unset or at "auto". `Method.
 returns the stored settings again, so the run keeps its fingerprint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from gossamer.migrations.releases import BEGAN_WITH, MARKS, NEWEST, is_decoupled, release_in
 from gossamer.notices import notify_once
-
-M = TypeVar("M")
 
 _OVERLAPS = "overlaps_slow_links"
 _FORMER = {"due_steps": 2, _OVERLAPS: False}  # of Decoupled DiLoCo and GASLoC to 0.3.0; None since
@@ -121,7 +117,7 @@ def kept_defaults(method: object, stored: Mapping[str, Any] | None) -> dict[str,
     return kept
 
 
-def with_former_defaults(method: M, stored: Mapping[str, Any] | None) -> M:
+def with_former_defaults[M](method: M, stored: Mapping[str, Any] | None) -> M:
     """Return `method` with the former defaults of the run that it continues, where it sets none."""
     kept = kept_defaults(method, stored)
     # Until 0.9.0 a long run had momentum with merge_every = "auto" too.

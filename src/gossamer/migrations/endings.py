@@ -1,7 +1,5 @@
 """The endings that releases up to 0.9.0 told apart by their messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 _LABELS = {

@@ -1,7 +1,5 @@
 """Flags of the first release's commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossamer.notices import notify_once

@@ -3,8 +3,6 @@
 Until 0.3.0 a journal had no "end" and syncers kept none. In 0.1.0 workers kept none either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Modules and names that have moved, which can still be imported as they were released."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import sys

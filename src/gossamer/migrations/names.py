@@ -1,7 +1,5 @@
 """Attributes of methods that the first release had."""
 
-from __future__ import annotations
-
 from typing import Any, get_type_hints
 
 _OVERLAPPING = {"a2cid2", "ad_psgd", "decoupled_diloco", "eager_diloco"}
@@ -13,7 +11,7 @@ class StateClass:
     def __get__(self, instance: object, owner: Any) -> Any:
         try:
             return get_type_hints(owner.init)["return"]
-        except (KeyError, NameError):
+        except KeyError, NameError:
             raise AttributeError(f"{owner.__name__}.init does not name its state's class") from None
 
 

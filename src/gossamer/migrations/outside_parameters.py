@@ -1,7 +1,5 @@
 """Runs that began up to 0.5.0, whose vectors lack the parameters outside a program's model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ all other code compares releases. A run that has nothing which a release has cha
 of that release.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

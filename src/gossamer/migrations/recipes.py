@@ -1,7 +1,5 @@
 """Recipes and settings of methods, as the first release named them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

@@ -4,8 +4,6 @@ A method's stored settings name it as `began_with`. Runs from before 0.8.0 lack 
 their release by others. They keep this form, so that their fingerprints stay the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal, get_args
 

@@ -3,8 +3,6 @@
 All exchanges block. Both ends of a slow link take fewer steps, and the slowest links rest.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Up to 0.6.0 a stored schedule has an estimated pace, or nothing, in place of counts of calls."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checkpoints of the simulator: from schema 1 to schema 4."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """The names that a site's attributes had before 0.4.0."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

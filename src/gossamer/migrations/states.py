@@ -1,7 +1,5 @@
 """States of methods, as the first release saved them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

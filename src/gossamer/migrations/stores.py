@@ -1,7 +1,5 @@
 """The stores of coordinators of earlier releases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossamer.migrations.recipes import upgrade_identity

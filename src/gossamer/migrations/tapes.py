@@ -1,12 +1,8 @@
 """The event tapes of earlier releases: their processes' rules, and their order of events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import takewhile
-from typing import Any, TypeVar
-
-E = TypeVar("E", bound=tuple[Any, ...])  # an event, which begins with its key
+from typing import Any
 
 COMPUTE = ("compute",)  # an event in version 1 only
 _AHEAD = ("ahead",)
@@ -80,7 +76,7 @@ def formerly_rounded(method: Any) -> dict[str, Any]:
     return {"parameters": "bf16", "state.*": "bf16"} if method.compresses and is_gossip else {}
 
 
-def with_views_moved(events: Iterable[E]) -> Iterator[E]:
+def with_views_moved[E: tuple[Any, ...]](events: Iterable[E]) -> Iterator[E]:
     """Yield a version 1 tape's events, with `MOVED_VIEWS` before the computations that led to them.
 
     Today's averages ask for these views after fewer computations. "ahead" was asked once before
@@ -99,7 +95,7 @@ def with_views_moved(events: Iterable[E]) -> Iterator[E]:
     yield from held
 
 
-def _start_of_computations(events: list[E]) -> int:
+def _start_of_computations[E: tuple[Any, ...]](events: list[E]) -> int:
     """Return the index at which the computations at the end of `events` begin.
 
     After a vote they are the all-reduce's, even if another task's training has ended among them.

@@ -7,8 +7,6 @@ releases stored names no revision.
 0.2.0 also trained on a folder's README and test files. The digests of a run's files show that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -11,8 +11,6 @@ A new rule needs a reason of correctness, or a win with three seeds on two tasks
 The rules that a replay takes from its tape, and not from the run's settings, are in `tapes`.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

@@ -4,8 +4,6 @@ Each fragment is the newest anchor, which is the syncer's, plus a mean of the pr
 has had. After the last merges there is none. Stale learners count neither there nor in the buffers.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
@@ -54,7 +52,7 @@ class MergeRecord(NamedTuple):
         """Return the record that was `encoded`. Raises `CheckpointError`."""
         try:
             return cls(*json.loads(bytes(stored.tolist())))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise CheckpointError(f"the {RECORD} in a worker's file is damaged") from None
 
 

@@ -11,8 +11,6 @@ matrix A(l) = constant + l slope [2, 2]. Rates here are mean squares per round: 
 goes as rate^rounds; below 1 is stable.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ answers and takes the outer step, on several threads.
 part that falls with a fragment's size, and that other threads do. The other costs are estimates.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ change counts by w_i ~ p_i / steps_i (FedNova, arXiv:2007.07481). Every mix here
 that is scaled up by M w_i would overshoot in a mix with few peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@
 tensors where fragments would otherwise differ in size, as with a large embedding.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

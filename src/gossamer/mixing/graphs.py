@@ -4,8 +4,6 @@ A weighted graph gives the Laplacian `Lambda` and the mixing matrix `W = I - alp
 are symmetric, so that W is symmetric with unit row sums, and conserves the mean.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

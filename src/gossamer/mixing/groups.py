@@ -1,7 +1,5 @@
 """Random groups of any size, which every worker computes alike; groups of two are pairs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.errors import ConfigError

@@ -4,8 +4,6 @@ Workers with the same seed, round and members get the same pairs. While their li
 differ, the epochs in their messages' tags differ too, so they do not mix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.errors import ConfigError

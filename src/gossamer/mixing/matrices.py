@@ -4,8 +4,6 @@ Rows and columns follow the order of `members`. With X [M, P] the workers' vecto
 is `W @ X`. All matrices here are fp64, symmetric and doubly stochastic, so the mean is conserved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

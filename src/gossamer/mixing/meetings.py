@@ -5,8 +5,6 @@ times are drawn from the run's seed, so that all workers agree on the pairs and 
 meetings. Each holds its own in that order, so workers cannot wait for each other in a cycle.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ one norm spans is left open there: the formulas take a whole fragment, the text 
 Here it is a tensor or a row of one. For long fragments see `comm.syncers.vectors.block_merge`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Schedule of the steps at which each fragment is synchronised."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.errors import ConfigError

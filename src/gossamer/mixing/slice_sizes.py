@@ -3,8 +3,6 @@
 Runs (`gossamer.comm.link_fit`) and the planner share these rules.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 SLICE_CODEC: Final = "ternary"

@@ -4,8 +4,6 @@ Closed forms where they are known; the tests hold them against numpy. Everything
 W = I - alpha Lambda with the weights of a rule (`gossamer.mixing.graphs`).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Choice of the tensors that are mixed, by name or as parts of a decoder."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.errors import ConfigError

@@ -5,8 +5,6 @@ to the coordinator as a `Claim`, updates it from each `Answer`, and saves it in 
 the coordinator is unreachable, the account picks the site's next positions by itself.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Collection, Iterator

@@ -6,8 +6,6 @@ joining workers and rolled back with that set, and the other sites keep it in ca
 its disk.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.order.ranges import Ranges

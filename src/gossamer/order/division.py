@@ -5,8 +5,6 @@ position the global step by which it is due to be trained. It is computed from t
 and the sites' batch sizes (`Batching`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache

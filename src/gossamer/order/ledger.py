@@ -11,8 +11,6 @@ of merges that the run has continued without, because the sites that have them w
 ended. A stop is no exception, as the run may resume without the syncers' checkpoints.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -187,7 +185,7 @@ class DataLedger:
             if sites.incarnations.get(other) != incarnation:
                 # Only a new version shows that the present syncer has that site's earlier merges.
                 last, first = self._claims.pop(other).versions, self._first.pop(other).versions
-                may_lack_merges |= any(map(le, last, first))
+                may_lack_merges |= any(map(le, last, first, strict=False))
                 del self._incarnations[other]
                 self._served.pop(other, None)
                 self._suspects.discard(other)
@@ -206,7 +204,7 @@ class DataLedger:
             ahead = [
                 self._first[other]
                 for other, claim in self._claims.items()
-                if claim.versions and all(map(gt, claim.versions, held.versions))
+                if claim.versions and all(map(gt, claim.versions, held.versions, strict=False))
             ]
             is_kept = self._claims[site].versions != held.versions  # it takes part in merges
             if is_kept or any(map(held.is_received_by, ahead)):

@@ -4,8 +4,6 @@ So each site sends its whole record of the data as a `Claim`, optionally with a 
 more. The coordinator's ledger replies with an `Answer`, which may contain a `Grant`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from gossamer.migrations.modules import former_names

@@ -3,8 +3,6 @@
 These functions compute the dataset index for any position in the order, shuffled or not.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 _ROUNDS = 6  # of the Feistel network; with four, small datasets have too few distinct orders

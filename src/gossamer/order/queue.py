@@ -4,8 +4,6 @@ A queue holds the data positions of the site's next steps, and derives the run's
 them. All ranks of a site have equal queues, as the `ask` callback gives them the same grants.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 `Ranges` stores a set of integers as sorted intervals, so its size depends only on the gaps.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ loader may have prefetched. The ends of the shards, and the shards of absent sit
 redistributed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 

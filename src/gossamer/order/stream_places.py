@@ -9,8 +9,6 @@ A reader is granted a few batches at a time. Other readers avoid its slot, as th
 download the shard too, unless the run would end before the reader has finished the shard.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Source: B. Liu et al., "Asynchronous Local-SGD Training for Language Modeling", 
 arXiv:2401.09135, with its c = 0 (known from summaries).
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gossamer.utils.profiling import profiled

@@ -5,8 +5,6 @@ Mechanism", 2023, arXiv:2304.04172; A. Cutkosky, "Anytime Online-to-Batch", ICML
 and F. Orabona, "Momentum-Based Variance Reduction in Non-Convex SGD" (STORM), NeurIPS 2019.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -4,8 +4,6 @@ PyTorch's `add_(other, alpha=...)` rounds once on a CPU with fused multiply-add 
 others. There the single rounding is computed in fp64.
 """
 
-from __future__ import annotations
-
 from functools import cache
 
 import torch

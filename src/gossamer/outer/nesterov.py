@@ -1,7 +1,5 @@
 """Outer Nesterov momentum, in the form of PyTorch's `SGD(nesterov=True, dampening=0)`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

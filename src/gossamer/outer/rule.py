@@ -3,8 +3,6 @@
 It comes from benchmarks/outer_sweep.py, and benchmarks/outer_settings.py checks it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

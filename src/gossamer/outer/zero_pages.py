@@ -1,7 +1,5 @@
 """Vectors of zeros, which take memory only where other values are written to them."""
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Sequence
 

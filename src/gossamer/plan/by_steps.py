@@ -1,7 +1,5 @@
 """The short plan: the default method on equal hosts, for a program's steps and their time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple

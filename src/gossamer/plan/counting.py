@@ -1,7 +1,5 @@
 """Counts the parameters of a Hugging Face configuration, on the meta device with `transformers`."""
 
-from __future__ import annotations
-
 import logging
 import re
 import warnings

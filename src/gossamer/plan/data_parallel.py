@@ -6,8 +6,6 @@ the peak learning rate for longer. It also compresses from the first step on, wh
 can do if DDP has `find_unused_parameters=True`.
 """
 
-from __future__ import annotations
-
 from itertools import permutations
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Choices are compared at equal loss: that of data parallel training on the questi
 is also that of one site alone.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress

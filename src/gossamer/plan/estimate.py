@@ -4,8 +4,6 @@ The method's own code runs on tensors without content. What a round takes is the
 ones, so a run of months is known after three of them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping

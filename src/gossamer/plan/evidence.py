@@ -5,8 +5,6 @@ steps and the workers, through three runs of arXiv:2606.22768. Another method's 
 that, as in the papers that compare the two. A method without such evidence gets no estimate.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import cache

@@ -1,7 +1,5 @@
 """The default method on fewer of a plan's sites, which need fewer epochs for the same loss."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

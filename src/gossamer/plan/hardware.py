@@ -1,7 +1,5 @@
 """Known GPUs: peak performance for training, from the data sheets, and memory; their names."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import lru_cache

@@ -3,8 +3,6 @@
 The constants are measured with a Hugging Face Trainer on a CPU, in `benchmarks/real_race`.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossamer.plan.links import site_rates

@@ -1,7 +1,5 @@
 """The network between sites, from one link, a link for each site, or a matrix of rates."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The planned model: its size and its tensors, without a single value."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """The memory, disk and syncer that a planned run needs, and the interval of its checkpoints."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What distance and the relay cost a run: its time against that in a network without them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from itertools import permutations

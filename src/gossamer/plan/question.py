@@ -1,7 +1,5 @@
 """The settings of a plan: model, sites, links and training tokens."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Mapping

@@ -5,8 +5,6 @@ The constants are measured on a CPU, with the benchmarks `pause`, `round_costs` 
 The costs of merges through a syncer are in `gossamer.mixing.costs`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.comm.segments import PLAIN_VALUES_MAX, SEGMENT_MESSAGES_MAX

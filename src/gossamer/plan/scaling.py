@@ -4,8 +4,6 @@ A model of N parameters has the loss `E + A / N^alpha + B / D^beta` after D toke
 loss is higher by some share needs more tokens for the same loss; the two fits give a range.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

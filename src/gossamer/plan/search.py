@@ -1,7 +1,5 @@
 """Searches the inner steps, codec and syncers with which a method reaches the loss first."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

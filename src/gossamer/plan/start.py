@@ -1,7 +1,5 @@
 """The commands and the `gm.join` call that start a planned run."""
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

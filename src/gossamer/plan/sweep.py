@@ -1,7 +1,5 @@
 """A plan for several values of one setting."""
 
-from __future__ import annotations
-
 import math
 
 from gossamer.errors import ConfigError, nearest

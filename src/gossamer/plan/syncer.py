@@ -5,8 +5,6 @@ costs tokens. A cycle lasts as long as its busiest link needs; a simulation show
 after many rounds.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The transfers and the writing of whole weights that a run has once, at its start or its end."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ result, as a best epoch is:
 Either way only the run's first site counts. `cluster.storage.selection` says what this replaces.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@
 and saves the final model, but writes no checkpoints and exchanges nothing with other sites.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

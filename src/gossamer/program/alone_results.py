@@ -3,8 +3,6 @@
 `AloneResults` collects the loss curves, emits the events, and writes the summary and the model.
 """
 
-from __future__ import annotations
-
 import math
 import time
 import uuid

@@ -1,7 +1,5 @@
 """The ranks of a program that trains without a coordinator."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

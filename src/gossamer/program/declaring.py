@@ -4,8 +4,6 @@ Each site sends the coordinator a `Declaration` of its data loader and length, a
 agreement. The coordinator's side is `cluster.coordinator.declarations`.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 The callback is called in a background thread, and its exceptions become warnings.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The hand-over of a site's final model to the code after its program's loop."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossamer.cluster.process.worker import WorkerProcess

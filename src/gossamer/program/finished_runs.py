@@ -4,8 +4,6 @@ Whoever joins a finished run gets its final weights and trains nothing. That is 
 restarted program, but the second fold of a cross-validation would evaluate the first one's model.
 """
 
-from __future__ import annotations
-
 import os
 from typing import NamedTuple
 

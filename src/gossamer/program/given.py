@@ -1,7 +1,5 @@
 """The model, optimizers and other objects that a site's program gives its run."""
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError

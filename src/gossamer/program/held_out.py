@@ -1,7 +1,5 @@
 """The run's pooled evaluations, as all ranks of a site know them."""
 
-from __future__ import annotations
-
 import operator
 from itertools import takewhile
 from typing import Any
@@ -28,7 +26,7 @@ class HeldOutCopy:
         def changes() -> dict[str, Any]:
             process = self._network.process
             known = process.member.client.held_out if process is not None else ()
-            same = takewhile(bool, map(operator.is_, known, self._last_known))
+            same = takewhile(bool, map(operator.is_, known, self._last_known, strict=False))
             kept = len(list(same))
             self._last_known = known
             return {"kept": kept, "new": [loss.model_dump() for loss in known[kept:]]}

@@ -4,8 +4,6 @@
 does. The functions here save the user's model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
@@ -19,7 +19,6 @@ from gossamer.program.loop_exit import ExitHandler
 if TYPE_CHECKING:
     from gossamer.cluster.process.trainer import BusyKind
 
-T = TypeVar("T")
 
 BETWEEN_EPOCHS_S = 3600.0  # how long other sites wait between epochs; `Run.busy` allows more
 _STARTED = -1  # what a loop yields first, once the run has started
@@ -112,7 +111,7 @@ class Loops:
                         "again for the remaining batches; for a shorter run use `run.steps(n)`",
                     )
 
-    def enumerate(
+    def enumerate[T](
         self, driver: LoopDriver, prepared: PreparedLoader | None, loader: Iterable[T]
     ) -> Iterator[tuple[int, T]]:
         """See `Run.enumerate`."""

@@ -7,8 +7,6 @@ The signs of a clean end are the bytecode instruction at which the program has s
 that it has passed to `sys.exit`.
 """
 
-from __future__ import annotations
-
 import concurrent.futures.process  # noqa: F401 - a save may import it, which fails at the exit
 import dis
 import inspect
@@ -19,6 +17,7 @@ import traceback
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
 from types import FrameType
+from typing import Any
 
 import torch.distributed as dist
 
@@ -72,7 +71,7 @@ def keeping_process_group() -> Iterator[None]:
     deferred = ExitStack()
     is_inside = True
 
-    def put_off(group: dist.ProcessGroup | None = None) -> None:
+    def put_off(group: Any = None) -> None:
         is_clean = sys.exception() is None or is_clean_exit(sys.exception())
         if group is None and is_clean and is_inside:
             deferred.pop_all()

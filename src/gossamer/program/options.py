@@ -3,8 +3,6 @@
 Arguments that are left out come from the launcher's environment variables or from the coordinator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading
@@ -26,7 +24,7 @@ from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import is_supervised
 from gossamer.cluster.settings import known_rate
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import LONGEST_BUSY_S, M, RunSettings
+from gossamer.membership.protocol import LONGEST_BUSY_S, Message, RunSettings
 from gossamer.membership.settings import Interval, StateOn, parse_interval
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
@@ -208,7 +206,7 @@ def checked_interval(given: Interval | None) -> Interval | None:
         raise ConfigError(f"checkpoint_every: {error}") from None
 
 
-def ask_coordinator(
+def ask_coordinator[M: Message](
     options: Options, site: Site, ask: Callable[[Client], Coroutine[Any, Any, M]], kind: type[M]
 ) -> M:
     """Send a request to the coordinator from rank 0, and return the answer on all ranks.

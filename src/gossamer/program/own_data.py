@@ -4,8 +4,6 @@ The functions count a site's examples, describe them to the coordinator, and war
 leave part of them unread.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The preparation of a program's loader and gradient accumulation for its run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

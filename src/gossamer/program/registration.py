@@ -4,8 +4,6 @@ When the run starts, a site declares its data loader and training length, and wa
 agree.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import replace

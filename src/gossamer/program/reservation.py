@@ -1,10 +1,8 @@
 """A site's worker index and the run's settings, which the coordinator gives on first use."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import reserve_index
@@ -31,8 +29,6 @@ from gossamer.program.options import (
 from gossamer.program.ranks.site import Site
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.run_files import worker_folder
-
-T = TypeVar("T")
 
 
 class Reservation:
@@ -66,7 +62,7 @@ class Reservation:
         """Tell the coordinator about the program, and wait for the other sites."""
         try:
             return declaring.declare(declaration, self._options, self._site)
-        except (ConfigError, Interrupted):
+        except ConfigError, Interrupted:
             self.release()  # a corrected attempt needs it
             raise
 
@@ -93,7 +89,7 @@ class Reservation:
         is_of_0_5 = is_before(self.settings().began_with, "0.6.0")
         return self._ask_checkpoint(shows, default=is_of_0_5)
 
-    def _ask_checkpoint(self, read: Callable[[Mapping[str, Any]], T], *, default: T) -> T:
+    def _ask_checkpoint[T](self, read: Callable[[Mapping[str, Any]], T], *, default: T) -> T:
         """Return what `read` finds in the metadata of one of the run's checkpoints.
 
         The coordinator's knowledge, `default`, counts only if there is no checkpoint, as a resume

@@ -4,8 +4,6 @@ The process group may be gone by then, so the ranks of a sharded model hand thei
 in files.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Collection, Mapping

@@ -3,13 +3,11 @@
 `gm.join` returns one of its two implementations: `SiteRun` or `AloneRun`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 import torch
 from torch import Tensor, nn
@@ -39,8 +37,6 @@ from gossamer.program.state.models import (
     Models,
 )
 from gossamer.program.state.user_state import Stateful
-
-T = TypeVar("T")
 
 
 class Run(ABC):
@@ -204,7 +200,7 @@ class Run(ABC):
             self._loops.steps(self._driver, count, inclusive=inclusive), self._loops.at_exit
         )
 
-    def enumerate(self, loader: Iterable[T]) -> Iterator[tuple[int, T]]:
+    def enumerate[T](self, loader: Iterable[T]) -> Iterator[tuple[int, T]]:
         """Yield `(index, batch)` from the prepared loader, with the index in the run's epoch.
 
         The indices are below `len(loader)`. They follow the progress of all sites together, so they

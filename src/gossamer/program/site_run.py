@@ -5,8 +5,6 @@ training method and talks to the coordinator and the other sites. The two thread
 (`engine`), which `Run.step` calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

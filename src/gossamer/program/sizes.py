@@ -1,7 +1,5 @@
 """The sizes of what a program saves, for its host's budget; nothing is read or copied."""
 
-from __future__ import annotations
-
 import math
 
 import torch

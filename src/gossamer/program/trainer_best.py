@@ -3,8 +3,6 @@
 It is for Trainers whose own checkpoints only unpickling could read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

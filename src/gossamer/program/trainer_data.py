@@ -7,8 +7,6 @@ Without `shard=`, the sites compare samples of their data to find out whether th
 dataset. Programs written for earlier releases, which shard their data by hand, rely on that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, cast
 

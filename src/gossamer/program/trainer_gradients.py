@@ -6,8 +6,6 @@ that are not finite, and stops if they do not end. Weights that turn NaN all the
 by the update guard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ A framework's adapter calls `TrainerRun` from the Trainer's hooks, to pass on th
 the data loader, each step, and pauses such as evaluations.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

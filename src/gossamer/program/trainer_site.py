@@ -1,7 +1,5 @@
 """What a Trainer needs of a run between sites, beyond the calls of a program's own loop."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeGuard
 

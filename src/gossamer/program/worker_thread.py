@@ -1,13 +1,11 @@
 """The network thread of a site's rank 0, in which its worker runs beside the user's loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -15,8 +13,6 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.errors import without_data
 from gossamer.notices import Channel
 from gossamer.training.devices import own_stream
-
-T = TypeVar("T")
 
 
 class WorkerThread:
@@ -68,7 +64,7 @@ class WorkerThread:
         with suppress(RuntimeError):  # the thread has ended; the next step says so
             self._loop.call_soon_threadsafe(function, *args)
 
-    def wait_for(self, work: Coroutine[Any, Any, T], timeout_s: float) -> T | None:
+    def wait_for[T](self, work: Coroutine[Any, Any, T], timeout_s: float) -> T | None:
         """Run `work` in the thread, and return its result; None if that does not come in time."""
         assert self._loop is not None
         # The thread may have ended, which the next step reports.

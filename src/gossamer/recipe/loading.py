@@ -4,8 +4,6 @@ A recipe is refused as a whole and early: `load_recipe` finds every fault of spe
 `gossamer.recipe.validation.prepare` those that need the model and the data. Neither makes a file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import re
@@ -13,7 +11,7 @@ import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib import resources
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 import tomli_w
 from pydantic import BaseModel, BeforeValidator, Field, SerializeAsAny, ValidationError
@@ -50,8 +48,6 @@ from gossamer.utils.class_loading import located, reference_to
 from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX, check_limit, shortened
 from gossamer.utils.text_files import find_file, parse_toml, read_text
 from gossamer.utils.units import WITH_UNITS, units_needed
-
-S = TypeVar("S", bound=Settings)
 
 _STORED = "# Every setting of the run, as it was understood."  # begins a run's own recipe
 _STORED_FORMAT = 7  # 2 in 0.6.0, and one more in each release; earlier files name none
@@ -506,7 +502,7 @@ def flat(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]
             yield prefix + key, value
 
 
-def _section(kind: type[S], values: dict[str, Any], name: str) -> S:
+def _section[S: Settings](kind: type[S], values: dict[str, Any], name: str) -> S:
     """Return `kind(**values)`, with dotted keys in errors. A list may be written a+b."""
     for key, value in values.items():
         if isinstance(value, str) and key in kind.model_fields and _holds_list(kind, key):
@@ -586,7 +582,7 @@ def _for_chosen_method(tables: dict[str, Any], changes: Sequence[str]) -> dict[s
     try:
         chosen, _ = upgrade_method(wanted, apply_overrides({}, changes)["method"])
         former, kind = (find_method(str(name))[0] for name in (given["name"], chosen))
-    except (AttributeError, ConfigError, KeyError, TypeError):  # the recipe is refused for it
+    except AttributeError, ConfigError, KeyError, TypeError:  # the recipe is refused for it
         return tables
     return {**tables, "method": _shared_settings(former, kind, given)}
 

@@ -1,7 +1,5 @@
 """Which of "auto" and given values applies, where a user changes a preset or a recipe."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

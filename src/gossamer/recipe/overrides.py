@@ -1,7 +1,5 @@
 """Settings as they are written on the command line: KEY.KEY=VALUE."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 It is made from the settings classes themselves, so it cannot differ from what is accepted.
 """
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Literal, NamedTuple, get_args, get_origin

@@ -1,7 +1,5 @@
 """Builds the task and the model of a recipe, to find its mistakes before the run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -5,8 +5,6 @@ names. All tasks that it wakes run before the next event, as in `cluster.storage
 several processes are ready, the earliest event is taken, so that few messages have to be stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections import deque

@@ -1,7 +1,5 @@
 """Summaries of event tapes: a run's events in words, and its faults for a simulation."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Messages between replayed processes, stored until their receivers take them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple

@@ -1,10 +1,8 @@
 """Replaying one part of a process: its method on a new replica, with the answers of the tape."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -35,8 +33,6 @@ from gossamer.sim.disks import MemoryCheckpoint
 from gossamer.training.engine import Engine
 from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import Replica, TrainReport
-
-R = TypeVar("R")
 
 
 class _Everybody(MemberLog):
@@ -134,7 +130,7 @@ class _Trainer:
         )
 
 
-def _at_once(work: Callable[[], R]) -> Awaitable[R]:
+def _at_once[R](work: Callable[[], R]) -> Awaitable[R]:
     """Do arithmetic immediately, as a cluster process's compute thread begins it."""
     try:
         return _returned(work())
@@ -142,7 +138,7 @@ def _at_once(work: Callable[[], R]) -> Awaitable[R]:
         return _raised(error)
 
 
-async def _returned(result: R) -> R:
+async def _returned[R](result: R) -> R:
     return result
 
 

@@ -1,11 +1,9 @@
 """Gives a replayed method the answers on its tape, in the same order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from gossamer import errors
 from gossamer.cluster.storage.tape import NOW
@@ -15,8 +13,6 @@ from gossamer.errors import CommError, RunFailed
 from gossamer.replay.messages import MessageStore, PartId
 from gossamer.replay.tapes import Reader, TapedEvent
 from gossamer.runtime.interfaces import Key
-
-R = TypeVar("R")
 
 
 class TapeReplayer:
@@ -115,7 +111,7 @@ class TapeReplayer:
     def now(self) -> float:
         return (self.time_us + self.record_value(NOW, 0)) / 1e6
 
-    async def record_wait(self, key: Key, work: Awaitable[R]) -> R:
+    async def record_wait[R](self, key: Key, work: Awaitable[R]) -> R:
         event = await self._answer(key, work)
         if event.error is None and event.outcome is None:
             return await work
@@ -125,7 +121,7 @@ class TapeReplayer:
             raise kind("as in the run that is replayed")
         return cast(R, event.outcome)
 
-    async def compute(self, work: Awaitable[R]) -> R:
+    async def compute[R](self, work: Awaitable[R]) -> R:
         try:
             return await work
         finally:
@@ -133,7 +129,7 @@ class TapeReplayer:
                 self._computations.append(ended := asyncio.get_running_loop().create_future())
                 await uninterrupted(ended)
 
-    async def record_work(self, key: Key, work: Awaitable[R]) -> R:
+    async def record_work[R](self, key: Key, work: Awaitable[R]) -> R:
         await self._answer(key, work)
         return await work
 
@@ -144,7 +140,7 @@ class TapeReplayer:
         event = await self._answer(("boundary",))
         self._passed(completed, event.at in ((completed, checksum), (completed, None)))
 
-    def record_value(self, key: Key, value: R) -> R:
+    def record_value[R](self, key: Key, value: R) -> R:
         if (event := self._immediate(key)) is not None:
             self._views[key] = event.outcome
         return cast(R, self._views.get(key, value))

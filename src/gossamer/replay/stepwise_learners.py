@@ -1,7 +1,5 @@
 """The learners of Decoupled DiLoCo's default rule in 0.4.0 and 0.5.0, for their tapes."""
 
-from __future__ import annotations
-
 from functools import cached_property
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Reading the event tapes of a run; `gossamer.cluster.storage.tape` says what is in them."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence
@@ -163,12 +161,12 @@ class TapedPart:
         began: float = self.process["time_s"] + self.about["at_us"] / 1e6
         return began
 
-    def events(self) -> Generator[TapedEvent, None, None]:
+    def events(self) -> Generator[TapedEvent]:
         """Yield the part's events."""
         with closing(self._stored_events()) as events:
             yield from with_views_moved(events) if self.is_version_1 else events
 
-    def _stored_events(self) -> Generator[TapedEvent, None, None]:
+    def _stored_events(self) -> Generator[TapedEvent]:
         keys: list[Key] = []
         process_ids: dict[int, str] = {}  # by sender of letters
         round_index = 0
@@ -240,7 +238,7 @@ def _is_outcome(outcome: object, key: Key) -> bool:
 def _parsed(text: bytes, path: Path) -> Any:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise _damaged(path, text) from None
 
 
@@ -259,7 +257,7 @@ def _has_fields(kind: type[BaseModel], line: object) -> bool:
 class Reader:
     """An iterator over the events of one part, with look-ahead."""
 
-    def __init__(self, events: Generator[TapedEvent, None, None]) -> None:
+    def __init__(self, events: Generator[TapedEvent]) -> None:
         self._events = events
         self._ahead = deque[TapedEvent]()
         self.close = events.close  # and the file, where not all of them were read

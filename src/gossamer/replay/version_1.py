@@ -9,17 +9,12 @@ the clock read, or which of two tasks wrote first. The tape does not say whose c
 so code of that kind keeps its number of calls; `tests/replay/test_version_1.py` checks it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from gossamer.migrations.tapes import COMPUTE, MOVED_VIEWS
 from gossamer.replay.replayer import TapeReplayer
 from gossamer.replay.tapes import TapedEvent
 from gossamer.runtime.interfaces import Key
-
-R = TypeVar("R")
 
 
 class Version1Replayer(TapeReplayer):
@@ -47,7 +42,7 @@ class Version1Replayer(TapeReplayer):
         else:
             self._wake(self._taken())
 
-    async def compute(self, work: Awaitable[R]) -> R:
+    async def compute[R](self, work: Awaitable[R]) -> R:
         return await self.record_work(COMPUTE, work)
 
     def _immediate(self, key: Key) -> TapedEvent | None:

@@ -1,7 +1,5 @@
 """The time since each process's last merge or mix, checkpoint and upload, in words."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 

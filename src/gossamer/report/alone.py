@@ -1,7 +1,5 @@
 """The comparison with one worker alone: the time in which each run reaches its final loss."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

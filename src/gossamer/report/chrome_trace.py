@@ -1,7 +1,5 @@
 """The timelines of runs as Chrome trace JSON, which https://ui.perfetto.dev and others open."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

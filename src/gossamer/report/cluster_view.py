@@ -1,7 +1,5 @@
 """The progress of a cluster run: a live table on a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -11,8 +11,6 @@ comparison.json    {"schema_version", "rows": [...]}, once all are done: of each
                    "over_seeds", a row for each label (see `gossamer.report.over_seeds`)
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass

@@ -4,8 +4,6 @@ Bokeh's Python classes take a quarter of a second for a figure, and each launch 
 over twenty. The names of glyphs, models and their properties are Bokeh's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

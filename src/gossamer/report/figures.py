@@ -4,8 +4,6 @@ Each figure reads columns by name, so a live page needs only new columns, and no
 figures (`gossamer watch`).
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace

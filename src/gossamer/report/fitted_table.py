@@ -1,7 +1,5 @@
 """A table that drops columns in a narrow terminal, before it breaks a name or a word."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from typing import Any

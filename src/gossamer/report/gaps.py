@@ -1,7 +1,5 @@
 """Closes the gaps that abandoned rounds leave in a run's curves over time, samples and bytes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Drawings of a mixing graph: workers on a circle, in text and as a picture."""
 
-from __future__ import annotations
-
 import math
 from io import BytesIO
 

@@ -4,8 +4,6 @@ The coordinator has summed the sites up with `RunFold`. Its curves are thinned o
 cannot be folded again: this module only arranges them.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import defaultdict

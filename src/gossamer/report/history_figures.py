@@ -1,7 +1,5 @@
 """The figures of a run's history: each site's values over the rounds, with marks for incidents."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Any

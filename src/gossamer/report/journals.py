@@ -1,7 +1,5 @@
 """The journals of a run's processes, gathered from folders and folded on one timeline."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property

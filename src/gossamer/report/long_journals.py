@@ -4,8 +4,6 @@ A first pass chooses rounds without parsing the lines, and a second parses only 
 are read at the same rounds and their totals are cumulative, so the fold of these rounds is exact.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

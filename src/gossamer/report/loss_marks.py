@@ -1,7 +1,5 @@
 """Vertical lines on a loss curve, where a process was lost and where it returned."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossamer.report.drawing import Drawing, columns_as, model

@@ -1,7 +1,5 @@
 """The `model/` of a launched run, which is replaced only while it is as its launcher wrote it."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs that differ in nothing but their seed, as one row of a table with their means."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """An HTML page about runs, with interactive figures, that works without a network."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The rates that pairs of processes achieved, and which are relayed, as a table for people."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import Any, NamedTuple

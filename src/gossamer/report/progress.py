@@ -3,8 +3,6 @@
 Nothing is shown for what takes less than two seconds.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs read from their folders, in one form for tables and figures."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Serves a page on loopback, to requests that have its token."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """The table of each site's share of samples, influence, epochs and held-out results."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A run's sites and troubles as plain text, from the coordinator's status as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

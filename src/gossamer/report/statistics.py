@@ -1,7 +1,5 @@
 """Means over seeds, their intervals, and whether two methods can be told apart."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

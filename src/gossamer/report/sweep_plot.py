@@ -1,7 +1,5 @@
 """Utilisation against one setting of a plan, in the terminal and as an SVG file."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The settings that were swept: those in which some runs differ that are otherwise alike."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

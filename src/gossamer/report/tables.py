@@ -1,7 +1,5 @@
 """Tables of runs and other figures, for the terminal and the report page."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

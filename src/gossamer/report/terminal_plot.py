@@ -1,7 +1,5 @@
 """Curves drawn with characters in a terminal. Needs plotext, the extra `plot`."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Container, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """One timeline for the journals of processes whose own clocks differ."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Any

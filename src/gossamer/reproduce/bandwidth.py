@@ -7,8 +7,6 @@ each behind tau steps, which is the loop of `streaming_diloco`. Gradients of dat
 leave while the backward pass continues, which begins after `FORWARD_SHARE` of a step.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """All published tables that can be reproduced."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from gossamer.errors import ConfigError, nearest

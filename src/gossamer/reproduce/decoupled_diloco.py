@@ -1,7 +1,5 @@
 """Decoupled DiLoCo (arXiv:2604.21428): losses with unequal hardware, and of its variants."""
 
-from __future__ import annotations
-
 from gossamer.reproduce.findings import PaperSetting, PublishedTable, Races, long_contest
 from gossamer.reproduce.race import Entrant
 from gossamer.reproduce.text import ALONE, DATA_PARALLEL, DILOCO, OUTER

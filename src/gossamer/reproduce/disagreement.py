@@ -1,7 +1,5 @@
 """Disagreement in the runs of a contest: whether it follows the loss, and which blocks cause it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Factored Gossip DiLoCo (arXiv:2606.22768): utilisation, and the order of its variants."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from gossamer.methods import build_method

@@ -1,7 +1,5 @@
 """GASLoC (arXiv:2606.11081v1): its random graphs, and its losses against the baselines'."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any

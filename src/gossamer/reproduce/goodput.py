@@ -8,8 +8,6 @@ The paper's goodput is that of an endless run in which all training counts as us
 summary's utilisation; its `goodput` also counts discarded steps, and learners that finish early.
 """
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass
 

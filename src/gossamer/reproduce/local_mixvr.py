@@ -1,7 +1,5 @@
 """Local MixVR (arXiv:2606.01128v1): rounds that are needed, and accuracy against rounds."""
 
-from __future__ import annotations
-
 from gossamer.measure.round_complexity import plan_rounds
 from gossamer.reproduce.findings import (
     Contest,

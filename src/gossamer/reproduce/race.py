@@ -4,8 +4,6 @@ A loss from the middle of a schedule says little, as it falls with the learning 
 method gets as many rounds as fit into the time of the first one, and a whole schedule over them.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

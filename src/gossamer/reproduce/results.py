@@ -1,7 +1,5 @@
 """The runs behind a reproduced table: how they are simulated, and the file of their results."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -68,7 +66,7 @@ class Results:
             try:
                 row = json.loads(line)
                 rows[row["key"]] = row
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 advice = "delete it, and its run is repeated" if rows else "name another file"
                 raise ConfigError(
                     f"line {number} of {name} does not hold results of a tuned comparison; {advice}"

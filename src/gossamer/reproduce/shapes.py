@@ -1,7 +1,5 @@
 """A task for runs without numerics, whose cost alone is of interest."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

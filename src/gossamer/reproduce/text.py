@@ -1,7 +1,5 @@
 """The recipe, the search and the baselines that all tables of losses on text share."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from gossamer.recipe.loading import Recipe

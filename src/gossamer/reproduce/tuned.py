@@ -5,8 +5,6 @@ with each of its outer settings. A trial counts by its mean over a few seeds. Th
 run with fresh seeds, which all methods share, so that differences are taken seed by seed.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ mix less. A simulation knows that it has no faults. A process knows only that it
 says so. Gossamer's own methods get no advice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

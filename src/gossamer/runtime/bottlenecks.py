@@ -5,8 +5,6 @@ The simulator and a cluster's coordinator pass in the same measurements. A findi
 it. It is reported when it has held in three periods in a row, so a pause or an outage is none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from statistics import fmean, median, median_low
 from typing import NamedTuple

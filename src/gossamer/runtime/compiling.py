@@ -1,7 +1,5 @@
 """A large run compiles its codecs' kernels before it trains, or says that it has to do without."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

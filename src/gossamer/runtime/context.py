@@ -11,8 +11,6 @@ A method's result depends on the seed, the data, and the answers of its context,
 Every answer must therefore pass through the recorder, or replays differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import itertools
@@ -23,7 +21,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from numbers import Integral
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -76,8 +74,6 @@ from gossamer.training.turn import Turn
 from gossamer.utils.seeding import torch_stream
 from gossamer.utils.tensors import is_finite
 
-P = ParamSpec("P")
-R = TypeVar("R")
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 
@@ -323,18 +319,18 @@ class WorkerContext(Outlet, Mail):
         """See `gossamer.comm.syncers.letters.LetterContext`."""
         return self._taped(name, outcome)
 
-    def _taped(self, name: str, value: R) -> R:
+    def _taped[R](self, name: str, value: R) -> R:
         """Pass an answer that depends on timing through the recorder, if there is one."""
         if self.recorder is None:
             return value
         return self.recorder.record_value((name,), value)
 
-    def _taped_wait(self, key: tuple[Any, ...], work: Awaitable[R]) -> Awaitable[R]:
+    def _taped_wait[R](self, key: tuple[Any, ...], work: Awaitable[R]) -> Awaitable[R]:
         if self.recorder is None:
             return work
         return self.recorder.record_wait(key, work)
 
-    def _taped_work(self, name: str, work: Awaitable[R]) -> Awaitable[R]:
+    def _taped_work[R](self, name: str, work: Awaitable[R]) -> Awaitable[R]:
         if self.recorder is None:
             return work
         return self.recorder.record_work((name,), work)
@@ -382,7 +378,7 @@ class WorkerContext(Outlet, Mail):
     def measured_update(self, start: Tensor) -> Tensor | None:
         return None if self._guard is None else self._guard.measured_update(start)
 
-    async def compute(self, work: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+    async def compute[**P, R](self, work: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         if self._in_thread is None:
             out = kwargs.get("out")
             if isinstance(out, Tensor) and out.is_meta:
@@ -814,7 +810,7 @@ class WorkerContext(Outlet, Mail):
     async def predict(self, positions_max: int | None = None) -> Tensor:
         return await self._taped_work("predict", self._trainer.predict(positions_max))
 
-    async def _training(self, name: str, work: Awaitable[R]) -> R:
+    async def _training[R](self, name: str, work: Awaitable[R]) -> R:
         with self.progress.during("trainings"):
             return await self._taped_work(name, work)
 

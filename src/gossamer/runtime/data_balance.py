@@ -5,8 +5,6 @@ differs. The sites' training losses are compared over periods in which each has 
 as their rounds may be of different lengths.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence

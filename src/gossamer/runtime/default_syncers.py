@@ -1,7 +1,5 @@
 """The number of syncers that a prepared run gets if its user has chosen none."""
 
-from __future__ import annotations
-
 from gossamer.methods.base import Method
 from gossamer.utils.limits import SYNCERS_MAX
 

@@ -5,8 +5,6 @@ round's boundary, it declines at once: otherwise the round waits for the joiner,
 its donor.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine

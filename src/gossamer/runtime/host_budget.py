@@ -12,8 +12,6 @@ away in this order:
 The functions are pure, so that real runs and the planner share them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass

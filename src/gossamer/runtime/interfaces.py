@@ -6,11 +6,9 @@ their order. All answers pass through `gossamer.runtime.context`, which reports 
 (`gossamer.replay`) gives the same answers in the same order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -103,8 +101,6 @@ class TurnTrainer(Protocol):
         """
 
 
-R = TypeVar("R")
-
 Key = tuple[Any, ...]
 """The identity of an event: the name of the call, the peer, and the `Tag` if there is one."""
 
@@ -115,22 +111,22 @@ class Recorder(Protocol):
     def now(self) -> float:
         """Return the time in seconds; it stands still while a task runs."""
 
-    async def record_wait(self, key: Key, work: Awaitable[R]) -> R:
+    async def record_wait[R](self, key: Key, work: Awaitable[R]) -> R:
         """Return the result of a wait for other processes; a numeric one is recorded too.
 
         Raises `CommError` as `work` does.
         """
 
-    async def record_work(self, key: Key, work: Awaitable[R]) -> R:
+    async def record_work[R](self, key: Key, work: Awaitable[R]) -> R:
         """Return the result of training, which a replay repeats; its end is an event."""
 
-    async def compute(self, work: Awaitable[R]) -> R:
+    async def compute[R](self, work: Awaitable[R]) -> R:
         """Return the result of arithmetic in a thread. It is no event; others wait for its end."""
 
     async def boundary(self, completed: int, work: Awaitable[int]) -> None:
         """Pass the boundary after `completed` rounds; `work` returns the parameters' checksum."""
 
-    def record_value(self, key: Key, value: R) -> R:
+    def record_value[R](self, key: Key, value: R) -> R:
         """Record and return `value`, which describes other processes in plain numbers."""
 
     def poll(self, key: Key, take: Callable[[], Letter | None]) -> Letter | None:

@@ -1,7 +1,5 @@
 """The letters that one process has received; `gossamer.comm.syncers.letters` has the rules."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any

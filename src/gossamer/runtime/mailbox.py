@@ -10,14 +10,12 @@ others an empty *renewal*, which extends their waits. An average that takes less
 the deadline sends none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from torch import Tensor
 
@@ -95,10 +93,7 @@ class Extender(Protocol):
         """Return the time until which a wait for `src` is extended, if later than `after_s`."""
 
 
-P = TypeVar("P", bound=Incoming)
-
-
-class Mailbox(Generic[P]):
+class Mailbox[P: Incoming]:
     """One worker's incoming messages, and its waits for them."""
 
     def __init__(self, worker: int) -> None:

@@ -1,7 +1,5 @@
 """Computes the memory that replicas need, to refuse a run that does not fit before allocating."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -294,7 +292,7 @@ def activation_bytes(task: Task, training: Training) -> int | None:
         part: Any = cut(moved(task.train_batch(0, 0), meta), training.accumulate)[0][0]
         with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
             task.loss(model, part)
-    except (RuntimeError, TypeError, ValueError, ConfigError):  # the model reads values
+    except RuntimeError, TypeError, ValueError, ConfigError:  # the model reads values
         return None
     for parameter in model.parameters():
         storages.pop(parameter.untyped_storage()._cdata, None)

@@ -7,8 +7,6 @@ This is the end of a run in both runtimes. It follows the last checkpoint, which
 own weights for a longer run, and it is on no tape.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from gossamer.comm.context import MethodState

@@ -5,8 +5,6 @@ The same code runs in a cluster and in the simulator. A runtime adds the connect
 coordinator, the transport and the training.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar

@@ -14,8 +14,6 @@ The coordinator is not needed for this. Queries and answers depend on timing, an
 trace or tape.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

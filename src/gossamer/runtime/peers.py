@@ -1,7 +1,5 @@
 """Keeps a worker's transport informed of the other workers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

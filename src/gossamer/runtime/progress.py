@@ -4,14 +4,12 @@ A worker keeps its lease as long as it makes progress within the deadline: steps
 bytes. Bytes do not count during training, as a worker whose training hangs continues to receive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from gossamer.comm.tags import Tag
 from gossamer.comm.transfers import WEIGHTS_WAIT_S, Transfers
@@ -21,8 +19,6 @@ from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.membership.goodput import DISCARDED
 from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums, TransferState, UpdateNorms
 from gossamer.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL
-
-R = TypeVar("R")
 
 
 class Activity:
@@ -219,7 +215,7 @@ class Progress(Activity):
         """Return the time that merges have taken from training; see `LetterContext`."""
         return 0.0
 
-    def compute(self, work: Callable[[], R]) -> R:
+    def compute[R](self, work: Callable[[], R]) -> R:
         """Return the result of a method's tensor arithmetic, which a real process times."""
         return work()
 

@@ -4,8 +4,6 @@ It has the buffers, counters, schedule and data position, but no inner optimizer
 to the syncers at boundaries, which keep the newest for joiners and save it with their merges.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The settings that remove a bottleneck, computed from what `runtime.bottlenecks` has measured."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

@@ -10,12 +10,10 @@ from it.
 5. The first worker sends those of the buffers, and the small frozen parameters that differ.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import safetensors.torch
 import torch
@@ -90,9 +88,6 @@ class _Blocks(BaseModel):
     first_part: NonNegativeInt
 
 
-_Document = TypeVar("_Document", _Offer, _Wants, _Blocks)
-
-
 async def share_start(
     ctx: WorkerContext, workers: Sequence[int], keep_frozen: KeepFrozen | None = None
 ) -> None:
@@ -155,10 +150,12 @@ async def _send(ctx: Context, peer: int, tag: Tag, document: BaseModel) -> bool:
     return await send_until_delivered(ctx, peer, tag, payload, CONTROL)
 
 
-def _parsed(payload: Tensor, expected: type[_Document], sender: int) -> _Document:
+def _parsed[Document: (_Offer, _Wants, _Blocks)](
+    payload: Tensor, expected: type[Document], sender: int
+) -> Document:
     try:
         return expected.model_validate(json.loads(bytes(payload.tolist())))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise PayloadCorrupt(f"worker {sender} has not described its initial weights") from None
 
 
@@ -319,7 +316,7 @@ async def _take_parameters(ctx: WorkerContext, first: int, pieces: Sequence[Want
     fetcher = Fetcher(ctx, ctx.connected, _FETCH_DEADLINES * ctx.deadline)
     try:
         await fetch_pieces(fetcher, first, ctx.replica.parameters, pieces)
-    except (PeerLost, TimedOut):
+    except PeerLost, TimedOut:
         raise _no_start(first) from None
     await send_until_delivered(ctx, first, _FETCHED, NOTHING, CONTROL)
 

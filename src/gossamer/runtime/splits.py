@@ -10,8 +10,6 @@ that follow from that decision fail at once. An average without failures sends n
 Announcements depend on timing, and are in no ledger, trace or tape.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gossamer.comm.tags import DECISION, RENEWAL, Tag

@@ -7,8 +7,6 @@ from them. `comm.manifest` says what is rounded. A site's parts are sharded, and
 checks and decodes its own ranges of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

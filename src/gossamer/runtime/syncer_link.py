@@ -4,8 +4,6 @@ It fetches what it lacks of their weights, and the newest `remainder` that the l
 them. This module has both sides of that, and a learner's other messages outside the method.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence

@@ -5,8 +5,6 @@ built different initial weights. If the weights have to cross a link, the defaul
 merges meanwhile (`gossamer.comm.syncers.storage.pending_weights`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Sequence
@@ -22,7 +20,7 @@ from gossamer.comm.checks import check_alike
 from gossamer.comm.context import MethodState
 from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve
 from gossamer.comm.syncers.learners.learner import LearnerState
-from gossamer.comm.syncers.messages import M, Metadata, NoWeights, Weights
+from gossamer.comm.syncers.messages import Message, Metadata, NoWeights, Weights
 from gossamer.comm.syncers.serving.syncer import SyncerState
 from gossamer.comm.syncers.storage.log_index import Stamp
 from gossamer.comm.syncers.storage.pending_weights import PendingWeights
@@ -211,7 +209,7 @@ class SyncerStart:
             self._turn += 1
             await asyncio.sleep(REPEAT_S)
 
-    async def _ask(self, request: Callable[[Fetcher, int], Awaitable[M]]) -> M:
+    async def _ask[M: Message](self, request: Callable[[Fetcher, int], Awaitable[M]]) -> M:
         ctx, seen = self._ctx, 0
         while True:
             while not (learners := self._learners()):

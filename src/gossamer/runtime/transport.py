@@ -21,8 +21,6 @@ Rules that every transport keeps (`gossamer.testing` has the suite that checks t
   (`PayloadCorrupt`). For what else differs between classes of traffic see `gossamer.comm.traffic`.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """A worker in every runtime: it trains, sends its state to joiners, and gets one when it joins."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from abc import abstractmethod
@@ -177,7 +175,7 @@ class Worker(Participant):
         self._running = asyncio.create_task(work, name="method")
         try:
             await self._running
-        except (asyncio.CancelledError, Stopped):
+        except asyncio.CancelledError, Stopped:
             if self._out_of_sync is None or self.stopped:
                 raise asyncio.CancelledError from None
             raise self._out_of_sync from None

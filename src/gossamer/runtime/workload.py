@@ -1,7 +1,5 @@
 """The workload of a recipe, and the tally of a process, in either runtime."""
 
-from __future__ import annotations
-
 from gossamer.measure.costs import Tally, Workload
 from gossamer.membership.protocol import ModelSize
 from gossamer.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL

@@ -5,8 +5,6 @@ rank computes on its own memory as a single process would. An exchange of so few
 as much as its messages do, so all vectors of a computation share one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

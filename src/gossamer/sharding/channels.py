@@ -5,8 +5,6 @@ message, and its thread spins where cores are short. It carries the channels to 
 that a site needs no further address or port.
 """
 
-from __future__ import annotations
-
 import socket
 import tempfile
 from collections import deque

@@ -4,8 +4,6 @@ The CRC is linear: that of the whole is the exclusive or of each piece's own, sh
 of bytes that follow the piece.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from functools import lru_cache, reduce

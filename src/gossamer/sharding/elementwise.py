@@ -1,10 +1,8 @@
 """Functions of vectors that a site runs as one command, each rank on its own elements."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -13,11 +11,8 @@ from gossamer.sharding.placement import LocalShard
 from gossamer.sharding.tensor import ShardedTensor
 from gossamer.utils.tensors import as_one_call
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def elementwise(
+def elementwise[**P, R](
     combine: Callable[[list[Any]], Any] | None = None,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Decorator for a function that treats all positions of its vectors alike and separately.

@@ -13,8 +13,6 @@ it never waits for training, and other threads may use its results at once. Comm
 values on the device leave it alone: a wait for any stream would fail the capture of a CUDA graph.
 """
 
-from __future__ import annotations
-
 import builtins
 import importlib
 import itertools
@@ -25,7 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -41,8 +39,6 @@ from gossamer.utils.cores import use_share_of_cores
 from gossamer.utils.forks import private
 from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.streams import finish_queued, new_stream, on_stream
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 TICK_S = 0.5  # idle ranks are called this often: they free memory then, and can leave
 _LAST_TICKS = 10  # a rank that leaves before the first waits so long for more work, such as saving
@@ -66,19 +62,19 @@ _USING_DEVICE: set[Callable[..., Any]] = set()  # membership tests only
 _MOVING: set[Callable[..., Any]] = set()  # the same
 
 
-def on_ranks(function: F) -> F:
+def on_ranks[F: Callable[..., Any]](function: F) -> F:
     """Allow a function to be called on all ranks. Its first argument is the rank's `ShardGroup`."""
     _FUNCTIONS[_name_of(function)] = function
     return function
 
 
-def uses_device(function: F) -> F:
+def uses_device[F: Callable[..., Any]](function: F) -> F:
     """Declare that an `on_ranks` function works on `ShardGroup.device`, whatever its arguments."""
     _USING_DEVICE.add(function)
     return function
 
 
-def moves_values(function: F) -> F:
+def moves_values[F: Callable[..., Any]](function: F) -> F:
     """Declare that an `on_ranks` function calls `ShardGroup.move`, and so waits for other ranks."""
     _MOVING.add(function)
     return function

@@ -1,7 +1,5 @@
 """The copy of a sharded tensor to another placement, by gloo from rank to rank."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any

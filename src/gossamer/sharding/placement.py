@@ -1,12 +1,10 @@
 """The rank that holds each element of a sharded tensor."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, wraps
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -14,7 +12,6 @@ from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 Numbers = NDArray[np.int64]
-F = TypeVar("F", bound=Callable[..., Any])
 
 _ANSWERS_MAX = 4096  # that one placement remembers
 _IN_USE: WeakValueDictionary[bytes, Placement] = WeakValueDictionary()  # by their runs
@@ -28,7 +25,7 @@ def rows_of_rank(shape: Sequence[int], rank: int, num_ranks: int) -> slice:
     return slice(min(rank * each, rows) * width, min((rank + 1) * each, rows) * width)
 
 
-def _remembered(method: F) -> F:
+def _remembered[F: Callable[..., Any]](method: F) -> F:
     """Decorator: a placement keeps the method's answers, as each round asks the same again."""
 
     @wraps(method)

@@ -1,7 +1,5 @@
 """Notices from the ranks of a site to rank 0, beside its commands, so that it need not poll."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable, Mapping

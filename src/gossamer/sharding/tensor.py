@@ -6,8 +6,6 @@ tensors may be operands too. Any other operation gathers its operands in rank 0,
 they are large.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The file with a simulated run's averaged model of the lowest held-out loss so far."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path
@@ -27,7 +25,7 @@ def read_best(path: Path | None) -> tuple[BestRound | None, list[Any]]:
     try:
         with safe_open(path, "pt") as file:
             text = file.metadata()["gossamer"]
-    except (SafetensorError, KeyError, TypeError):
+    except SafetensorError, KeyError, TypeError:
         raise CheckpointError(f"{path} is damaged; remove it") from None
     check_version(path, text.encode(), [SCHEMA_VERSION])
     about = json.loads(text)

@@ -7,8 +7,6 @@ overwrites earlier is copied first, so measuring never changes a run.
 Checkpoints begin at boundaries too; `sim.snapshots` has them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -24,8 +24,6 @@ temporary name and renamed when complete. `state.json` has a checksum of each fi
 (`utils.checkpoint_folders`).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import shutil

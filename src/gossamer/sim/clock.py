@@ -8,8 +8,6 @@ Nothing is swallowed: an error that escapes a callback leaves `run_until_complet
 error of a task that nobody awaited leaves it at the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import heapq
@@ -19,7 +17,7 @@ import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from pathlib import PurePath
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from gossamer.errors import Deadlock, SimulationError
 from gossamer.sim.scheduled import NS_PER_S, ScheduledCall, Sleep, to_ns
@@ -27,7 +25,6 @@ from gossamer.utils.private import set_private
 
 __all__ = ["NS_PER_S", "VirtualLoop", "end_of_instant", "sleep_until_ns", "to_ns"]
 
-T = TypeVar("T")
 
 _COMPACT_ABOVE = 64  # cancelled timers that may lie in the heap before it is rebuilt
 _LISTED_TASKS_MAX = 20  # lines of a Deadlock message
@@ -168,19 +165,21 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(
+    def create_task[T](
         self,
-        coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
+        coro: Coroutine[Any, Any, T],
         *,
         name: str | None = None,
         context: contextvars.Context | None = None,
+        eager_start: bool | None = None,
     ) -> asyncio.Task[T]:
         """Start `coro` as a task; unnamed ones are numbered in the order of their start."""
         if self._closed:
             raise RuntimeError("the event loop is closed")
         self._num_tasks += 1
+        name = name or f"task-{self._num_tasks}"
         task = asyncio.Task(
-            coro, loop=self, name=name or f"task-{self._num_tasks}", context=context
+            coro, loop=self, name=name, context=context, eager_start=bool(eager_start)
         )
         self._tasks[task] = None
         task.add_done_callback(self._task_done)
@@ -195,7 +194,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     # -------------------------------------------------------------------------------- running
 
-    def run_until_complete(self, future: Generator[Any, None, T] | Awaitable[T]) -> T:
+    def run_until_complete[T](self, future: Generator[Any, None, T] | Awaitable[T]) -> T:
         """Run until `future` is done and return its result.
 
         Raises:
@@ -318,7 +317,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     # ------------------------------------------------------------------------- errors and the end
 
-    def _result(self, main: asyncio.Future[T]) -> T:
+    def _result[T](self, main: asyncio.Future[T]) -> T:
         if main.cancelled() or main.exception() is None:
             self._raise_lost()
         else:

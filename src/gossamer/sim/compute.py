@@ -5,8 +5,6 @@ hangs interrupt it. Steps end on whole nanoseconds, one after the other, so doin
 two calls ends at the same time as doing them in one.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from fractions import Fraction

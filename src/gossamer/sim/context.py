@@ -1,7 +1,5 @@
 """The `Context` of a simulated worker or syncer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -11,12 +11,10 @@ Processes report at their boundaries. Between these the coordinator checks wheth
 only when a lease would run out: a simulated run has no periodic reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from gossamer.errors import OutOfSync
 from gossamer.membership import persistence as stored
@@ -31,8 +29,6 @@ from gossamer.sim.clock import to_ns
 from gossamer.sim.ending import Ending
 from gossamer.sim.owners import SimOwners
 from gossamer.sim.run_state import RunState
-
-R = TypeVar("R")
 
 _RETRY_NS = to_ns(1.0)  # after a temporary refusal
 
@@ -325,7 +321,7 @@ class SimCoordinator:
             self._judge_results()  # it may have decided an earlier one
             return
 
-    async def ask(self, peer_id: int, event: Callable[[float], R]) -> R:
+    async def ask[R](self, peer_id: int, event: Callable[[float], R]) -> R:
         """Send an event, retrying after temporary refusals, and return its result."""
         while True:
             answer: asyncio.Future[tuple[R] | None] = self._loop.create_future()
@@ -337,7 +333,7 @@ class SimCoordinator:
             self._loop.call_at_ns(self._loop.time_ns() + _RETRY_NS, _resolve, waiting, None)
             await waiting
 
-    def _answer(
+    def _answer[R](
         self, peer_id: int, event: Callable[[float], R], answer: asyncio.Future[tuple[R] | None]
     ) -> None:
         try:

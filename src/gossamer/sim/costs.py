@@ -1,7 +1,5 @@
 """The costs of a simulated run, from what its checkpoints keep, so that a resume changes none."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 
 from gossamer.measure.costs import RunCosts, SiteCosts, Tally

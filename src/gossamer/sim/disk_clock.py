@@ -4,8 +4,6 @@ A site's processes share one disk, which serves one request at a time. Requests 
 for go first, and delay those in the background: checkpoints, and the moments of a joiner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

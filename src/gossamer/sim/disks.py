@@ -4,8 +4,6 @@ Where all workers are lost, the run continues from them, as in the cluster runti
 written in the background, and counts once the disk's clock has passed its end.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The end of a simulated run: after its last round, or where it is stopped."""
 
-from __future__ import annotations
-
 import asyncio
 
 from gossamer.errors import Interrupted

@@ -1,7 +1,5 @@
 """Listeners, which receive the events of a simulation, and the flag that stops it."""
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 

@@ -1,7 +1,5 @@
 """The virtual time that the copies and the arithmetic of a merge take in one simulated process."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from gossamer.comm.syncers.codec_costs import costs_with

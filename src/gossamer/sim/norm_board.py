@@ -1,7 +1,5 @@
 """The update norms of simulated workers, which their peers read without delay."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

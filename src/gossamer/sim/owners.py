@@ -3,8 +3,6 @@
 A real coordinator measures the links, and takes seconds to notice a crash. Here both are known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from itertools import permutations
 

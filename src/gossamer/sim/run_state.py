@@ -1,7 +1,5 @@
 """The state that the parts of a simulated run share: clock, network, replicas, statistics."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Calls that the virtual loop has scheduled, at whole nanoseconds."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Callable, Generator
@@ -103,7 +101,7 @@ class Sleep:
         self._callback: tuple[Callable[..., object], contextvars.Context | None] | None = None
         self._handle: asyncio.TimerHandle | None = None
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         self._asyncio_future_blocking = True
         yield self
 

@@ -6,8 +6,6 @@ syncers, workers are saved at their next boundaries, and syncers after their nex
 checkpoint is written at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gossamer.comm.context import MethodState

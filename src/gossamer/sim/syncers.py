@@ -5,12 +5,10 @@ and, unless it loses its disk, its newest checkpoint: of its last merge, or of t
 the workers have saved (`gossamer.sim.disks`). They end when the workers have ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
@@ -30,7 +28,6 @@ from gossamer.sim.faults.schedule import Crash
 from gossamer.sim.owners import SimOwners
 from gossamer.sim.run_state import Absence, RunState
 
-T = TypeVar("T")
 _CRASHED = "crashed"
 
 
@@ -190,7 +187,7 @@ class Syncers:
             await start.fetch_weights(method, point)
 
 
-async def until_crash(
+async def until_crash[T](
     run: RunState, peer_id: int, name: str, work: Coroutine[Any, Any, T]
 ) -> T | Crash:
     """Return the result of what a simulated process does, or its crash where that comes first."""

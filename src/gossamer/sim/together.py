@@ -1,7 +1,5 @@
 """Several simulations at once, whose workers all compute in one pass."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -5,8 +5,6 @@ snapshots taken at different instants continues every chain where it stood. The 
 hash of the run's settings and all chains.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections import deque

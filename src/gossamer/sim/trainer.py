@@ -1,7 +1,5 @@
 """Simulated training: modelled time, then the numerics on the worker's own row."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The part of a simulated disk that holds a process's update log."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

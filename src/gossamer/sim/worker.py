@@ -1,7 +1,5 @@
 """One process of a simulated worker, which takes part in a run as in the cluster runtime."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any

@@ -4,8 +4,6 @@ A worker's process takes part as in the cluster runtime (`sim.worker`). It ends 
 round or with a crash, after which a new process may replace it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Language modelling on tokens, with Gossamer's own Llama or any causal model of Hugging Face."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from dataclasses import replace

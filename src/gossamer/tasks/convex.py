@@ -8,11 +8,8 @@ All workers see the same distribution. The noise of a step is a function of (see
 drawn in blocks, so that a simulated run and a vectorised loop see the same.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -25,10 +22,8 @@ from gossamer.utils.seeding import torch_stream
 
 BLOCK_STEPS = 64  # steps of a worker whose noise is drawn at a time
 
-B = TypeVar("B")
 
-
-class Convex(ABC, Generic[B]):
+class Convex[B](ABC):
     """A convex loss F of one weight vector [N], zero at first, and what is known about it.
 
     Attributes:
@@ -95,7 +90,7 @@ class Convex(ABC, Generic[B]):
         return {"excess_loss": float(self.excess_loss(to_host(weight.detach())))}
 
 
-class Blocks(Generic[B]):
+class Blocks[B]:
     """The latest block of each worker's draws; a block is drawn again when it is asked for again.
 
     Args:

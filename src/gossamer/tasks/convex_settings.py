@@ -1,7 +1,5 @@
 """`[task]` for the convex problems: least squares, logistic regression and the hard one."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from typing import Literal
 

@@ -4,8 +4,6 @@ The loss F is the mean over the set, so smoothness, noise and optimum are comput
 optimum to machine precision, and with it the excess loss of any point.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 

@@ -9,8 +9,6 @@ and by name or folder what `find_images` understands:
     task = ImageTask.from_files("fashion-mnist", batch_size=4, split="dirichlet")
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sized
 from pathlib import Path
 from typing import Any, ClassVar, Literal, NamedTuple, Protocol, Self

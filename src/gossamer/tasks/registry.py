@@ -1,7 +1,5 @@
 """The kinds of task that a recipe can have, by the name that its `[task]` gives."""
 
-from __future__ import annotations
-
 from gossamer.errors import ConfigError, nearest
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.tasks.convex_settings import (

@@ -1,7 +1,5 @@
 """The recipe's `[task]` section: one class for each kind of task, chosen by its `name`."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping
 from pathlib import Path

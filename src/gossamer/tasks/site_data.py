@@ -4,8 +4,6 @@
 a machine needs no other site's files, and a coordinator or a syncer needs none.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Language modelling on the bytes of a text, split into one shard per worker."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from importlib import resources
 from pathlib import Path

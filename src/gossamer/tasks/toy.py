@@ -1,7 +1,5 @@
 """Small problems with known answers: for tests, and for trying a method in a second."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

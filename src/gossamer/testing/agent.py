@@ -5,8 +5,6 @@ JSON that it reads. An agent enters a network namespace before it opens anything
 `GrpcTransport` there and runs the commands that it receives over a Unix socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import io
@@ -79,7 +77,7 @@ class _Agent:
         try:
             while True:
                 self._loop.call_soon_threadsafe(self._do, *hear(self._connection))
-        except (EOFError, OSError):
+        except EOFError, OSError:
             os._exit(1)  # whoever drives this is gone
 
     def _do(self, number: int, what: str, *given: Any) -> None:

@@ -8,8 +8,6 @@ A harness starts endpoints, runs a coroutine on them, and can make them fail. Ch
 events; where a rule is about time they use `keepalive_s` of the harness, by the transport's clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

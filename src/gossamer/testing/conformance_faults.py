@@ -3,8 +3,6 @@
 See `gossamer.testing.conformance`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ def test_my_letters_keep_the_rules(check):
     check(MyHarness())
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

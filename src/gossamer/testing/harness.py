@@ -1,11 +1,9 @@
 """Interfaces that a transport implements for the conformance suite, and helpers of its checks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Set
 from functools import wraps
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -63,16 +61,13 @@ class LetterEnds(Ends, Protocol):
         """Return a worker's or syncer's letter service; after `revive` the new one."""
 
 
-E_co = TypeVar("E_co", bound=Ends, covariant=True)
-
-
-class RunsScenarios(Protocol[E_co]):
+class RunsScenarios[E: Ends](Protocol):
     """Runs scenarios on one kind of transport or letter service."""
 
     def run(
         self,
         num_workers: int,
-        scenario: Callable[[E_co], Coroutine[Any, Any, None]],
+        scenario: Callable[[E], Coroutine[Any, Any, None]],
         *,
         rate: float | None = None,
     ) -> None:
@@ -85,11 +80,10 @@ class RunsScenarios(Protocol[E_co]):
 Harness = RunsScenarios[Endpoints]
 LetterHarness = RunsScenarios[LetterEnds]
 
-E = TypeVar("E", bound=Ends)
-Scenario = Callable[[E], Coroutine[Any, Any, None]]
+type Scenario[E: Ends] = Callable[[E], Coroutine[Any, Any, None]]
 
 
-def rule(
+def rule[E: Ends](
     checks: list[Callable[[RunsScenarios[E]], None]], num_workers: int, *, rate: float | None = None
 ) -> Callable[[Scenario[E]], Scenario[E]]:
     """Add a check to `checks`: it takes a harness and runs the decorated scenario there.

@@ -1,7 +1,5 @@
 """The conformance suite's harness over gRPC on this machine, and links that can be cut."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -9,8 +9,6 @@ cut link loses packets. The scenario runs here, over proxies: payloads are copie
 `send`, so that what a rule says of the payload's memory is not tested by this harness.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

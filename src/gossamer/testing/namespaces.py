@@ -9,8 +9,6 @@ Each host has its own link to a hub, shaped both ways; the hub is a host too (`h
 `distant_hosts` gives the same hosts with a long round trip between any two, and lost packets.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

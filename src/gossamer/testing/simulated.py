@@ -1,7 +1,5 @@
 """The conformance suite's harness over the simulator's network."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -11,11 +11,9 @@
 A check written against `RunWorkers` holds in any runtime that can start workers this way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 from pydantic import PrivateAttr
 
@@ -35,8 +33,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
 
-T = TypeVar("T")
-Work = Callable[[Context, Round], Coroutine[Any, Any, T]]
+type Work[T] = Callable[[Context, Round], Coroutine[Any, Any, T]]
 
 
 class _Scripted(Method):
@@ -53,7 +50,7 @@ class _Scripted(Method):
 
 
 @dataclass(frozen=True)
-class Outcome(Generic[T]):
+class Outcome[T]:
     """The results of the workers.
 
     Args:
@@ -80,11 +77,11 @@ class Outcome(Generic[T]):
 class RunWorkers(Protocol):
     """A runtime that runs `work` once on each of `num_workers` workers, for portable checks."""
 
-    def __call__(self, num_workers: int, work: Work[T]) -> Outcome[T]:
+    def __call__[T](self, num_workers: int, work: Work[T]) -> Outcome[T]:
         """Return the results by worker. An error that leaves `work` ends the run and is raised."""
 
 
-def run_workers(
+def run_workers[T](
     num_workers: int,
     work: Work[T],
     *,

@@ -1,7 +1,5 @@
 """The module that torchrun starts, with torchtitan's options and `--own-data`."""
 
-from __future__ import annotations
-
 import sys
 
 from gossamer.cluster.outcome import report_outcome

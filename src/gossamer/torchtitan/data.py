@@ -1,7 +1,5 @@
 """A site's shard of torchtitan's data, and its position in that shard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from importlib import import_module

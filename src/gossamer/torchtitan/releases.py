@@ -1,7 +1,5 @@
 """Where each release of torchtitan has the parts that a site needs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager

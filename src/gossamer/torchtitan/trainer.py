@@ -1,7 +1,5 @@
 """torchtitan's Trainer as a worker of a run."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 from functools import partial, reduce

@@ -1,20 +1,17 @@
 """Wraps functions of a library that has no hooks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
-from typing import Any, ParamSpec
+from typing import Any
 
 from gossamer.utils.private import get_private
 
-P = ParamSpec("P")
 Around = Callable[["partial[Any]"], Any]
 """Runs in place of a function. It gets the call, which it may make, also with other keywords."""
 
 
-def wrapper(function: Callable[P, Any], around: Around) -> Callable[P, Any]:
+def wrapper[**P](function: Callable[P, Any], around: Around) -> Callable[P, Any]:
     """Return a function that passes each call of `function` to `around`."""
 
     @wraps(function)

@@ -10,8 +10,6 @@ unbatched ones by rounding, which AdamW magnifies where a gradient is close to z
 Several runs can share a pass, too: see `JointPass`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 

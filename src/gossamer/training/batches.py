@@ -1,7 +1,5 @@
 """Moving and splitting batches: tensors nested in tuples, lists, dicts or dataclasses."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import itertools

@@ -3,8 +3,6 @@
 Only the tensors' names are looked at, so this works for every `torch.nn.Module`.
 """
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A model's buffers as two flat vectors: floats, and integers (counters, flags)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The closure among the arguments of an optimizer's `step`, for hooks that precede the step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The setting `train.data_weights`, and the shares of the sites' data that follow from it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from numbers import Real

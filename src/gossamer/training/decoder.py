@@ -3,8 +3,6 @@
 Only names, shapes and the order of the tensors are looked at, so no model is needed.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass

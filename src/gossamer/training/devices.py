@@ -5,8 +5,6 @@ names its device, so that a program's default device changes nothing, and each t
 sets its current device. `device` and `compile` may differ between workers.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil
@@ -15,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -24,8 +22,6 @@ from gossamer.errors import ConfigError
 from gossamer.training.batches import each_tensor
 from gossamer.utils.forks import private
 from gossamer.utils.streams import finish_queued, new_stream, on_stream
-
-R = TypeVar("R")
 
 AUTO = "auto"
 _HOST = torch.device("cpu")
@@ -259,7 +255,7 @@ class SideStream:
         if device.type == "cuda":
             self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]  # torch's own stub is untyped
 
-    def work(self, work: Callable[[], R]) -> Callable[[], R]:
+    def work[R](self, work: Callable[[], R]) -> Callable[[], R]:
         """Wrap `work` for the other thread; call this in the present one."""
         own = self._stream
         if own is None:

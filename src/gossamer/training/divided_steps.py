@@ -1,7 +1,5 @@
 """The inner steps of a recipe's worker that trains each batch in several parts."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gossamer.training.gradient_noise import MEASURED_EVERY, GradientNoise

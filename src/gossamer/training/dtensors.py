@@ -1,7 +1,5 @@
 """Conversions between a `DTensor` and the ordinary tensor that has all its values."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

@@ -12,8 +12,6 @@ Everything is on one device. From an asynchronous device scalars are read once a
 each step, because reading one waits for all work that is queued there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The first `torch.optim.Optimizer` of a process imports PyTorch's compiler, which
 each worker process, almost as long as importing the rest of it. The functional interface does not.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from typing import Any

@@ -1,7 +1,5 @@
 """Generates text with a trained language model."""
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

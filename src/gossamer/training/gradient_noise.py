@@ -5,8 +5,6 @@ A rate is far from unstable while that is at most a quarter of the loss itself. 
 Polyak's step size, (1 - momentum) * loss / |gradient|^2, from running means of both.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple

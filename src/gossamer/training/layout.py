@@ -1,7 +1,5 @@
 """The offset of each tensor in a replica's flat vector."""
 
-from __future__ import annotations
-
 import fnmatch
 import threading
 from bisect import bisect_left, bisect_right

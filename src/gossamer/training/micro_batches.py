@@ -4,8 +4,6 @@ Logits fill a GPU also without gradients. A task's batch is cut only if its loss
 mean over samples: the task says so, or the user has set `train.accumulate`.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 
@@ -59,7 +57,7 @@ def check_parts(task: Task, model: nn.Module, batch: Batch, num_parts: int) -> N
             return sum(float(prediction_loss(task, model, part)) * share for part, share in parts)
         except torch.OutOfMemoryError:
             raise
-        except (RuntimeError, IndexError, ValueError):  # shapes that do not fit
+        except RuntimeError, IndexError, ValueError:  # shapes that do not fit
             return math.nan
 
     mean = loss_in(num_parts)

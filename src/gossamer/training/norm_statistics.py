@@ -4,8 +4,6 @@ Workers gather them before the average and the outer step, so they do not fit th
 these. Training never reads them: they are renewed only on a copy that is evaluated or saved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import product
 from math import ceil

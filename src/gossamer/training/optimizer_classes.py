@@ -1,7 +1,5 @@
 """The inner optimizers that `[train] optimizer` names: PyTorch's, or a class of the user's own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

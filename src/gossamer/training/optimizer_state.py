@@ -5,8 +5,6 @@ in its attributes that have changed; tensors of parameters in its attributes; an
 the optimizers that it wraps. Copies of the weights come with the weights that they belong to.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

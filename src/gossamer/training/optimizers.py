@@ -5,8 +5,6 @@ weight decay and one without, so that a step is one fused call for each. Optimiz
 the shapes of tensors, such as Muon, get a view for each tensor.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Stores nested values as named tensors, and their numbers and texts as JSON in one more."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -84,7 +82,7 @@ def is_plain(value: Any) -> bool:
     """Return whether JSON can hold a value."""
     try:
         json.dumps(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """Log-probabilities of a model's raw outputs, which the divergences compare."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -1,16 +1,11 @@
 """A barrier for threads that run one at a time; the last to arrive does the work of all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from threading import Condition
-from typing import Generic, TypeVar
-
-W = TypeVar("W")
 
 
-class Rendezvous(Generic[W]):
+class Rendezvous[W]:
     """Collects the work of several threads, of which only one runs at a time.
 
     So torch's global state (random generators, the choice of attention) never changes under a

@@ -4,8 +4,6 @@ Adam moves a weight by about its learning rate, so the safe rate is a small shar
 weight. Optimizers whose steps depend on the gradient's size, such as SGD, have none.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Settings of a replica's training: the recipe's `[train]` section."""
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from typing import Annotated, Any, Literal, Self

@@ -1,7 +1,5 @@
 """Checks that a task's model can serve many replicas, whose state is their flat vectors alone."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import nn

@@ -1,7 +1,5 @@
 """One model over the stacked vectors of several replicas: their losses and gradients in a pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

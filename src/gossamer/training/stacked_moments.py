@@ -1,7 +1,5 @@
 """AdamW and SGD for several replicas at once, on their stacked vectors."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -20,15 +20,10 @@ Where rare merges have outer momentum, the result is multiplied by the *inner sh
 `benchmarks/same_model/slow_links.py` measures the resulting losses.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
-from typing import TypeVar
 
 from torch import Tensor
-
-Rate = TypeVar("Rate", float, Tensor)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +61,7 @@ class Scaling:
         """The most by which a learning rate is multiplied."""
         return max(1.0, self.speedup / math.sqrt(self.batch_divisor))
 
-    def rate(
+    def rate[Rate: (float, Tensor)](
         self,
         rate: Rate,
         highest: Rate,
@@ -100,7 +95,7 @@ class Scaling:
             return raised
         return _at_least(self.inner_share * raised, _at_most(raised, safe))
 
-    def _raised(
+    def _raised[Rate: (float, Tensor)](
         self, rate: Rate, highest: Rate, factor: float, *, peak: float, safe: float
     ) -> Rate:
         increase = rate * max(0.0, factor - 1)
@@ -158,16 +153,16 @@ class Scaling:
         return f"learning-rate scaling: {how} (method.step_factor=off disables it)"
 
 
-def _only_if(value: Rate, condition: Tensor | bool) -> Rate:
+def _only_if[Rate: (float, Tensor)](value: Rate, condition: Tensor | bool) -> Rate:
     """Return `value` or 0; a condition in a tensor is not read."""
     if isinstance(value, Tensor):
         return value * condition
     return value if condition else 0.0
 
 
-def _at_most(value: Rate, bound: Rate | float) -> Rate:
+def _at_most[Rate: (float, Tensor)](value: Rate, bound: Rate | float) -> Rate:
     return value.clamp_max(bound) if isinstance(value, Tensor) else min(value, bound)
 
 
-def _at_least(value: Rate, bound: Rate | float) -> Rate:
+def _at_least[Rate: (float, Tensor)](value: Rate, bound: Rate | float) -> Rate:
     return value.clamp_min(bound) if isinstance(value, Tensor) else max(value, bound)

@@ -5,8 +5,6 @@ some of both. Learning-rate scaling, moving averages, the opening line and plans
 numbers from one `StepPlan`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """The interface by which a real run times an engine's steps; see `cluster.process.step_timer`."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 

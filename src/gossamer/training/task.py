@@ -14,8 +14,6 @@ trained on. A tensor that the task itself keeps, and uses in `loss`, has to foll
 names for their units; both are optional.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable

@@ -1,7 +1,5 @@
 """Tensors that are not dense and alone in their memory: sparse, quantised, wrapped, overlapping."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import torch

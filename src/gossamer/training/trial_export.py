@@ -4,8 +4,6 @@ Small models are written whole, to a temporary folder. The weights of others are
 written.
 """
 
-from __future__ import annotations
-
 import errno
 import tempfile
 from collections.abc import Callable

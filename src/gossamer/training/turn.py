@@ -1,7 +1,5 @@
 """A turn: inner steps that run beside a method's other work, until the method needs the model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -5,8 +5,6 @@ its modules. Usually they are constant, but a frozen parameter may be a moving a
 compared by checksums, as PyTorch does not count writes through `.data`.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping

@@ -7,8 +7,6 @@ are moved by as much as the weights, so that the optimizer continues as if nothi
 A point is recognised by its values: it lies near the weights at some time, as no moment does.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any

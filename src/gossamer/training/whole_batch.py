@@ -7,8 +7,6 @@ sites' parts are not known in time, so this site's previous d - 1 steps stand in
 No step waits for a device.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import cache

@@ -4,8 +4,6 @@ Slurm and systemd put a process into a group far below the root, and often limit
 ancestors. The tightest limit on the way up counts.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -62,7 +60,7 @@ def read_number(file: Path, key: str = "") -> int | None:
     words = _text(file).split()
     try:
         return int(words[words.index(key) + 1 if key else 0])
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return None
 
 

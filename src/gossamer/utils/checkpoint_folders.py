@@ -5,8 +5,6 @@ In every release it is a JSON object with a `schema_version`, which is read befo
 file of an unknown version raises `UnknownVersion`, and is never removed or passed over.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import itertools
@@ -144,7 +142,7 @@ def file_checksums(folder: Path) -> dict[str, int]:
         return dict(json.loads((folder / STATE).read_bytes()).get("files", {}))
     except OSError as error:
         raise Damaged(f"{folder / STATE} cannot be read: {error}") from None
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise Damaged(f"{folder / STATE} is damaged: its checksum is wrong or missing") from None
 
 
@@ -311,7 +309,7 @@ def is_locked(path: Path) -> bool:
     """Return whether another process writes to a folder, which may be read-only for this one."""
     try:
         descriptor = os.open(path / LOCK, os.O_RDONLY)
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return False
     try:
         lock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)

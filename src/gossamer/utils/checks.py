@@ -1,7 +1,5 @@
 """Checks of arguments, and the name of the setting that an error belongs to."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,19 +1,14 @@
 """Loads a user's class that a recipe names: "package.module:Class" or "file.py:Class"."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib
 import importlib.util
 import sys
 from pathlib import Path
 from types import ModuleType
-from typing import TypeVar
 
 from gossamer.errors import ConfigError, nearest
 from gossamer.utils.text_files import find_file
-
-T = TypeVar("T")
 
 _LOADED: dict[type, str] = {}  # references by class, for the recipe that is written back
 
@@ -26,7 +21,7 @@ def located(reference: str, base: Path) -> str:
     return reference
 
 
-def load_class(reference: str, kind: type[T]) -> type[T]:
+def load_class[T](reference: str, kind: type[T]) -> type[T]:
     """Return the class that `reference` names, a subclass of `kind`.
 
     Raises `ConfigError` where it cannot be imported or is something else.

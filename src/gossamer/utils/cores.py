@@ -4,15 +4,12 @@ torchrun sets `OMP_NUM_THREADS=1` where it starts several processes on a machine
 would then be idle in the pause at a round's end. The user's own threads keep that setting.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextvars import copy_context
 from functools import cache
-from typing import TypeVar
 
 import torch
 
@@ -20,8 +17,6 @@ from gossamer.utils.cgroups import usable_cores
 
 THREADS_MAX = 8  # memory is no faster with more
 
-Part = TypeVar("Part")
-Result = TypeVar("Result")
 
 _setting_threads = threading.Lock()
 
@@ -66,7 +61,7 @@ def thread_shares(count: int) -> list[slice]:
     return [slice(first, None, threads) for first in range(threads)]
 
 
-def on_threads(work: Callable[[Part], Result], parts: Sequence[Part]) -> list[Result]:
+def on_threads[Part, Result](work: Callable[[Part], Result], parts: Sequence[Part]) -> list[Result]:
     """Return `work(part)` for each part, computed side by side. All calls end before it raises.
 
     PyTorch's own threads would meet after each short operation, and leave NumPy's to one core.

@@ -1,7 +1,5 @@
 """The debug log. An environment variable sets its level, as that reaches programs and ranks."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -4,8 +4,6 @@ They are noted from `import gossamer` on, as `sys.exit(main())` looks the functi
 joins a run.
 """
 
-from __future__ import annotations
-
 import builtins
 import sys
 import threading

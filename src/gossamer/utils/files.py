@@ -1,7 +1,5 @@
 """Atomic writes: a file has either its old or its new content."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Comparing configurations: a fingerprint, and the first difference."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping, Sequence

@@ -9,8 +9,6 @@ The child drops the pages itself: `MADV_WIPEONFORK` would stay on memory that `m
 again, and would apply to every fork.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

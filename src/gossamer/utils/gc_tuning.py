@@ -1,7 +1,5 @@
 """Garbage collection that skips the objects of imports, and others from before a run."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The environment that gRPC must find when it is imported, and in a forked process."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -5,8 +5,6 @@ A process listens to the thread that copies, computes, saves or loads for it
 Loops without such calls, as over the blocks of a file, call `beat`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -5,8 +5,6 @@ messages and checkpoints free blocks of that size in turn and in different threa
 came to hold half as much again as its tensors need.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Turns among one user's processes on a machine, for work that the first does for all."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import tempfile
@@ -34,6 +32,6 @@ def in_turn(name: str, patience_s: float) -> Iterator[None]:
 def _try_lock(descriptor: int) -> bool:
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)  # which a fork does not inherit
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True

@@ -4,8 +4,6 @@ Each is well above real use, and is checked before anything of that size is buil
 finger gets one line at once, and not a machine without memory.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ training loop. So they start with these signals blocked. Only `fork` has a hook 
 wrapper around `Process.start` serves all start methods.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -1,7 +1,5 @@
 """The file `metrics.jsonl` of a run or a process: one event a line, with its version and kind."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The time that is left of some work, from its recent pace."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from statistics import median_low

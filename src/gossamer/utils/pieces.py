@@ -1,7 +1,5 @@
 """A tensor's bytes in pieces of a few megabytes, so that long work on them has heartbeats."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from torch import Tensor

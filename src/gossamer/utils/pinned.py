@@ -4,8 +4,6 @@ Pinning calls the device's driver, which other threads must not do while a CUDA 
 So the training thread `provide`s blocks, and the thread that decodes an update only borrows one.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 from contextlib import suppress

@@ -4,8 +4,6 @@ A library may rename a private attribute in any release. A plain assignment woul
 attribute that nothing reads, and the run would continue with wrong data or wrong steps.
 """
 
-from __future__ import annotations
-
 import platform
 import sys
 from types import ModuleType

@@ -1,18 +1,12 @@
 """Named ranges for PyTorch's profiler."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 from torch.autograd import profiler
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def profiled(name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
+def profiled[**P, R](name: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """Return a decorator that marks a function's calls as the range `gossamer::NAME`."""
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:

@@ -1,7 +1,5 @@
 """The range of an estimate, and its written forms."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -20,8 +20,6 @@ RUN/*/rollbacks.json                the run's rollbacks; abandoned-generation-N/
 Stored runs have these names, so a change needs a migration.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

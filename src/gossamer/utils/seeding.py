@@ -7,8 +7,6 @@ Equal parts give equal streams on every machine and in every process; differing 
 ones in another order, give independent streams. No global generator is read or written.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import numpy as np

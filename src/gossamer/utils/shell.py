@@ -1,7 +1,5 @@
 """Lines for the user's terminal, and commands to paste where `.venv/bin` is not on the PATH."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The signals on which a command saves its state and ends."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import multiprocessing

@@ -4,8 +4,6 @@ The library's tensors keep their file mapped for as long as they live. NFS canno
 of such a file, and ends the process with SIGBUS if another client has removed it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ Threads share the default stream, so whoever reads a number there waits for all 
 are queued. On devices without streams these functions do nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Atomic writes of safetensors files, without a copy of the tensors in memory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from safetensors import SafetensorError

@@ -1,23 +1,19 @@
 """Functions of one tensor that several layers need."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 from torch.overrides import wrap_torch_function
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _VERY_FEW = 64  # values, of which Python's sum is the faster one
 NORM_AT_ONCE_MAX = 1 << 23  # values, of which PyTorch's norm in fp32 is 0.02 % too small
 _NORM_BLOCK = 1 << 17
 
 
-def as_one_call(function: F) -> F:
+def as_one_call[F: Callable[..., Any]](function: F) -> F:
     """Decorator for loops over blocks: PyTorch's function modes see one call, not those within.
 
     The mode that turns calls into heartbeats would add a third to the time of such a loop, which

@@ -1,7 +1,5 @@
 """The console for all tables and progress, on which names that users give stay text."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rich.console import Console, HighlighterType, JustifyMethod, OverflowMethod

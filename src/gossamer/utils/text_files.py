@@ -1,7 +1,5 @@
 """Finds the files that users name, and reads their text in any common encoding."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

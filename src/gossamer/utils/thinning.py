@@ -1,7 +1,5 @@
 """The choice of the points that stand for a long curve, with its spikes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -4,8 +4,6 @@ The receiver measures, as only it knows when a payload has room. Payloads that a
 together share the link, so their common time counts once. Time is passed in.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -6,8 +6,6 @@ tells bits from bytes. Each parser returns a finite number or raises `ValueError
 which gives both readings of a value that has two.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

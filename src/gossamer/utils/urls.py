@@ -1,7 +1,5 @@
 """URLs as they may be printed and stored: without their passwords and tokens."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import unquote
 

@@ -1,7 +1,5 @@
 """The releases of other libraries whose private parts Gossamer is known to fit."""
 
-from __future__ import annotations
-
 import re
 import sys
 

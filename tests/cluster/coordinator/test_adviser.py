@@ -1,7 +1,5 @@
 """The traffic that a run announces, and its advice, from its sites' reports."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The shipped alert rules under `promtool test rules`, with one sample a minute."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Models on their way from sites to the coordinator, over TLS within one process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

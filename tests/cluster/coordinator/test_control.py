@@ -1,7 +1,5 @@
 """Messages are checked strictly, and the client knows what to try again."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

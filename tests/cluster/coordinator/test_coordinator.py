@@ -3,15 +3,13 @@
 Nothing here sleeps to guess: every wait is for an event, within a bound.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc.aio
 import pytest
@@ -47,11 +45,10 @@ from gossamer.training.engine import Engine
 from harnesses.coordinators import RECIPE, ManualClock, Worker, running, settings
 from harnesses.programs import make_job, warm_up
 
-T = TypeVar("T")
 BOUND_S = 200.0
 
 
-def run(test: Coroutine[Any, Any, T]) -> T:
+def run[T](test: Coroutine[Any, Any, T]) -> T:
     return asyncio.run(asyncio.wait_for(test, BOUND_S))
 
 

@@ -1,7 +1,5 @@
 """The sites' agreement on batches and length, without a network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A run's forecast of its epochs, against figures that follow from its sites' reports."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each of the programs' evaluations is pooled, however the sites' steps and speeds differ."""
 
-from __future__ import annotations
-
 from gossamer.cluster.coordinator.evaluation_pool import EvaluationPool
 from gossamer.membership.protocol import SiteEvaluation
 

@@ -1,7 +1,5 @@
 """The run's history, from the processes' outboxes over the coordinator's store to the page."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

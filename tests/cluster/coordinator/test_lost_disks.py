@@ -1,7 +1,5 @@
 """The coordinator's store outlives its machine in the bucket, and a full disk in memory."""
 
-from __future__ import annotations
-
 import resource
 import shutil
 from contextlib import closing

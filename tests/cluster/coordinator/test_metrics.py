@@ -1,7 +1,5 @@
 """A coordinator's metrics, read over HTTP and by a real Prometheus."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

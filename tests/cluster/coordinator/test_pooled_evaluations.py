@@ -1,7 +1,5 @@
 """The results of `evaluate=`, and their way over ranks and sites into one figure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The way of a notice from a site to the journal, `status`, the page and Prometheus."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Places that are kept for processes which have not joined yet."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """A run that starts from round 0 beside checkpoints of the same recipe says so."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The shares that a coordinator gives the sites' own data, and programs that train with them."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The coordinator's file: one version or the next, whatever happens in between."""
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 import subprocess

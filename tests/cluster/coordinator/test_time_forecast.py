@@ -1,7 +1,5 @@
 """A run's forecast of its end and of one machine's, against the sums of their steps."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.cluster.coordinator.time_forecast import TimeForecast

@@ -1,7 +1,5 @@
 """Certificates: made once, checked when loaded, and believed by OpenSSL's rules."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import stat

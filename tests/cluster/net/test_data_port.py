@@ -1,7 +1,5 @@
 """The data port as users give it: fixed, the same as the listening port, taken, or invalid."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

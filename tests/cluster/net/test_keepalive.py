@@ -1,7 +1,5 @@
 """The keepalive grows with a link's delay, and stays the run's own on a quiet link."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A process's network options, from its launcher to its ports."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

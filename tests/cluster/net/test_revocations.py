@@ -1,7 +1,5 @@
 """Certificates that are revoked, or expire, during a run."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads of a connection whose bytes gather in the kernel."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Links are measured as they are: known ones of the simulated network, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Sites in one process measure their paths by sending as a run does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import replace

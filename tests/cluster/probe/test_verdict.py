@@ -1,7 +1,5 @@
 """What limits a path follows from what was measured, and what is not known is not guessed."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from typing import Any

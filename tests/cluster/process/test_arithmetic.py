@@ -1,7 +1,5 @@
 """Arithmetic beside the network's loop, and memory that goes back when messages are taken."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import io

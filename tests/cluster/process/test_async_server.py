@@ -1,7 +1,5 @@
 """Asynchronous DiLoCo between real processes: the order is the machine's, what is merged is not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A process's CPU time, divided into the training's and the rest, against the threads' clocks."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """Processes keep within their host's budget, on a disk of a given size."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from types import SimpleNamespace

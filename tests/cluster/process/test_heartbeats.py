@@ -1,7 +1,5 @@
 """Gossamer's own work is progress for as long as it advances, and is named when it hangs."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

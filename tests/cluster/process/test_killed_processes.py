@@ -4,8 +4,6 @@ Runs have far more rounds than a test looks at, and are ended when it has seen e
 tell a digest of parameters and method state, so that who agrees with whom is seen at every round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

@@ -2,8 +2,6 @@
 hundreds, at random moments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A state that is lent has all of the lender's that a worker needs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """Bandwidth limits of two workers and a syncer, whose machines are named by letters."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.cluster.process.locality import is_unlimited, link_share

@@ -1,7 +1,5 @@
 """Gossip between processes: a slow worker keeps mixing, and a run that does not mix fails."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A real syncer without a learner on its machine, whose first weights come late or never."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

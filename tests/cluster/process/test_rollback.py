@@ -1,7 +1,5 @@
 """`gossamer rollback` between real processes, against runs that were never interrupted."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Programs that save as their run says."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Iterator

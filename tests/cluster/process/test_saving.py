@@ -1,7 +1,5 @@
 """Checkpoints that are written while a worker trains."""
 
-from __future__ import annotations
-
 import threading
 import zlib
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Learners join a running Decoupled run of real processes, and leave it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The time of a step with the whole batch, against loops whose clock follows a formula."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Methods with syncers between real processes: parity, and what kill -9 costs."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Spread syncers between real processes: takeovers, checkpoints of shares, and their replay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

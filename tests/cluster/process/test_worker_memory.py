@@ -1,7 +1,5 @@
 """What a worker holds besides its tensors: nothing for long, and one tensor more at a time."""
 
-from __future__ import annotations
-
 import gc
 import json
 import subprocess

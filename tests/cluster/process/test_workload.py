@@ -1,7 +1,5 @@
 """What a program's process reports of its work, for the verdict."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

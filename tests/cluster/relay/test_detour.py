@@ -1,7 +1,5 @@
 """A detour's local port leaves no connection open."""
 
-from __future__ import annotations
-
 import socket
 from unittest.mock import Mock
 

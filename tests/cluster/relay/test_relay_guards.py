@@ -1,7 +1,5 @@
 """What a relay refuses, what it can see, and how much it holds."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Runs with sites that accept no connection: the coordinator's part, other relays, and proxies."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Messages between sites that accept no connection: by tunnels, relays and proxies."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -1,7 +1,5 @@
 """What sites send of their checkpoints: one copy of the best round, and no merged replicas."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import ExitStack, closing

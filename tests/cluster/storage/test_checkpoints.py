@@ -1,7 +1,5 @@
 """A process's checkpoints: what is damaged is never used, and what is left over goes."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import struct

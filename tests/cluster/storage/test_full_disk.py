@@ -4,8 +4,6 @@ The operating system refuses to make a file larger than a limit, so writes fail 
 they do on a full disk, without one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import resource

@@ -1,7 +1,5 @@
 """Milestones, the merges that a syncer keeps, and rollbacks that are killed half-way."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 from unittest import mock

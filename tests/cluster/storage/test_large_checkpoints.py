@@ -1,7 +1,5 @@
 """A large checkpoint: only what is loaded is read, once, and damage is found on the way."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from pathlib import Path

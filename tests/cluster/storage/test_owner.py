@@ -1,7 +1,5 @@
 """Only one run, and only its newest coordinator, writes to a URL."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The search for a program's tensor in the folder of its saved models."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Copies at an S3 URL, against moto's server on loopback."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Checkpoints, donations and final models of sites: the bytes of one process, from any ranks."""
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

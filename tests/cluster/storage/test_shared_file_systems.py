@@ -1,7 +1,5 @@
 """What NFS asks of checkpoints: no file stays in use, left-overs stop nothing, locks on files."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Copies of a worker's files at a URL: for machines whose disk vanishes with them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

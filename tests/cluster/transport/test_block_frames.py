@@ -1,7 +1,5 @@
 """The frames of the data path, and what a port makes of blocks in any order."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading

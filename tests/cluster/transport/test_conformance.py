@@ -1,7 +1,5 @@
 """Every transport keeps the rules of `runtime.transport` and of `comm.syncers.letters`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

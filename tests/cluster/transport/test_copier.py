@@ -1,7 +1,5 @@
 """Payloads are copied from and to a device beside the event loop, as part of their transfer."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

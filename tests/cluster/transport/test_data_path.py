@@ -1,7 +1,5 @@
 """Large payloads are pushed over sockets of their own, or sent in chunks where that fails."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The search for a path's connections, and the choice of what to push, on modelled paths."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

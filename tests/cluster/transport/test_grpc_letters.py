@@ -1,7 +1,5 @@
 """Letters over gRPC, beyond the rules that all worlds share: queues, lives and bounds."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

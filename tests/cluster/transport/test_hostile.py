@@ -1,7 +1,5 @@
 """Whoever misbehaves on the port is refused, is logged once, and harms nobody."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging
@@ -118,7 +116,7 @@ async def say(opened: aio.Channel, said: list[bytes], *, hang_up: bool = True) -
             await call.write(frame)
         if hang_up:
             await call.done_writing()
-    except (aio.AioRpcError, asyncio.InvalidStateError):
+    except aio.AioRpcError, asyncio.InvalidStateError:
         pass  # it was cut short; the answers say why
     replies = []
     while isinstance(frame := await call.read(), bytes):

@@ -1,7 +1,5 @@
 """Payloads over several connections. The search is fixed here; `test_growth` has its rules."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

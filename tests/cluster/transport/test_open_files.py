@@ -1,7 +1,5 @@
 """A process that exchanges data may open as many connections as its system allows."""
 
-from __future__ import annotations
-
 import resource
 import sys
 

@@ -1,7 +1,5 @@
 """What a message's arrival proves of others, and waits that news from the coordinator ends."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from types import SimpleNamespace

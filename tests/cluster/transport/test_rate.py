@@ -1,7 +1,5 @@
 """Emulated links keep their rate, and the stall watchdog its timeout."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterator

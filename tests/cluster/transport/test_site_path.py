@@ -1,7 +1,5 @@
 """Large payloads go from the ranks of one site to those of another, which are threads here."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

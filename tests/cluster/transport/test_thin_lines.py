@@ -4,8 +4,6 @@ A slower machine only makes these links slower. The keepalive is several times t
 two chunks, and a fraction of the time that a payload takes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

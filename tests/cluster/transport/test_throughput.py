@@ -1,7 +1,5 @@
 """A receiver measures the rate of each peer's payload, for as long as that is under way."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

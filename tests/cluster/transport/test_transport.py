@@ -1,7 +1,5 @@
 """What gRPC's transport adds to the rules: broken connections, lives, control first, closing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

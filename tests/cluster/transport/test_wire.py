@@ -1,7 +1,5 @@
 """Frames: what is packed comes back, and nothing malformed gets past the parser."""
 
-from __future__ import annotations
-
 import math
 import struct
 import zlib

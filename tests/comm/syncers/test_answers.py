@@ -1,7 +1,5 @@
 """Merges that keep their rounding errors give what their definitions give."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Long fragments are merged to the paper's rule, as numpy computes it in fp64."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -3,8 +3,6 @@
 Steps take 1 s in the simulator, so times are also numbers of steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """A fragment's states, and its record in a checkpoint."""
 
-from __future__ import annotations
-
 import re
 from itertools import product
 from pathlib import Path

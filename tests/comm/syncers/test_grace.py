@@ -1,7 +1,5 @@
 """A syncer's grace window, by a clock and letters that are written down beforehand."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The update log's share of a disk's time and room, for 8B parameters on a manual clock."""
 
-from __future__ import annotations
-
 import json
 import math
 

@@ -1,7 +1,5 @@
 """The merge policy alone: events in, actions out."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import pairwise

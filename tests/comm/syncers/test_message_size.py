@@ -1,7 +1,5 @@
 """The rule for a merge's size has no step at which a faster link or a longer run gets less."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import NamedTuple

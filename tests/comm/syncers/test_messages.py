@@ -1,7 +1,5 @@
 """The headers of messages, as tapes and checkpoints have them."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossamer.comm.syncers.letters import NOTHING, Letter

@@ -1,7 +1,5 @@
 """A partial merge loses nothing, and leaves all processes and ranks with the same bits."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

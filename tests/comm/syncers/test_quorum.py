@@ -1,7 +1,5 @@
 """The quorum and its grace window: when a request closes, with whom, and never too late."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The syncer's judgement of whether its sites learn delayed progress again."""
 
-from __future__ import annotations
-
 import torch
 
 from gossamer.merging.relearning import Overlap, Relearning

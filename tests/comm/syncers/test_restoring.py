@@ -1,7 +1,5 @@
 """A fragment's new owner gets the newest weights, and uses a link only if it has to."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 from types import SimpleNamespace

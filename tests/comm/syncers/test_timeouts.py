@@ -1,7 +1,5 @@
 """For each rule by which a merge waits or stops waiting, a run that goes wrong without it."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

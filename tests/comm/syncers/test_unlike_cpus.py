@@ -1,7 +1,5 @@
 """Long merges, and the outer step of syncers that hold copies, give the same bits on every CPU."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The update log on a real disk, and the weights that a process recovers from it."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Failing chips: the stops of a worker follow their closed form, and compute waits for them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

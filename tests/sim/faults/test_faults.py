@@ -1,7 +1,5 @@
 """The fault plan: schedules, rates, overlaps, and answers that no earlier question changes."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from typing import Any

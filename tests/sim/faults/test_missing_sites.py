@@ -1,7 +1,5 @@
 """A run that ends long after losing a site with its own data says so."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

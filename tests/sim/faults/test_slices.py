@@ -1,7 +1,5 @@
 """Batches shrink while slices of a worker are away, and so do their weights in merges."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Letters in the simulator: newest wins, nothing waits, and what is superseded costs no time."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The simulated network: closed forms, fairness, conservation, failures, snapshots."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Sequence

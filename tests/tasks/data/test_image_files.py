@@ -1,7 +1,5 @@
 """Image files: what is written by hand is read back, and what is damaged is named."""
 
-from __future__ import annotations
-
 import gzip
 import pickle
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Splits over workers: each sample exactly once, and shares of the stated distribution."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The decoder against an independent numpy version, its symmetries and its published size."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -1,11 +1,9 @@
 """Checks requests before the membership gets them; each check raises `EventRefused`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Container
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from gossamer.cluster.changes import shared_part
 from gossamer.cluster.net.addresses import dial, is_loopback, is_wildcard, split_address
@@ -33,10 +31,8 @@ from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.utils.fingerprint import fingerprint, first_difference
 
-M = TypeVar("M", bound=Message)
 
-
-def read(data: bytes, kind: type[M]) -> M:
+def read[M: Message](data: bytes, kind: type[M]) -> M:
     """Return the request in `data`."""
     try:
         message = decode(data, kind)
@@ -117,7 +113,7 @@ def check_configuration(own: dict[str, Any], request: JoinRequest | RestoreReque
         return
     try:
         given = json.loads(request.configuration)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise EventRefused("malformed", "the configuration is not JSON", permanent=True) from None
     difference = first_difference(shared_part(own), shared_part(given))
     if difference is None and first_difference(own, given) is not None:

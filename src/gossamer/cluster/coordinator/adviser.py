@@ -1,7 +1,5 @@
 """Passes the processes' reports to `runtime.bottlenecks`, and keeps its lines for all sites."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 from gossamer.cluster.coordinator.epoch_forecast import EpochForecast

@@ -4,8 +4,6 @@ A worker holds each evaluated checkpoint until a `BestVerdict` covers its round,
 outrun the choice. Workers store the verdict, and a run that begins again takes it from them.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

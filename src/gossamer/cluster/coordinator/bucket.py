@@ -10,8 +10,6 @@ Workers that know more than the copy restore the membership, as after any lost s
 restore a rollback, so that is copied before it is confirmed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -9,8 +9,6 @@ A coordinator that has lost its store is sent the run's state, and takes the run
 another run, a process that trains continues without it, and keeps asking.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -21,7 +19,7 @@ import uuid
 from base64 import b64decode, b64encode
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -138,8 +136,6 @@ _ERRORS_BY_CODE = {
 }
 _METRIC_POLL_S = 0.05
 _log = logging.getLogger(__name__)
-
-M = TypeVar("M", bound=Message)
 
 
 class JoinRefused(ConfigError):
@@ -649,7 +645,7 @@ class Client:
             "incarnation": self.me.incarnation,
         }
 
-    async def _call_with_retries(
+    async def _call_with_retries[M: Message](
         self,
         method: str,
         request: Message,
@@ -698,7 +694,7 @@ class Client:
                         raise JoinRefused(away.refusal.code, away.refusal.message) from None
                 await self._pause(None, failures)
 
-    async def _call(self, method: str, request: Message, kind: type[M]) -> M:
+    async def _call[M: Message](self, method: str, request: Message, kind: type[M]) -> M:
         """Make one call. Raises `_Away` if it may succeed later."""
         self.calls[method] += 1
         call: Any = self._channel.unary_unary(f"/{SERVICE}/{method}")
@@ -717,7 +713,7 @@ class Client:
     def _call_timeout_s(self) -> float:
         return call_timeout_s(self._keepalive)
 
-    def _read(self, data: bytes, kind: type[M]) -> M:
+    def _read[M: Message](self, data: bytes, kind: type[M]) -> M:
         try:
             answer = decode(data, kind)
         except MalformedMessage as error:

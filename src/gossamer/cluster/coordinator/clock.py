@@ -1,7 +1,5 @@
 """The coordinator's source of time; tests move it by hand."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -8,8 +8,6 @@ The first site's program may change its weights after its loop. That site theref
 stream once it is released, and the coordinator stays until it has ended that one in the same way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import deque

@@ -5,8 +5,6 @@ agreement holds while any worker takes part: a site that comes later gets it at 
 have left, the next declarations replace it, so an edited program can continue a stopped run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The disagreement between replicas, from the sketches that workers send to the coordinator."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any

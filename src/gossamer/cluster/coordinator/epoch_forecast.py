@@ -1,7 +1,5 @@
 """A run's forecast of the epochs and the time that one machine's loss will take."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 

@@ -5,8 +5,6 @@ own. No site waits for another: each gets what has been pooled since its last ev
 stored, so evaluations while the coordinator is away do not count.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The coordinator's knowledge of certificates: which are revoked, and when the others expire."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any

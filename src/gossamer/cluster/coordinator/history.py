@@ -10,8 +10,6 @@ held-out loss so far, which replaces an earlier one of its round. "thinned" says
 hidden. Of "ages" only the newest is kept. "pooled" is an evaluation that waits for no further site.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import sqlite3

@@ -1,7 +1,5 @@
 """Finds sites that train with different learning rates at the same point of the run."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable

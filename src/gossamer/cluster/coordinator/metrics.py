@@ -1,7 +1,5 @@
 """A run's Prometheus metrics, computed from the coordinator's state at each scrape."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime

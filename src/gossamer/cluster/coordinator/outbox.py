@@ -1,7 +1,5 @@
 """The outbox of a process: its events for the run's history, until the coordinator has them."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

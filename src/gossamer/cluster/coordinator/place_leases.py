@@ -4,8 +4,6 @@ A place is a worker index, with the syncers at its site. Leases are not stored: 
 theirs all the time, and a new coordinator gives none until they have had the time to.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.membership.protocol import Place, PlaceRequest

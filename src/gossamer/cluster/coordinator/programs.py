@@ -1,7 +1,5 @@
 """The fingerprints of the sites' programs, compared between sites and with a finished run's."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The coordinator's part for sites that accept no connection: their relay, and its pings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Literal

@@ -1,7 +1,5 @@
 """Reserves worker indices for programs that need theirs before they join."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -4,8 +4,6 @@ For a rollback or a change of settings all processes end as at a stop, the coord
 their supervisors start them again. A user's stop or drain holds, whether it comes before or after.
 """
 
-from __future__ import annotations
-
 from gossamer.membership.protocol import DismissRequest, PreparedRun
 from gossamer.membership.state_machine import Membership
 

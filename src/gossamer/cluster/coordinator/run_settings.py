@@ -5,8 +5,6 @@ The method comes as its user wrote it, so `outer = "auto"` and the defaults of a
 resolved as in a process that was given the same method.
 """
 
-from __future__ import annotations
-
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.settings import USER_TASK, CoordinatorSettings

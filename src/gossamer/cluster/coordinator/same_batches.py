@@ -4,8 +4,6 @@ A loss jumps from batch to batch. On different batches two workers' losses are a
 these jumps, whatever the batch size. On the same batches only rounding separates them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -4,8 +4,6 @@ Each site would otherwise decide by its own value. A mean is fixed once no furth
 value for that step, or a site has waited too long. Later sites get the same mean.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from statistics import fmean
 

@@ -7,8 +7,6 @@ lost its store rebuilds the membership from the newest view of a worker.
 Payloads pass through it only between sites that accept no connection, encrypted (`relaying`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -22,7 +20,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cached_property
 from itertools import accumulate
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import grpc
 import grpc.aio
@@ -167,7 +165,6 @@ _MALFORMED = (ArithmeticError, AttributeError, LookupError, RecursionError, Type
 _NO_LENGTH = "waiting for the programs to start and say how long they train"
 _log = logging.getLogger(__name__)
 
-M = TypeVar("M", bound=Message)
 Listener = Callable[[str, dict[str, Any]], None]
 
 
@@ -235,7 +232,7 @@ class Coordinator:
                 self._trackers = TrackerFeed(settings, self.membership.run_id)
             self._open_history()
             self._offsets = StepOffsets(settings, saved)
-        except (ConfigError, CheckpointError):
+        except ConfigError, CheckpointError:
             self._store.close()
             raise
         self._own_ranges: set[int] = set()  # the ranges of revisions that this process has used
@@ -858,7 +855,7 @@ class Coordinator:
         handlers["Watch"] = grpc.unary_stream_rpc_method_handler(self._watch)
         return grpc.method_handlers_generic_handler(SERVICE, handlers)
 
-    def _answering(self, kind: type[M], handle: Any) -> Any:
+    def _answering[M: Message](self, kind: type[M], handle: Any) -> Any:
         """Return the handler of one kind of request: bytes in, bytes out."""
 
         async def answer(data: bytes, context: Any) -> bytes:

@@ -4,8 +4,6 @@ Each worker names its size when it joins. The shares are fixed while any process
 must weight alike. Sizes are stored, so a site keeps its share when the run resumes without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A program makes its schedule for `run.num_steps` before it has a state. So the c
 the offsets when H changes, and then keeps those that the workers report.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossamer.cluster.changes import step_offset

@@ -6,8 +6,6 @@ version before them is then complete. While the disk is full, a running coordina
 memory, and the file keeps the last version that fitted.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -159,7 +157,7 @@ class Store:
             raise CheckpointError(
                 f"{path} is not a coordinator's file: {error}; name another one: {_WITHOUT}"
             ) from None
-        except (ConfigError, CheckpointError):
+        except ConfigError, CheckpointError:
             self._db.close()
             raise
 

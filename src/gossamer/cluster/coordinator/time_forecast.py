@@ -1,7 +1,5 @@
 """A run's early forecast of its end, of one machine's, and of whether the sites pay."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossamer.measure.alone import TimeAlone, other_work_alone_s, time_alone_with, whole_batch_share

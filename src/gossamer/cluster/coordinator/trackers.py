@@ -1,7 +1,5 @@
 """The coordinator's feed of the run's history to experiment trackers (`run.track`)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parses HOST:PORT addresses, and probes whether a process listens at one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress
@@ -142,7 +140,7 @@ async def dial(address: str, timeout_s: float) -> Answer:
             _, writer = await asyncio.open_connection(host, port)
     except ConnectionRefusedError:
         return "refused"
-    except (OSError, UnicodeError):  # a time-out, no route, no such host or no name for one
+    except OSError, UnicodeError:  # a time-out, no route, no such host or no name for one
         return "silent"
     writer.close()
     with contextlib.suppress(OSError):

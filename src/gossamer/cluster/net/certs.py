@@ -6,8 +6,6 @@ worker may move, and the holder of another worker's certificate cannot impersona
 explains how a name's earlier certificates are distinguished from its current one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import ipaddress
 import os
@@ -440,7 +438,7 @@ class Credentials:
         _check_validity(own, own_path, now)
         try:
             own.verify_directly_issued_by(authority)
-        except (InvalidSignature, ValueError, TypeError):
+        except InvalidSignature, ValueError, TypeError:
             raise ConfigError(
                 f"{own_path} was not issued by the authority in {folder / 'ca.pem'}; take both "
                 f"from the same folder"
@@ -542,7 +540,7 @@ def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
         key = serialization.load_pem_private_key(read_text(path).encode(), password=None)
     except OSError as error:
         raise ConfigError(f"cannot read the key {path}: {error.strerror}") from None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ConfigError(f"{path} is not a key in PEM form without a password") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ConfigError(

@@ -1,7 +1,5 @@
 """gRPC channels and servers, with every timeout derived from the keepalive; see `silence`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

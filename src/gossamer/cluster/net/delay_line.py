@@ -4,8 +4,6 @@
 ends when its standard input closes. It imports nothing of Gossamer, so that it starts at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

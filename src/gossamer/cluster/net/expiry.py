@@ -4,8 +4,6 @@ TLS checks dates only when it connects. A run therefore continues after an expir
 connection has to be opened, perhaps days later and with a message that names no cause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 

@@ -5,8 +5,6 @@ a link is shorter than four times the longest recent delay that `silence` has me
 quiet link that is less than the run's `network.keepalive`, and changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

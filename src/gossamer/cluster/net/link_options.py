@@ -1,7 +1,5 @@
 """The network options of one process, on their way from a command line or `gm.join` to it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 from typing import Any
 

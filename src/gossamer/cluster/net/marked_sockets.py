@@ -5,8 +5,6 @@ gRPC does not hand out its sockets. But it sets a channel's or server's option
 which they are found among the process's descriptors.
 """
 
-from __future__ import annotations
-
 import ctypes
 import re
 import socket

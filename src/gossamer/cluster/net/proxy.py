@@ -1,7 +1,5 @@
 """HTTP proxies: checks their URLs, and opens a connection through one."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

@@ -9,8 +9,6 @@ A certificate carries its edition as an alternative name. The coordinator stores
 and sends them with each view. Servers check a caller's edition; clients let TLS check the server's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

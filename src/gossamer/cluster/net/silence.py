@@ -14,8 +14,6 @@ longest keepalive, and each event loop looks at its sockets instead:
 Where the sockets cannot be read (`can_read_sockets`), gRPC applies the run's fixed keepalive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """TCP connections for threads, with TLS by the run's certificates."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

@@ -1,7 +1,5 @@
 """What Linux counts of a TCP connection's sending direction (`struct tcp_info` in linux/tcp.h)."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

@@ -4,8 +4,6 @@ A refused certificate stays refused, so a process that waits for a coordinator m
 from a coordinator that is down. Python's own TLS reports which it is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 

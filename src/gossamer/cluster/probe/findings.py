@@ -1,7 +1,5 @@
 """What a probe has measured: of one path, as the sites send it to each other, and of all."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated

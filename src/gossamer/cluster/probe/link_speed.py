@@ -1,7 +1,5 @@
 """The latency of a link, and the rate of single transfers on it, over any transport."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

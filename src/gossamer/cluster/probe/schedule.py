@@ -1,7 +1,5 @@
 """The pairs that measure at the same time: no two of them share a site's link."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 NO_PARTNER = -1

@@ -6,13 +6,11 @@ transport of a run, with the same ports and certificates. With certificates work
 relay, as a run's coordinator is, for the sites that accept no connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from pydantic import TypeAdapter, ValidationError
@@ -42,8 +40,6 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CommError, ConfigError, RunFailed
 from gossamer.utils.limits import PROBED_SITES_MAX
-
-T = TypeVar("T")
 
 WORKERS_MAX = PROBED_SITES_MAX
 PATIENCE_S = 600.0  # for sites to come, and for worker 0 to be there
@@ -355,11 +351,11 @@ def _as_text(payload: Tensor) -> str:
     """Return the text of a message. Raises `RunFailed` if it is not ASCII text."""
     try:
         return bytes(payload.tolist()).decode("ascii")
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise RunFailed("a site sends something else than text; is it of this version?") from None
 
 
-def _parsed(payload: Tensor, kind: TypeAdapter[T], wrong: str) -> T:
+def _parsed[T](payload: Tensor, kind: TypeAdapter[T], wrong: str) -> T:
     """Return the JSON in a message. Raises `RunFailed` with the text `wrong`."""
     try:
         return kind.validate_json(_as_text(payload))

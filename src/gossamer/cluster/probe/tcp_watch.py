@@ -4,8 +4,6 @@ While there is only one connection, they show what holds a single connection bac
 may be full, which makes queues and loses packets by itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from statistics import fmean
 

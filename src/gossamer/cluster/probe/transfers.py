@@ -8,8 +8,6 @@
    They send at the same time, as in a run, unless they would share a relay's link.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -4,8 +4,6 @@ The trial of more connections shows whether the link is full. The kernel's count
 single connection back, where they are those of the whole path. What neither shows is not guessed.
 """
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from gossamer.cluster.probe.findings import Finding, TcpEvidence

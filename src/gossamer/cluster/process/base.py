@@ -6,8 +6,6 @@ takes part (`gossamer.runtime.participant`). Meanwhile it follows the coordinato
 control and method code share one asyncio loop; training runs in a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -17,7 +15,7 @@ from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, n
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.client import Client, OtherRun
@@ -96,7 +94,6 @@ from gossamer.utils.run_files import folders_here, worker_folder
 
 Events = Callable[[str, dict[str, Any]], None]
 _log = logging.getLogger(__name__)
-R = TypeVar("R")
 
 RESTART_S = 60.0  # long enough for a supervisor to restart the coordinator
 EVENTS_EVERY_S = 0.25  # short, as a killed process loses the events that it has not sent
@@ -484,7 +481,7 @@ class Process(Participant):
         except TooLate:
             supersede_results(self.root, self.job.result, self._folder.copies)
             raise
-        except (OutOfSync, RunFailed):  # the work is done all the same
+        except OutOfSync, RunFailed:  # the work is done all the same
             return
         except asyncio.CancelledError:
             task = asyncio.current_task()
@@ -889,7 +886,7 @@ class Process(Participant):
                     notify("certificate_expires", message)
             await asyncio.sleep(self._report_every_s)
 
-    async def _in_thread(self, what: str, work: Callable[..., R], *args: Any) -> R:
+    async def _in_thread[R](self, what: str, work: Callable[..., R], *args: Any) -> R:
         """Run `work(*args)` in the training thread, with no time limit, and return its result.
 
         Peers wait for as long as the work makes progress. `what` names the work in messages.
@@ -897,7 +894,7 @@ class Process(Participant):
         counted = partial(self.progress.run, what, work, *args)
         return await asyncio.get_running_loop().run_in_executor(self._thread, counted)
 
-    async def _compute_in_thread(self, work: Callable[[], R]) -> R:
+    async def _compute_in_thread[R](self, work: Callable[[], R]) -> R:
         """Run tensor arithmetic in a separate thread; see `gossamer.comm.context.Context.compute`.
 
         The work has ended when this returns or raises, so it cannot write to reused memory.

@@ -9,8 +9,6 @@ A first pass of the usual size runs under `_WriteGuard`. It ends the trial befor
 change any older tensor, and finds the memory that a larger pass needs.
 """
 
-from __future__ import annotations
-
 import copy
 import random
 import sys

@@ -3,8 +3,6 @@
 `save_schedule` has the planned rounds, and `saving` writes the files.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import (

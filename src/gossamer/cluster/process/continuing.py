@@ -4,8 +4,6 @@ These functions read the settings stored in a checkpoint, keep the run's origina
 or refuse changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ On a host with few cores, merges slow the steps down. The program alone would no
 Only Linux counts a thread's waits; elsewhere they are 0.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

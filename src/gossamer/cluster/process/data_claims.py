@@ -5,15 +5,13 @@ with requests for more) from the network thread. If no grant comes in time, the 
 positions locally; see `gossamer.order`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.membership.protocol import View
@@ -22,8 +20,6 @@ from gossamer.order.messages import Answer, DataRequest, Grant
 from gossamer.order.queue import SLACK_LEAST
 from gossamer.order.ranges import Ranges
 from gossamer.order.stream_places import StreamGrant, StreamRequest
-
-T = TypeVar("T")
 
 REPEAT_S = 1.0  # between claims, from which a restarted coordinator rebuilds its ledger
 PATIENCE_S = 5.0  # the wait for the other sites' claims, where training can go on without them
@@ -134,14 +130,14 @@ class DataClaims:
         self.account.end_shards(beyond_ends)  # the loop needs a batch to get to its step
         return self.account.grant_stream_alone(request)
 
-    def _begin(self, asking: Coroutine[Any, Any, T]) -> Future[T]:
+    def _begin[T](self, asking: Coroutine[Any, Any, T]) -> Future[T]:
         try:
             return asyncio.run_coroutine_threadsafe(asking, self._loop)
         except RuntimeError:  # the network thread has ended
             asking.close()
             return Future()
 
-    def _wait(self, asked: Future[T]) -> T | None:
+    def _wait[T](self, asked: Future[T]) -> T | None:
         while not self._loop.is_closed() and not asked.cancelled():
             with suppress(TimeoutError, CancelledError):
                 return asked.result(_POLL_S)

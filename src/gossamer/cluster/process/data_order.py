@@ -1,7 +1,5 @@
 """A program's worker in the run's data order: at its start, its boundaries and its end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -4,8 +4,6 @@ So the worker opens a gRPC stream to the coordinator, and answers its file reque
 see `coordinator.collector`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
@@ -150,7 +148,7 @@ class ModelDelivery:
             return ANSWER + listings[request.listing].answer(request)
         except OSError as error:
             return FAILURE + str(error).encode()
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return FAILURE + b"the worker no longer has this file"
 
 

@@ -5,8 +5,6 @@ valuable go first. A milestone is never removed. The newest checkpoint and the b
 budget has no place for them, and never because something else has filled the disk.
 """
 
-from __future__ import annotations
-
 import shutil
 import threading
 from collections.abc import Callable, Iterator, Mapping

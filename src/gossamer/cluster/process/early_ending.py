@@ -5,8 +5,6 @@ request, and pauses between rounds until the coordinator has chosen the last rou
 `gossamer.membership.early_end`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -13,15 +13,13 @@ From there `launch.results` writes the user's `model/`.
 All sites, and all ranks of a site, take the steps in the same order, as most are collective.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from gossamer.cluster.job import WorkerJob
 from gossamer.cluster.process import late_sites
@@ -58,7 +56,6 @@ from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, REVISED, UNREVISED_MODEL, round_name
 
-T = TypeVar("T")
 _WRITING = "writing its results"
 
 
@@ -267,7 +264,7 @@ class Ending:
     def _is_averaged(self) -> bool:
         return ends_with_average(self.member.job, self.ctx.replica)
 
-    async def _write_result(self, write: Callable[[], T]) -> T:
+    async def _write_result[T](self, write: Callable[[], T]) -> T:
         """Write files of the result into their reserved room. Raises `DiskFull`."""
 
         def in_room() -> T:

@@ -1,7 +1,5 @@
 """The warning about two workers that train on the same batches."""
 
-from __future__ import annotations
-
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.notices import notify

@@ -4,15 +4,13 @@ So each worker measures between rounds, and sends the coordinator its held-out s
 a small sample of its parameters and predictions. The coordinator combines those of all sites.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -28,8 +26,6 @@ from gossamer.notices import notify
 from gossamer.training.engine import Engine
 from gossamer.training.replica import EARLY_STEPS, Replica
 from gossamer.utils.tensors import is_finite
-
-R = TypeVar("R")
 
 EVALUATION_S = 3600.0  # how long peers wait for an evaluation; `Run.busy` can extend it
 DELIVERY_S = 1.0  # how long training waits while an evaluation is sent to the coordinator
@@ -219,7 +215,7 @@ class Evaluator:
         """Wait until the background sends to the coordinator (model samples, losses) end."""
         await asyncio.gather(*self._sending)
 
-    async def _announced(self, work: Callable[[], R]) -> R:
+    async def _announced[R](self, work: Callable[[], R]) -> R:
         """Run `work` in the training thread, and tell the other workers to wait for it."""
         with self.progress.busy("evaluation", EVALUATION_S):
             result = await asyncio.get_running_loop().run_in_executor(self.thread, work)

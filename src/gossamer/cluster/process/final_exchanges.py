@@ -1,7 +1,5 @@
 """The waits of real sites for each other, around the exchanges of `cluster.process.ending`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """The folder of a worker or syncer: its checkpoints, journal, tape, update log and uploads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import (

@@ -1,7 +1,5 @@
 """Keeps extra calls of a user's code from changing the random numbers of its training."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

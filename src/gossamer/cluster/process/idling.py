@@ -3,8 +3,6 @@
 This module predicts that wait from the workers' speeds so far, and warns the user once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

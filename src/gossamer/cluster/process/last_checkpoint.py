@@ -6,8 +6,6 @@ program may then change or free its model and its optimizer. A thread writes the
 exit waits for it. A failure is a warning, as the run's model is safe.
 """
 
-from __future__ import annotations
-
 import concurrent.futures.thread  # noqa: F401 - its exit handler must run after this module's
 import shutil
 import threading

@@ -8,8 +8,6 @@ An asynchronous site's rounds have no fixed length, so it offers that checkpoint
 beginning, and loses nothing. A synchronous site offers its earlier checkpoints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -6,8 +6,6 @@ lacks more than a slow link carries soon, reads a finished worker's files, next 
 in the bucket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import tempfile

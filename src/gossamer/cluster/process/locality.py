@@ -5,8 +5,6 @@ A limit describes a machine's link to other machines. But in a run on a single m
 weights is free, as a real run has a learner beside its syncer.
 """
 
-from __future__ import annotations
-
 from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.messages import LoggedUpdates, RestoredWeights, Weights
 from gossamer.membership.protocol import View

@@ -4,8 +4,6 @@ So the values are averaged by name over each round. A value on a GPU is read onl
 end, so logging never waits for the device.
 """
 
-from __future__ import annotations
-
 import math
 import reprlib
 import threading

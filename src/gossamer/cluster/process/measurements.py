@@ -3,8 +3,6 @@
 `evaluation` computes and sends them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import (
     contextmanager,

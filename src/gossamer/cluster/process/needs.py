@@ -1,7 +1,5 @@
 """What a worker needs of its host, as far as that is known before its first step."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Each worker sends its norms in its progress reports, and reads the others' from 
 status.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The checkpoints from which a worker offers to resume."""
 
-from __future__ import annotations
-
 from gossamer.cluster.job import Work
 from gossamer.cluster.process.folder import ProcessFolder
 from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints

@@ -3,8 +3,6 @@
 The coordinator chooses these values, and each process copies them into its job.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

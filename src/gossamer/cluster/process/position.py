@@ -6,8 +6,6 @@ steps; see `gossamer.order`. A *turn* is a series of steps for which the method 
 the loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass, replace
@@ -512,7 +510,7 @@ class Position:
                 plan = plan.by_shards(entry["shards"])
                 self.data_plan = plan
             settings = QueueSettings(
-                **entry | {"division": division_from_json(entry["division"])},
+                **dict[str, Any](entry, division=division_from_json(entry["division"])),
                 size=plan.size,
                 inner_steps=plan.inner_steps,
                 prefetched=plan.prefetched,

@@ -3,8 +3,6 @@
 `gossamer.join` passes them to the worker in one record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ Each process reports the bandwidth at which it receives from each peer: in its p
 in events that become rarer as the run goes on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A worker's progress, as the coordinator and the console are told it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 

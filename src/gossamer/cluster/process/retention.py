@@ -5,8 +5,6 @@ for the best round until the coordinator's *verdict* on them, and moves aside th
 rollback has abandoned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from operator import itemgetter

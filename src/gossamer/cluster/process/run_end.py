@@ -1,7 +1,5 @@
 """The delivery of a worker's result files, and errors for processes that have missed the end."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any

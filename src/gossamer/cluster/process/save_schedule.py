@@ -5,8 +5,6 @@ times that workers report. This module is the worker's side: it follows the plan
 times.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from statistics import median_low

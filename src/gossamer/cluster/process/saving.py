@@ -12,15 +12,13 @@ the state of a recent round between checkpoints, which is written if SIGTERM com
 A checkpoint that cannot be written is reported to the user, and raises no error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from statistics import median_low
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from gossamer.cluster.process.last_checkpoint import LACKS_LAST
 from gossamer.cluster.process.trainer import ProcessProgress
@@ -30,8 +28,6 @@ from gossamer.comm.tasks import uninterrupted
 from gossamer.errors import GossamerError
 from gossamer.notices import Level, notify
 from gossamer.utils.units import format_bytes
-
-R = TypeVar("R")
 
 NOTICEABLE_S = 1.0  # shorter waits for the disk, in all, are not worth a warning
 HOLDING_SHARE = 0.01  # of the time, at most, for copies that only SIGTERM needs
@@ -54,7 +50,7 @@ _ENDS = _Consequence(LACKS_LAST, "warning")
 class InThread(Protocol):
     """A function that runs blocking work in the training thread; see `Process._in_thread`."""
 
-    def __call__(self, what: str, work: Callable[..., R], *args: Any) -> Awaitable[R]:
+    def __call__[R](self, what: str, work: Callable[..., R], *args: Any) -> Awaitable[R]:
         """Run `work(*args)` in the training thread and return its result; `what` names it."""
 
 

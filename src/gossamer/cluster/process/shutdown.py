@@ -5,8 +5,6 @@ checkpoint, it finishes the current round and saves it, which needs no coordinat
 outlast the grace period, it writes its in-memory copy of a recent round instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

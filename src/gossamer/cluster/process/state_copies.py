@@ -6,8 +6,6 @@ the coordinator, where they outlast the site's disk. With own data they stay in 
 as a loader's state may hold examples.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

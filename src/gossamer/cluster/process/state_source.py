@@ -5,8 +5,6 @@ bucket, the syncers, or a running worker (the *donor*). This module loads that s
 the site has kept itself, such as its optimizer state and its loader's position.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import tempfile

@@ -6,8 +6,6 @@ on whole ones, and loading is taken to grow with the examples. Waits for a core 
 all these times, as merges compete with the steps, and pause during a trial.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator
@@ -86,7 +84,7 @@ class _Step:
 
     def optimizer_s(self) -> float:
         marks = self.of_optimizer
-        return sum(map(seconds_between, marks[::2], marks[1::2]))
+        return sum(map(seconds_between, marks[::2], marks[1::2], strict=False))
 
 
 class StepTimer(StepWatcher):

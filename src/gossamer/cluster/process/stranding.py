@@ -4,8 +4,6 @@ Only the coordinator can leave a site out. So a site that has nothing else to do
 neither, is *stranded*: it exits after a stated time, and a resume continues the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

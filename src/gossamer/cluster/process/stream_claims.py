@@ -3,8 +3,6 @@
 So rank 0 gathers the ranks' requests for examples, asks the coordinator, and broadcasts the grants.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial

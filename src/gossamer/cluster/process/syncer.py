@@ -13,8 +13,6 @@ have built bit-identical models, it takes a learner's weights instead.
 Where fragments move, its vectors span the model, and take memory only for those that it has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -4,8 +4,6 @@ This module has the placeholders for the model that a syncer lacks, copies the s
 and checks that the share fits in memory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from typing import NoReturn
 

@@ -4,8 +4,6 @@ It either saves each merge directly, or writes a copy of its state in the backgr
 that the workers save.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import ChainMap
 from collections.abc import Callable, Collection, Mapping

@@ -9,8 +9,6 @@ progress, so large tensors are handled in pieces. A process warns of work that h
 failure timeout (`network.deadline`); the coordinator evicts it after 600 s without a heartbeat.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import itertools
@@ -23,7 +21,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
@@ -46,7 +44,6 @@ from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.host_memory import return_unused_memory
 from gossamer.utils.streams import used_here
 
-R = TypeVar("R")
 BusyKind = Literal["own work", "epoch work", "step", "overhead"]
 
 NAP_S = 0.25  # a paced step notices a stop request within this time
@@ -173,7 +170,7 @@ class ProcessProgress(Progress):
             self._shared_s += max(arithmetic_s, crowding * (arithmetic_s + handling_s))
         return round(self.copies_s + self._shared_s, 6)
 
-    def compute(self, work: Callable[[], R]) -> R:
+    def compute[R](self, work: Callable[[], R]) -> R:
         began_s = time.thread_time()  # unlike the wall clock, it does not grow on a loaded machine
         began_at_s = time.monotonic()
         result = work()
@@ -231,7 +228,7 @@ class ProcessProgress(Progress):
             advance()
             self._workings.remove(work)
 
-    def run(self, reason: str, work: Callable[..., R], *args: Any) -> R:
+    def run[R](self, reason: str, work: Callable[..., R], *args: Any) -> R:
         """Return `work(*args)`, and count its heartbeats as process progress; see `working`."""
         with self.working(reason):
             return work(*args)
@@ -396,7 +393,7 @@ class ThreadTrainer:
     def learning_rate(self) -> float:
         return self._gradients.learning_rate(self._replica)
 
-    async def _in_thread(self, work: Callable[[], R]) -> R:
+    async def _in_thread[R](self, work: Callable[[], R]) -> R:
         """Run tensor work in the training thread, and return its result."""
         loop = asyncio.get_running_loop()
         on_side_stream = self._side_stream.work(work)
@@ -410,7 +407,7 @@ class ThreadTrainer:
 
         return await loop.run_in_executor(self._thread, noted)
 
-    async def _timed(self, work: Callable[[], R]) -> R:
+    async def _timed[R](self, work: Callable[[], R]) -> R:
         """Run tensor work in the training thread, and count its duration as training time."""
         with self._training():
             return await self._in_thread(work)

@@ -5,8 +5,6 @@ agree on the final model. Two learners that cannot reach each other get the news
 coordinator, which then evicts one of them, as in every average.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gossamer.cluster.transport.endpoint import GrpcTransport

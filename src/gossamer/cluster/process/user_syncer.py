@@ -3,8 +3,6 @@
 So this syncer fetches the parameter layout and the initial weights from a worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack

@@ -3,8 +3,6 @@
 These functions make the text that `gossamer status` shows for them.
 """
 
-from __future__ import annotations
-
 import platform
 import sys
 

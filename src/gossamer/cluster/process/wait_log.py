@@ -3,8 +3,6 @@
 `WaitLog` decides when to log that, so that each reason appears only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 
 from gossamer.membership.protocol import Busy, Peer

@@ -5,8 +5,6 @@ It joins the run, gets a training state, runs the method, and rejoins if necessa
 evaluates. This module puts its parts in order; the package's docstring lists them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The workload of a user's program, for the run's verdict."""
 
-from __future__ import annotations
-
 from statistics import fmean
 
 from gossamer.cluster.process.position import DataPlan

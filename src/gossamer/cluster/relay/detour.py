@@ -1,7 +1,5 @@
 """A detour for gRPC channels, which dial by themselves: local ports that lead to a peer's."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

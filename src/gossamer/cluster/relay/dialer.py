@@ -1,7 +1,5 @@
 """The outbound side of a process's tunnels: finds the best path to a port, and opens it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@
     first-host                     the members on the coordinator's host
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

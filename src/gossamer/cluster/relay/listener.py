@@ -1,7 +1,5 @@
 """The inbound side of a process's tunnels: it offers its ports, and answers calls for them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

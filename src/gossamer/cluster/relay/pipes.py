@@ -1,7 +1,5 @@
 """The ends of tunnels and of local connections as streams of bytes, and the copying between two."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -13,11 +13,9 @@ for calls back. The first frame of a tunnel is its request, the first answer is 
 frames are bytes; empty ones only show that the caller is alive.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field, fields
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import grpc
 from grpc import aio
@@ -36,7 +34,6 @@ RELAY, TUNNEL = "gossamer.Relay", "gossamer.Tunnel"
 FRAME_BYTES = 128 << 10  # progress shows in whole frames, and each takes time in the event loop
 RELAYS_MAX = 8  # beside the coordinator
 
-M = TypeVar("M", bound=Message)
 Context = aio.ServicerContext[bytes, bytes]
 
 
@@ -180,7 +177,7 @@ def packed(message: Message) -> bytes:
     return message.model_dump_json().encode()
 
 
-async def request_of(frame: Any, kind: type[M], context: Context) -> M:
+async def request_of[M: Message](frame: Any, kind: type[M], context: Context) -> M:
     """Return the request in a frame, or end the call with an error."""
     try:
         return kind.model_validate_json(frame if isinstance(frame, bytes) else b"")

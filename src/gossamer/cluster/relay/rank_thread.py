@@ -1,7 +1,5 @@
 """Tunnels for a process without an event loop or a gRPC server: a rank of a site."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

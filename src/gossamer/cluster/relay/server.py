@@ -4,8 +4,6 @@ It stores nothing, dials nothing, and sees only encrypted bytes. Its memory is b
 of tunnels, as each direction of one holds at most `WINDOW_BYTES` and a frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import uuid

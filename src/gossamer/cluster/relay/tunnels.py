@@ -1,7 +1,5 @@
 """One process's tunnels, as its transport uses them: for gRPC channels, and for sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -3,8 +3,6 @@
 Each step is a rename, and can be repeated: a process that is killed leaves the rest to the next.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os
@@ -56,7 +54,7 @@ def newest_record(
             if document["run_id"] == run_id:
                 listed = document["rollbacks"]
                 found[path] = tuple(Rollback.model_validate(b, strict=False) for b in listed)
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise CheckpointError(f"{path} is damaged; copy that of another worker") from None
     newest = max(found, key=lambda path: last_generation(found[path]))
     return found[newest], newest

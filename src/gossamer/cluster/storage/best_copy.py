@@ -6,8 +6,6 @@ copies from each. As a program, this writes the copy beside a worker that has en
     python -m gossamer.cluster.storage.best_copy WORKER_FOLDER TARGET
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import closing

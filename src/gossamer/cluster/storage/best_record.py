@@ -1,7 +1,5 @@
 """`best.json`: the coordinator's verdict on a run's best round, as a folder has last heard it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from gossamer.errors import ConfigError

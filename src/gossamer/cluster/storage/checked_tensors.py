@@ -6,8 +6,6 @@ CRC-32 of the whole file, which verifies the header too. If they do not, or if t
 none, the whole file is verified first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

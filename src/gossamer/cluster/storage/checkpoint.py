@@ -19,8 +19,6 @@ only what is loaded is verified (`checked_tensors`). One that turns out to be da
 from then on. A large one stores no copies of the parameters, such as DiLoCo's anchor.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import shutil
@@ -30,7 +28,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor
 
@@ -45,7 +43,6 @@ from gossamer.cluster.storage.tensor_file import (
 from gossamer.cluster.storage.user_state import USER_FILE, RankStates, user_tensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
-    S,
     below,
     ema_names,
     has_optional_fields,
@@ -92,7 +89,6 @@ from gossamer.utils.profiling import profiled
 from gossamer.utils.run_files import ROUND_PREFIX
 from gossamer.utils.stored_tensors import StoredTensors
 
-T = TypeVar("T")
 Write = Callable[[Path, Mapping[str, Tensor]], Checksums]
 
 SCHEMA_VERSION = 1
@@ -331,7 +327,7 @@ class Checkpoints:
             self._leave_out(number, error)
             raise
 
-    def _read_newest(self, read: Callable[[int], T], numbers: Sequence[int]) -> T | None:
+    def _read_newest[T](self, read: Callable[[int], T], numbers: Sequence[int]) -> T | None:
         """Return `read` of the last of these checkpoints in which it meets no damage, if any."""
         for number in reversed(numbers):
             with suppress(Damaged), self._reading(number):
@@ -870,7 +866,9 @@ def _with_whole_user_file(folder: Path) -> Path:
     return folder
 
 
-def _state(path: Path, blank: S, tensors: dict[str, Tensor], document: dict[str, Any]) -> S:
+def _state[S: MethodState](
+    path: Path, blank: S, tensors: dict[str, Tensor], document: dict[str, Any]
+) -> S:
     try:
         return with_tensors(type(blank), tensors, document["state"])
     except TypeError as error:  # too many fields, or too few

@@ -5,8 +5,6 @@ come to the same budget. A worker also holds the room of its result with a file 
 that a disk which something else fills still gets the model. Both files go when the process ends.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Downloads from a URL, which show their progress as other transfers do (`comm.transfers`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Executor, wait

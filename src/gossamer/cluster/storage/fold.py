@@ -7,8 +7,6 @@ Rounds that the run does again, after a rollback or a resume from an earlier che
 `abandoned`. Their samples, bytes and time stay in the totals, as they were spent.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Reads the settings of a run from a process's folder, and finds earlier runs of the same ones."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Copies of a worker's state in host memory, from which a checkpoint is written during training."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

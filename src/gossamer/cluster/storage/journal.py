@@ -1,7 +1,5 @@
 """The journal of a worker or syncer: its events, from which readers fold the run's record."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from pathlib import Path

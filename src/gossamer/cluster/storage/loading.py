@@ -3,8 +3,6 @@
 The process that saves a model writes the record beside it, as only that process has the model.
 """
 
-from __future__ import annotations
-
 import json
 import keyword
 from collections.abc import Iterator
@@ -56,7 +54,7 @@ class Loading(BaseModel, frozen=True):
         """Return the record in a model's folder; None if it has none that this release knows."""
         try:
             return cls.model_validate_json((folder / RECORD).read_bytes())
-        except (OSError, ValidationError):
+        except OSError, ValidationError:
             return None
 
 

@@ -4,8 +4,6 @@ First come the small files that label the models. `select_models` chooses by the
 and only the chosen models are fetched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re
@@ -18,7 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -40,7 +38,6 @@ from gossamer.utils.checkpoint_folders import STATE, complete, read_sealed, remo
 from gossamer.utils.run_files import PROGRAM_MODEL, TEMPLATE, WORKER_GLOB, folders_here, worker_name
 from gossamer.utils.units import format_bytes
 
-T = TypeVar("T")
 Ask = Callable[[FileRequest], Coroutine[Any, Any, bytes]]  # raises `CheckpointError`
 
 _WORKER = r"worker-[0-9]{3,9}"
@@ -156,7 +153,7 @@ class BucketMirror(Mirror):
     def get(self, name: str) -> None:
         self._attempt(lambda: self._downloads.get(name, {name: self.folder / name}))
 
-    def _attempt(self, work: Callable[[], T]) -> T:
+    def _attempt[T](self, work: Callable[[], T]) -> T:
         results: list[T] = []
         thread = ThreadPoolExecutor(1, initializer=channel_initializer())
         error = self._downloads.attempt(thread, lambda: results.append(work()))
@@ -295,7 +292,7 @@ class SiteMirror(Mirror):
         seal(checkpoint, document)
 
 
-def _parsed(answer: Future[bytes], kind: type[T]) -> T:
+def _parsed[T](answer: Future[bytes], kind: type[T]) -> T:
     try:
         return TypeAdapter(kind).validate_json(answer.result())
     except ValidationError:

@@ -4,8 +4,6 @@ A listing opens the files, so training may remove them meanwhile. Of a checkpoin
 served: the states of the optimizers and the program stay at the site.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

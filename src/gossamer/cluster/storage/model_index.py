@@ -4,8 +4,6 @@ A program saves its model in its own way, which may rename, join or transpose te
 counts only if a sample of its values is the replica's.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -65,7 +63,7 @@ class ModelIndex(NamedTuple):
             fields = json.loads(stored.numpy().tobytes())
             index = cls(fields["parameters"], fields["kept"])
             paths = list(map(Path, index.files()))
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             raise CheckpointError("the index of a worker's final model is damaged") from None
         if any(path.is_absolute() or ".." in path.parts for path in paths):
             raise CheckpointError("the index of a worker's final model leads out of its folder")

@@ -1,7 +1,5 @@
 """The lock by which sites on one disk take turns in a Trainer's `output_dir`."""
 
-from __future__ import annotations
-
 import fcntl
 import time
 from typing import IO

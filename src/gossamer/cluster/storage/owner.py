@@ -5,8 +5,6 @@ process looks at the owner before it uploads. That is no lock, which most storag
 that has begun is completed.
 """
 
-from __future__ import annotations
-
 import uuid
 
 from pydantic import BaseModel, ValidationError

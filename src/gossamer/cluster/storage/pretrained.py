@@ -4,8 +4,6 @@ Only a program can build its model, so these come from a *template* that it has 
 model, or one without the trained weights.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import shutil

@@ -5,8 +5,6 @@ So each stored tensor is traced to the one that it is a copy of: by its name and
 its values, or else by all its values. Those that remain are *parts* of split or joined tensors.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from itertools import pairwise

@@ -5,8 +5,6 @@ no checkpoint, or only older ones, fetches the newest complete one before it joi
 calls `fsspec`; `utils.urls` hides the secrets of a URL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
@@ -520,5 +518,5 @@ def _age(number: int, state: bytes) -> tuple[int, int]:
     """Return the sort key of a checkpoint: a new generation may start at an earlier round."""
     try:
         return int(json.loads(state)["generation"]), number
-    except (ValueError, KeyError, TypeError):  # damaged: `read_sealed` says so
+    except ValueError, KeyError, TypeError:  # damaged: `read_sealed` says so
         return -1, number

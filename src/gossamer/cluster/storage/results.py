@@ -1,7 +1,5 @@
 """The files that a process leaves in its folder when it has finished."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -40,7 +38,7 @@ def read_summary(root: Path) -> dict[str, Any]:
     """Return a process's `summary.json`; empty if it is missing or damaged."""
     try:
         summary = json.loads((root / SUMMARY).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return summary if isinstance(summary, dict) else {}
 

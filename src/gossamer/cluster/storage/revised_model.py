@@ -3,8 +3,6 @@
 Such a model is *revised*. The summary says so, and the model from the loop's end stays beside it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Collection, Mapping

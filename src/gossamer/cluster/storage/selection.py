@@ -11,8 +11,6 @@ rounds, checkpoints from before it went back, and averages that the others have 
 module decides which files count, in a folder, in a bucket and on SSH hosts.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -320,7 +318,7 @@ def read_label(checkpoint: Path) -> dict[str, Any]:
     """Return a checkpoint's `state.json` without verifying anything; empty if it is unreadable."""
     try:
         label = json.loads((checkpoint / STATE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return label if isinstance(label, dict) else {}
 

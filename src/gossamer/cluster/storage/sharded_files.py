@@ -4,8 +4,6 @@ The file is the same as that of a single process, so any number of ranks can rea
 a rank that does not see the file pass through the site's rank 0, a few megabytes at a time.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -5,8 +5,6 @@ instead, as a loader's state may hold examples. Each is a file in the layout of 
 `user.safetensors`, and stays for as long as the run can go back to its round.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ type for is `{kind: content}`; tensors, arrays and bytes are named by their path
 `training.plain_values` this keeps a list in one piece: a loader's may have millions of numbers.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping

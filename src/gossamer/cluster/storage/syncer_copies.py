@@ -3,8 +3,6 @@
 Merges follow each other within steps, so copying each would fill the link for the whole run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints

@@ -6,8 +6,6 @@ that it names. Those of slower learners would have later merges in them, and are
 A syncer that does not save each merge saves one for such a round, when it can name most learners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from gossamer.cluster.storage.checkpoint import Checkpoints, SyncerCheckpoints

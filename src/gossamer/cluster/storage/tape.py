@@ -25,8 +25,6 @@ If the method reads the clock after one, "now" has the microseconds since the tu
 has its own version, so the tape of a resumed run may begin with parts of an earlier release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -35,7 +33,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from gossamer.cluster.storage.turns import Request, Turns
 from gossamer.comm.syncers.letters import Letter
@@ -44,8 +42,6 @@ from gossamer.errors import CommError, GossamerError, Interrupted, UnknownVersio
 from gossamer.notices import notify
 from gossamer.runtime.interfaces import Key
 from gossamer.utils.run_files import TAPE as TAPE  # noqa: PLC0414
-
-R = TypeVar("R")
 
 TAPE_VERSION = 2
 TAPE_VERSIONS = (1, TAPE_VERSION)  # that are read and continued
@@ -138,7 +134,7 @@ class Tape:
         try:
             with self.path.open("rb") as file:
                 version = json.loads(file.readline())["process"]["version"]
-        except (FileNotFoundError, ValueError, KeyError, TypeError):  # new, or torn by a kill
+        except FileNotFoundError, ValueError, KeyError, TypeError:  # new, or torn by a kill
             return
         if version not in TAPE_VERSIONS:
             raise UnknownVersion.of(self.path, version, TAPE_VERSIONS)
@@ -181,7 +177,7 @@ class Tape:
     def now(self) -> float:
         return (self._now_us + self.record_value(NOW, self._computed_us)) / 1e6
 
-    async def record_wait(self, key: Key, work: Awaitable[R]) -> R:
+    async def record_wait[R](self, key: Key, work: Awaitable[R]) -> R:
         with Request(self._turns) as asked:
             try:
                 result = await work
@@ -194,14 +190,14 @@ class Tape:
             self._record_event(key, waited=asked.waited, outcome=outcome)
             return result
 
-    async def compute(self, work: Awaitable[R]) -> R:
+    async def compute[R](self, work: Awaitable[R]) -> R:
         try:
             return await self._turns.compute(work)
         finally:
             self._computed_us = max(0, self._elapsed_us() - self._now_us)
             self._computed_sends = self._sends
 
-    async def record_work(self, key: Key, work: Awaitable[R]) -> R:
+    async def record_work[R](self, key: Key, work: Awaitable[R]) -> R:
         with Request(self._turns) as asked:
             try:
                 result = await work
@@ -229,7 +225,7 @@ class Tape:
         self._append({"at": completed, "sum": checksum})
         self._record_event(("boundary",), waited=waited)
 
-    def record_value(self, key: Key, value: R) -> R:
+    def record_value[R](self, key: Key, value: R) -> R:
         if self._views.get(key) == value:
             self._unchanged[key] += 1
         else:

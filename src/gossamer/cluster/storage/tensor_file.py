@@ -4,8 +4,6 @@ The library's own writer builds the whole file in memory first; a worker with a 
 host's memory has no room for that. Sharded tensors are written and read by their ranks.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Sums of the reports that workers make at their boundaries, for progress and the summary."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field

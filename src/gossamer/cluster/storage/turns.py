@@ -6,17 +6,12 @@ then does the next event take effect. So timing decides the order of events and 
 turn, as in the simulator. Transfers and training go on meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from gossamer.comm.tasks import uninterrupted
-
-R = TypeVar("R")
 
 HOPS = 16  # iterations of a busy event loop, in which all tasks that were woken have run
 
@@ -52,7 +47,7 @@ class Turns:
         self.has_computed = False
         self.note_activity()
 
-    async def compute(self, work: Awaitable[R]) -> R:
+    async def compute[R](self, work: Awaitable[R]) -> R:
         """Return the result of a computation within the present turn."""
         if not self._is_enforced:
             return await work

@@ -5,8 +5,6 @@ entry's label, and it holds the entry's bytes, followed by the CRC-32 of the nam
 A thread writes them, so that no merge waits for the disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -4,8 +4,6 @@
 only listings say what is there, and no folder is made in a bucket, which needs none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from copy import copy

@@ -1,7 +1,5 @@
 """The file of a worker's checkpoint that holds the objects of `gm.join(state=...)`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

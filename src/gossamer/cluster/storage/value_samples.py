@@ -3,8 +3,6 @@
 A tensor's values are first rounded to the stored type. Bytes are compared, so a NaN equals itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import torch

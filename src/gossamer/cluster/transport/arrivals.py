@@ -5,8 +5,6 @@ A block is read straight into its payload. One that comes before its message has
 Blocks come in any order, and twice if a connection broke before their receipt.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from bisect import bisect_left, bisect_right

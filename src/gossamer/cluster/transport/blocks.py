@@ -11,8 +11,6 @@ On a connection to a data port, numbers being big-endian:
 Blocks do not wait for receipts, so the link stays full.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from dataclasses import dataclass
@@ -135,7 +133,7 @@ def pack_manifest(manifest: Manifest) -> bytes:
     """Return the frame of a manifest."""
     counts = manifest.bytes_under_way, manifest.num_ranks, len(manifest.lengths)
     start = _MANIFEST.pack(_MAGIC, manifest.token, *counts)
-    return start + b"".join(map(_RANGE.pack, manifest.lengths, manifest.ranks))
+    return start + b"".join(map(_RANGE.pack, manifest.lengths, manifest.ranks, strict=True))
 
 
 def parse_manifest(frame: bytes, header: Header) -> Manifest:

@@ -5,8 +5,6 @@ progress. A payload begins with the size that the last one has shown to fit, as 
 has left before any confirmation. After a broken stream, the next one goes on where that has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import zlib

@@ -6,8 +6,6 @@ not write to a payload until it is delivered, so it may be read late. Methods an
 of this. It has not been run on a real GPU.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Awaitable, Callable

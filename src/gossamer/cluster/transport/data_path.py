@@ -6,8 +6,6 @@ cannot be reached, even by a tunnel, the message is sent again in chunks, and so
 to that peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

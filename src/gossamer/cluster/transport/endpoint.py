@@ -11,8 +11,6 @@ A worker knows its peers by their certificates. Without certificates everything 
 simulated network and on gRPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """One process's two ends of the data path."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import dataclass, field
 

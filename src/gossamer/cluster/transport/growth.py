@@ -9,8 +9,6 @@ On a slow link, other traffic moves the rate more than a trial does. So there a 
 kernel sees one, counts as proof that the link is full.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ it and reports the outcome. Entries of taken messages stay until the next round,
 that is sent again is recognised.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """One connection of a pool, and the pieces of payloads that it writes."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -5,8 +5,6 @@ checks, chunks and checksum are the same. If a stream breaks, the sender retries
 A pushed payload goes on meanwhile; one in chunks starts over.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

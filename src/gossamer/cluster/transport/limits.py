@@ -1,7 +1,5 @@
 """Limits on what one worker may send to another: sizes, counts and timeouts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.membership.spec import KEEPALIVE_S

@@ -1,7 +1,5 @@
 """Timing of transfers: a rate limiter, a rate meter, turns to write, and a stall watchdog."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

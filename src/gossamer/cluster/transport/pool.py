@@ -6,8 +6,6 @@ proportion to its rate. If one breaks, its blocks without a receipt go back to t
 Connections stay open between rounds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """The receiving end of the data path: a port that reads blocks into the payloads' own memory."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

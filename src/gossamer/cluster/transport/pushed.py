@@ -6,8 +6,6 @@ confirms that the transfer was not cancelled meanwhile: its memory may then have
 Blocks go on while a broken stream is opened again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

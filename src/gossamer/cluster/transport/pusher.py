@@ -1,7 +1,5 @@
 """The sending end of the data path: cuts payloads into pieces, and keeps a pool for each port."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

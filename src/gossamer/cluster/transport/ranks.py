@@ -4,8 +4,6 @@ A rank pushes and takes its own part of a payload, with the worker's certificate
 its own machine's disk, as keys are never sent. It tells rank 0 of its progress by notices.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The receiving end of a stream: check the header, wait for room, get the payload, and reply."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

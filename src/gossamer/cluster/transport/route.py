@@ -7,8 +7,6 @@ keepalive.) The time in which a path to the peer is sought, or its relay is away
 The keepalive is that of the route, which grows with its delay (`cluster.net.keepalive`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

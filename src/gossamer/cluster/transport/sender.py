@@ -3,8 +3,6 @@
 `Sending` keeps retries, withdrawal and verdict. The payload is left to a `Writer`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Rank 0 keeps the streams of the messages. One call has the `ranks` push or expec
 their notices tell it the outcome. Calls wait for other work of the ranks, so a thread makes them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -15,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -34,8 +32,6 @@ from gossamer.cluster.transport.stream import Waiting
 from gossamer.cluster.transport.wire import DAMAGES, ID_BYTES, Header, Reason, Refused
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.sharding import Placement, ShardedTensor, ShardGroup
-
-R = TypeVar("R")
 
 _CLOSE_S = 5.0
 _ADVICE = (
@@ -366,7 +362,7 @@ class SitePath(DataPath):
         call.add_done_callback(check)
         return call
 
-    async def _result(self, work: Callable[[], R], waiting: Waiting) -> R:
+    async def _result[R](self, work: Callable[[], R], waiting: Waiting) -> R:
         """Return the result of a call. Raises `Refused`."""
         period_s, meanwhile = waiting
         done = asyncio.wrap_future(self._submit(work))
@@ -392,7 +388,7 @@ class SitePath(DataPath):
         self._fail(error)
         return Refused(Reason.CLOSING, str(error))
 
-    def _submit(self, work: Callable[[], R]) -> Future[R]:
+    def _submit[R](self, work: Callable[[], R]) -> Future[R]:
         """Have the thread do `work`, after it has set the ranks up."""
         if self._is_closed:
             refused = Future[R]()
@@ -401,7 +397,7 @@ class SitePath(DataPath):
         self._is_used = True
         return self._thread.submit(self._set_up_and, work)
 
-    def _set_up_and(self, work: Callable[[], R]) -> R:
+    def _set_up_and[R](self, work: Callable[[], R]) -> R:
         if not self._machines:
             credentials = self.ends.credentials
             if credentials is not None and credentials.folder is None:

@@ -1,7 +1,5 @@
 """A message's stream, as the writer and the reader of its payload see it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

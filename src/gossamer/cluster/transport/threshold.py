@@ -8,8 +8,6 @@ packet, so small payloads are pushed too. They do not search for more connection
 traffic would mislead the search, and each connection adds CPU time.
 """
 
-from __future__ import annotations
-
 import math
 
 from gossamer.cluster.transport.growth import SHORT_S, SLOW_RATE, PathState

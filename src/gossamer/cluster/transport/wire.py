@@ -19,8 +19,6 @@ A control letter whose payload is `NOTHING`, one zero byte, is *bare* and needs 
 header is the request of one call, and the reply is `refused`, or a `go` that accepts it.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import zlib

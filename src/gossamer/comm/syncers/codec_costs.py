@@ -1,7 +1,5 @@
 """The choice among the costs in `gossamer.mixing.costs`, by a run's codec and size."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from gossamer.codec import PLAIN

@@ -17,8 +17,6 @@ counts. Both runtimes keep these rules (`gossamer.testing` has the checks):
 For messages that are waited for, see `gossamer.comm.context`.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

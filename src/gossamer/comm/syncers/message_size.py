@@ -12,8 +12,6 @@ size and their pace, for as long as the update log reaches back. While it catche
 take only a quarter of that link.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from copy import deepcopy

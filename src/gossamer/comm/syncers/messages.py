@@ -9,12 +9,10 @@ fastest learner's steps. A fragment's *version* is the global step of its last m
 order of fields are stored in recorded runs and checkpoints, so they never change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import Field, dataclass, fields, replace
 from functools import cache
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 from torch import Tensor
 
@@ -82,9 +80,6 @@ class Message:
         return cls(step=letter.step, part=part, payload=letter.payload, sender=letter.src, **values)
 
 
-M = TypeVar("M", bound=Message)
-
-
 def send(mail: Mail, receiver: int, message: Message) -> None:
     """Start sending a message to the peer `receiver`, without waiting for delivery."""
     kind = message.kind
@@ -96,7 +91,7 @@ def send(mail: Mail, receiver: int, message: Message) -> None:
     )
 
 
-def read(mail: Mail, expected: type[M], sender: int, part: int = 0) -> M | None:
+def read[M: Message](mail: Mail, expected: type[M], sender: int, part: int = 0) -> M | None:
     """Take a sender's newest message of type `expected` from the mailbox, without waiting.
 
     Return None if there is none, or its header is invalid. The payload is checked by `decode`.
@@ -109,7 +104,7 @@ def read(mail: Mail, expected: type[M], sender: int, part: int = 0) -> M | None:
         return None
 
 
-def read_all(mail: Mail, expected: type[M]) -> Iterator[M]:
+def read_all[M: Message](mail: Mail, expected: type[M]) -> Iterator[M]:
     """Take and yield all valid received messages of type `expected`, from any sender."""
     for sender, kind, part in mail.arrived():
         if kind != expected.kind:
@@ -147,7 +142,7 @@ def codec_of_message(ctx: LetterContext, message: Message, numel: int) -> str:
     return codec_of_payload(message.payload, usual, numel)
 
 
-async def decode(
+async def decode[M: Message](
     ctx: LetterContext,
     message: M | None,
     like: Tensor,

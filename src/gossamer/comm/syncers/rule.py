@@ -1,7 +1,5 @@
 """Learners and syncers must follow the same schedule of merges, so they share these settings."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from gossamer.merging.outer_step import FixedRule, IntervalRule, OuterRule

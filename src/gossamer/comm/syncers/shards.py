@@ -20,8 +20,6 @@ A syncer that has lost a fragment or its latest merges, and gets no copy from an
 values that a learner has last received (`restore`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Protocol

@@ -10,8 +10,6 @@ A run with data weights and no `tokens` counts steps in the same way. If its fas
 first, the others would train on alone, and the model would forget the fast sites' data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import NamedTuple, Protocol
 

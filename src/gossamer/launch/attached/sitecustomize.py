@@ -3,8 +3,6 @@
 It waits for the import of the Trainer, so that launchers and other tools load nothing more.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder

@@ -34,7 +34,7 @@ OtherCopy = Callable[[str], Copy | None]
 
 
 @contextmanager
-def billed(folder: Path, nodes: Sequence[Node]) -> Iterator["Download"]:
+def billed(folder: Path, nodes: Sequence[Node]) -> Iterator[Download]:
     """Yield a download, whose time and bytes then enter the bill of the run in `folder`.
 
     The time until the nodes' end is left out, as the bill has it already.

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE
 from gossamer.errors import ConfigError, RunFailed
@@ -18,9 +18,6 @@ from gossamer.launch.ssh.login import ConnectionLost, Login
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
 from gossamer.utils.limits import LOGINS_AT_ONCE
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 RETRY_PAUSES_S = (3.0, 10.0, 30.0, 60.0)
 _NAME_LENGTH_MAX = 64
@@ -102,17 +99,17 @@ class Node:
         if self._login is not None:
             self._login.close()
 
-    def call(
+    def call[**P, T](
         self, function: Callable[Concatenate[Path, P], T], *arguments: P.args, **_: P.kwargs
     ) -> T:
         """Call a function of the package `host` there, with the node's folder and `arguments`."""
         return self._request(function, self.folder, arguments)
 
-    def call_host(self, function: Callable[P, T], *arguments: P.args, **_: P.kwargs) -> T:
+    def call_host[**P, T](self, function: Callable[P, T], *arguments: P.args, **_: P.kwargs) -> T:
         """Call a function of the package `host` that needs no node's folder."""
         return self._request(function, None, arguments)
 
-    def _request(self, function: Callable[..., T], folder: str | None, arguments: Any) -> T:
+    def _request[T](self, function: Callable[..., T], folder: str | None, arguments: Any) -> T:
         if self._login is None:
             raise ConnectionLost(f"{self.host}: no SSH connection")
         request = json.dumps([function.__module__, function.__name__, folder, arguments])
@@ -205,7 +202,7 @@ def nodes_of(record: HostsRecord) -> list[Node]:
     return [Node(record, record.first_host, None), *sites]
 
 
-def persistently(action: Callable[[Node], T], node: Node) -> T:
+def persistently[T](action: Callable[[Node], T], node: Node) -> T:
     """Do something that may be repeated, and log in anew a few times if the connection breaks."""
     for pause_s in RETRY_PAUSES_S:
         try:

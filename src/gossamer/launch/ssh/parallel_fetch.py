@@ -61,7 +61,7 @@ def fetch_in_parallel(copies: Sequence[Copy], target: Path, size: int, progress:
     return pieces.combined(digests[number] for number in sorted(digests)) == checksum
 
 
-def _pieces_of(copies: Sequence[Copy], size: int) -> Generator[_Piece, None, None]:
+def _pieces_of(copies: Sequence[Copy], size: int) -> Generator[_Piece]:
     """Yield each piece of a file once, as it arrives. Raises `ConnectionLost` without any host."""
     missing = OrderedDict.fromkeys(range(math.ceil(size / PIECE_BYTES)))
     arrivals: SimpleQueue[tuple[_Sender, _Piece | None]] = SimpleQueue()
@@ -93,7 +93,7 @@ def _pieces_of(copies: Sequence[Copy], size: int) -> Generator[_Piece, None, Non
 class _Sender:
     """A login that sends pieces of a copy. It puts them into `arrivals`, and None if it ends."""
 
-    def __init__(self, copy: Copy, arrivals: "SimpleQueue[tuple[_Sender, _Piece | None]]") -> None:
+    def __init__(self, copy: Copy, arrivals: SimpleQueue[tuple[_Sender, _Piece | None]]) -> None:
         node = copy.node
         assert node.about
         path = f"{node.about['root']}/{node.folder}/{copy.name}"

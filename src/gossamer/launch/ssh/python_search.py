@@ -18,8 +18,8 @@ _OLDEST_MINOR = 14
 _USUAL = ["python3", "python"]
 _NUMBERED = [f"python3.{minor}" for minor in range(_OLDEST_MINOR, 20)]
 _FINDS = (
-    "import importlib.util, sys; "
-    f"sys.exit(sys.version_info < (3, {_OLDEST_MINOR}) or not importlib.util.find_spec(sys.argv[1]))"
+    "import sys; from importlib.util import find_spec; "
+    f"sys.exit(sys.version_info < (3, {_OLDEST_MINOR}) or not find_spec(sys.argv[1]))"
 )
 _RUNS_AGENT = f"import json; s = json.loads(input()); exec(s[{loader.__name__!r}]); run_agent(s)"
 # Its arguments are a package, and the Pythons that may have it.

@@ -65,9 +65,9 @@ class HostsRecord(BaseModel):
         path = folder / HOSTS_JSON
         try:
             return cls(**_migrated(json.loads(path.read_bytes())))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise ConfigError(f"{folder} has no run that began with --hosts") from None
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             raise ConfigError(f"{path} is damaged, or needs a later release of Gossamer") from None
 
     def write(self, folder: Path) -> None:

@@ -71,7 +71,7 @@ def partial_of(path: Path) -> Path:
     return path.parent / _PARTS / path.name
 
 
-def _copy(node: Node, arguments: list[str], files: Sequence[str], progress: "Progress") -> None:
+def _copy(node: Node, arguments: list[str], files: Sequence[str], progress: Progress) -> None:
     choice = ["--from0", "--files-from=-"] if files else ["-r"]
     with tempfile.TemporaryFile() as names, tempfile.TemporaryFile() as errors:
         names.writelines(os.fsencode(f"./{name}\0") for name in files)
@@ -103,7 +103,7 @@ class Progress:
         self.moved_bytes = 0
         self._has_ended = threading.Event()
 
-    def __enter__(self) -> "Progress":
+    def __enter__(self) -> Progress:
         threading.Thread(target=self._tell, daemon=True).start()
         return self
 

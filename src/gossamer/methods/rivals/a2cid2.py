@@ -41,8 +41,6 @@ Fails       a meeting whose exchange fails, or whose peer is gone or makes no pr
             ends the worker that made it.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar, Literal

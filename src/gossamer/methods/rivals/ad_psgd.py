@@ -42,8 +42,6 @@ Fails       a meeting whose exchange fails, or whose peer is gone or makes no pr
             out by both sides. A non-finite vector ends the worker that made it.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from pydantic import Field

@@ -53,8 +53,6 @@ Fails       a worker that has no answer within the deadline trains on; its next 
             after rounds without an answer spoils the run's result.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 

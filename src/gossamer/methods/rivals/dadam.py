@@ -35,8 +35,6 @@ Fails       a failed edge leaves its weight on both ends' diagonal, so the mean 
             Nothing is retried. A non-finite vector ends the worker that made it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar

@@ -38,8 +38,6 @@ Fails       a failed edge leaves its weight on both ends' diagonal, so the mean 
             Nothing is retried. A non-finite vector ends the worker that made it.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from pydantic import Field

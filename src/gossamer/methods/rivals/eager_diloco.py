@@ -46,8 +46,6 @@ Fails       as DiLoCo: the all-reduce is repeated until it succeeds, here overla
             average. A non-finite outer gradient ends the worker that made it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -30,8 +30,6 @@ Fails       as DiLoCo: the whole all-reduce is repeated until it succeeds, and a
             is left out. A loss, gradient or vector that is not finite ends its worker.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -27,8 +27,6 @@ Fails       as DiLoCo: the whole all-reduce is repeated until it succeeds, and a
             is left out. A loss or gradient that is not finite ends its worker.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from gossamer.comm.buffers import synchronise_buffers

@@ -44,8 +44,6 @@ Fails       a pair that fails continues alone: each has its own D, and c = 0. Bo
             survivors average. A non-finite vector ends the worker that made it.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import ClassVar

@@ -36,8 +36,6 @@ Fails       a share that its receiver has not accepted is taken back by its send
             non-finite mass ends the worker that made it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

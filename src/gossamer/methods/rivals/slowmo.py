@@ -38,8 +38,6 @@ Fails       as DiLoCo: the all-reduce is repeated until it succeeds. A failed ed
             leaves its weight on both ends' diagonal. A non-finite vector ends its worker.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 

@@ -54,8 +54,6 @@ Fails       a message that any worker has lost is left out by all, and stays in 
             as its last messages were not late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal

@@ -31,8 +31,6 @@ Fails       with the worker itself: a crashed one takes a donor's state when it 
             gradient that is not finite ends its worker.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -4,8 +4,6 @@ The user passes `run.step` a closure that computes the loss and its gradient. Th
 *point* (a set of weights that the method has chosen) into the model, and calls the closure there.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ The method works on a *flat vector* of all trainable parameters, in which each p
 one request.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Sequence

@@ -4,8 +4,6 @@ The module modes and RNG states are restored after the call. The result becomes 
 for each metric, which can be added up over ranks and sites.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Callable, Iterator, Mapping

@@ -4,8 +4,6 @@ Small tensors are concatenated, so that hundreds of them take a few kernels. Wor
 device's results in host memory is deferred to another thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple

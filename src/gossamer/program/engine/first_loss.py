@@ -1,7 +1,5 @@
 """The loss with which a program's run begins, by which the guard sees an early explosion."""
 
-from __future__ import annotations
-
 import math
 
 from torch import Tensor

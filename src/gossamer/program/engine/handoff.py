@@ -4,8 +4,6 @@ The network thread submits requests to a `Handoff`, and the user's thread answer
 steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Brings the requests of rank 0's network thread to the user's threads of all ranks."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Warns of mistakes in a user's loop that would otherwise spoil a run silently."""
 
-from __future__ import annotations
-
 import warnings
 
 from gossamer.program.engine.setup import EngineSetup

@@ -3,8 +3,6 @@
 The gradients of such a loss may be finite, so that no check of the weights would notice it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextvars import copy_context

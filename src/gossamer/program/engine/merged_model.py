@@ -5,8 +5,6 @@ Those serve only if each fragment was merged since the evaluation before. Otherw
 stand still while training goes on, and early stopping would end the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """The network thread's side of the engine, which turns a method's calls into requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial

@@ -1,11 +1,9 @@
 """Answers the method's requests that need no training, such as for an evaluation or a state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar, assert_never
+from typing import assert_never
 
 from torch import nn
 
@@ -42,8 +40,6 @@ from gossamer.program.state.parameters import unwrapped
 from gossamer.program.state.projections import Projections
 from gossamer.program.state.zero_masks import ZeroMasks
 from gossamer.training.replica import Replica
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -101,7 +97,7 @@ class Queries:
                 assert_never(query)
         return None
 
-    def _call_on_model(self, function: Callable[[nn.Module], T] | None) -> T:
+    def _call_on_model[T](self, function: Callable[[nn.Module], T] | None) -> T:
         """Give the model the method's current weights, and call `function` on it in eval mode."""
         assert function is not None
         with self.handoff.worker.copying():
@@ -110,7 +106,7 @@ class Queries:
         with evaluation_mode(model):
             return function(unwrapped(model, None))
 
-    def _measure(self, function: Callable[[nn.Module], T] | None) -> T:
+    def _measure[T](self, function: Callable[[nn.Module], T] | None) -> T:
         """Call the user's `evaluate=` or `predict=` on the model, without affecting training."""
         if function is None:
             raise ConfigError("give `evaluate=` and `predict=` on all ranks of a site, or on none")

@@ -4,8 +4,6 @@ Such a count, as the sum of an attention mask, is copied to the host asynchronou
 stands in for it until it arrives.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any
 

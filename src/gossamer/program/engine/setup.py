@@ -4,11 +4,8 @@ A `UserProgram` is made as soon as the model is given, so that an error points a
 rest of the `EngineSetup` is known only when the run starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -34,7 +31,6 @@ from gossamer.program.zero.support import check_engine
 from gossamer.training.step_plan import StepPlan
 from gossamer.training.whole_batch import RecentParts
 
-T = TypeVar("T")
 Predict = Callable[[nn.Module], Tensor]
 Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
 Schedulers = KeepsSchedule | Sequence[KeepsSchedule] | None
@@ -125,7 +121,7 @@ class EngineSetup:
     lacks_outside: bool = False
 
 
-def _as_tuple(given: T | Sequence[T] | None) -> tuple[T, ...]:
+def _as_tuple[T](given: T | Sequence[T] | None) -> tuple[T, ...]:
     """Return an argument as a tuple: one item, several or none."""
     if given is None:
         return ()

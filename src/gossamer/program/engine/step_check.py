@@ -3,8 +3,6 @@
 Such a loop makes rounds shorter than planned. A global hook on optimizer steps reveals it.
 """
 
-from __future__ import annotations
-
 from threading import get_ident
 
 import torch

@@ -9,8 +9,6 @@ requests anything but a turn, as between two rounds. Losses are read then, or co
 turn's copies.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Only the parameters that the method asks for are copied. Each rank derives from 
 requests which those are. A *slot* is a parameter's index in the vector.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Collection, Sequence

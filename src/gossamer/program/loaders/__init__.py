@@ -15,8 +15,6 @@ in the code). A prepared loader turns these positions into the user's batches.
 - `equal_batches` detects ranks that get equal batches from a Trainer's loader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace

@@ -6,8 +6,6 @@ it is the accumulation and the micro-batch of any program. Sizes are rounded up,
 is never below the program's.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from fractions import Fraction

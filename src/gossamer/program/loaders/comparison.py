@@ -4,8 +4,6 @@ Random augmentation would make equal data look different. So everything is read 
 seed, and the fields that vary between the two readings are left out.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import zlib
@@ -14,7 +12,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -36,7 +34,6 @@ from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader, start_on_cpu
 from gossamer.program.loaders.web_shards import repeatable
 
-_T = TypeVar("_T")
 _Parts = dict[str, Fingerprint]  # the fields of one item, by paths such as "['image'][0]"
 _KEYS_COMPARED = 256
 _COLLATIONS = 8  # of one batch, so that even a random flag is nearly sure to vary
@@ -212,13 +209,13 @@ def _repeated(
     }
 
 
-def _loader(
+def _loader[T](
     user: UserLoader,
     dataset: Any,
     keys: list[Any] | None,
-    collate: Callable[[Any], _T],
+    collate: Callable[[Any], T],
     size: int = 1,
-) -> Iterable[_T]:
+) -> Iterable[T]:
     """Return a loader that yields `collate` of each list of `size` examples.
 
     It uses one worker process if the user's loader has any, as the dataset may open files there.

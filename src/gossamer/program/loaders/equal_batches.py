@@ -5,8 +5,6 @@ the ranks compare how their loaders would begin without Gossamer: with their own
 their own divisions over ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ A site cannot seek in such data, so every site reads all of it, and skips the ot
 The n-th item is position (*place*) n of the run's data order.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import zlib
@@ -67,7 +65,7 @@ def _packed(examples: list[Any]) -> Any:
     def pack(leaf: Any) -> Any:
         try:
             return _AsArray(leaf) if type(leaf) is torch.Tensor else leaf
-        except (TypeError, RuntimeError):  # NumPy has no such array
+        except TypeError, RuntimeError:  # NumPy has no such array
             return leaf
 
     return map_leaves(pack, examples)

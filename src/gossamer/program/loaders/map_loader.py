@@ -5,8 +5,6 @@ fits. The positions of each batch are converted to a *key*, such as a list of da
 the keys are fed to a copy of the user's `DataLoader`.
 """
 
-from __future__ import annotations
-
 import itertools
 from abc import abstractmethod
 from collections import deque

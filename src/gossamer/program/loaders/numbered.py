@@ -5,8 +5,6 @@ generator cannot go back. So it caches copies of items until their training has 
 The indices continue from one pass over the data to the next.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections import OrderedDict, UserDict

@@ -5,8 +5,6 @@ yield the batches of the site's queued steps in order, count those drawn and tho
 match them with the calls of `run.step`. This module has their base class.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from abc import ABC, abstractmethod

@@ -4,8 +4,6 @@ Programs do that in countless ways, so the ranks compare samples of what their l
 read with one seed, and without the divisions that the run replaces, such as a DistributedSampler's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

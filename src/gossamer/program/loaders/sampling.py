@@ -5,8 +5,6 @@ the libraries' own samplers are replaced by a seeded permutation, and any other 
 and listed for each epoch.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import defaultdict, deque

@@ -4,8 +4,6 @@ The coordinator grants ranges of positions (*places*) within shards, and each ra
 just those shards. A *slot* is the range of positions of one shard in one pass over the stream.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from functools import partial

@@ -4,8 +4,6 @@ Each *reader* (a loader worker, or the rank itself if it has none) is sent the p
 and reports where shards end, which is not known in advance.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections import deque

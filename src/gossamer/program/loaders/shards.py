@@ -5,8 +5,6 @@ a stream is divided by shards only if its source and all stages are listed as sa
 opens a *group* of as many shards as the program mixes. `web_shards` does the same for WebDataset.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math
@@ -119,7 +117,7 @@ def _without_repeat(stage: Any) -> Any:
 class DatasetsShards(Shards):
     """The shards of a `datasets.IterableDataset`."""
 
-    library, tested = "datasets", ("4.0", "4.8", "5.0", "5.1", "5.2")
+    library, tested = "datasets", ("4.0", "4.8", "5.0", "5.1", "5.2", "5.3")
 
     def __init__(self, user: UserLoader) -> None:
         super().__init__(user)

@@ -4,8 +4,6 @@ Each rank reads a fixed part of such a stream, for example of a site's own data.
 is a count of the examples that it has read (`Cursor`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -5,8 +5,6 @@ by reading up to it: from the start, which also restores a shuffle buffer, or fr
 saved `state_dict`. The indices continue from one pass over the data to the next.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -32,7 +30,7 @@ def length_of(data: Any) -> int | None:
     """Return the length of a dataset or sampler; None if it has none."""
     try:
         return len(data)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return None
 
 

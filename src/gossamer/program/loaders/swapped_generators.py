@@ -4,8 +4,6 @@ The training loop's RNG state differs between sites and after restarts. So a pri
 swapped in while the iterable is read.
 """
 
-from __future__ import annotations
-
 import random
 import zlib
 from collections.abc import Iterator, Sequence

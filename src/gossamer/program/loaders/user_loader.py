@@ -4,8 +4,6 @@ The loader's class, settings and wrappers (Accelerate, Fabric, prefetchers) must
 module finds the innermost `DataLoader`, and copies it with another sampler.
 """
 
-from __future__ import annotations
-
 import copy
 import sys
 import weakref

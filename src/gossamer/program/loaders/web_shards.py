@@ -4,8 +4,6 @@ WebDataset seeds its shuffles from the clock, and any function can be one of its
 gives a pipeline the same order at all sites, and lists the stages that are safe on single shards.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import random

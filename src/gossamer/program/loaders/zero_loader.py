@@ -3,8 +3,6 @@
 DeepSpeed's loader is converted to a plain `DataLoader`, whose sampler the run can replace.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch.utils.data import DataLoader

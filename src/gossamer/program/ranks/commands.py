@@ -4,8 +4,6 @@ Each `Request` of the method is a record in JSON's types. Rank 0 broadcasts it t
 of all ranks, in a `SiteCommand`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, get_args
@@ -190,7 +188,8 @@ class SiteCommand:
         kind, arguments = fields["request"]
         request = _REQUEST_TYPES[kind](**arguments)
         state = None if fields["state"] is None else WorkerState(**fields["state"])
-        return cls(**fields | {"request": request, "state": state})
+        parsed: dict[str, Any] = {"request": request, "state": state}
+        return cls(**fields | parsed)
 
 
 def resumes_loop(request: Request) -> bool:

@@ -3,8 +3,6 @@
 `Partitioned` wraps one rank's range, and `repartition` moves values between two such shardings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -67,7 +65,7 @@ class Part(NamedTuple):
 def clipped(ranges: Sequence[slice], to: slice) -> tuple[slice, ...]:
     """Clip the ranks' consecutive ranges to the range `to`; some may become empty."""
     cuts = [to.start, *(min(max(held.stop, to.start), to.stop) for held in ranges)]
-    return tuple(map(slice, cuts, cuts[1:]))
+    return tuple(map(slice, cuts, cuts[1:], strict=False))
 
 
 def repartition(pairs: Iterable[tuple[Part, Part]], group: dist.ProcessGroup) -> None:

@@ -259,7 +259,7 @@ class GroupSite(Site):
         if isinstance(shapes[0], Section):
             self._write_section(tensors[0], shapes[0], values)
             return
-        if all(map(self._holds_share, tensors, shapes)):
+        if all(map(self._holds_share, tensors, shapes, strict=True)):
             write_joined(targets, values)
             return
         sizes = _share_sizes(shapes, self.size)

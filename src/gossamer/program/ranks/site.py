@@ -9,8 +9,6 @@ rank keeps the method's state for those rows, and exchanges them with other site
 their devices, and keep their rows of it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

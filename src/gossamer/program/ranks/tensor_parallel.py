@@ -3,8 +3,6 @@
 Tensor-parallel ranks share a batch. Their number is inferred from the parameters' device meshes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any

@@ -8,8 +8,6 @@ Here a step lasts until the next `optimizer.step()`, and calls after its `run.st
 *Time* is the position in the schedule, in the steps that the schedule was made for.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 OVERFLOWS_MAX = 16  # initial steps that a `GradScaler` may skip

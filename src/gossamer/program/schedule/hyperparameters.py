@@ -5,8 +5,6 @@ program wins: that is how a user changes a run. Against the state of another wor
 run wins, so that a site with an outdated program does not undo a change.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping

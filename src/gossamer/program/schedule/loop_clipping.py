@@ -5,8 +5,6 @@ is under way, the function that scales gradients by a given norm is replaced. `c
 looks it up in each call, however the program has imported that. Other models are clipped as ever.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import defaultdict

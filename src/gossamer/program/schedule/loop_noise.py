@@ -1,7 +1,5 @@
 """Measures the gradient noise of a program's SGD; see `gossamer.training.gradient_noise`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ same learning rate at the same global step. `LoopRates` restores the schedulers 
 moves them to the run's step, and records the learning rates for the coordinator to compare.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

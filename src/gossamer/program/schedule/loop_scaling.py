@@ -5,8 +5,6 @@ and `ScaledSteps` applies the resulting `Scaling` to the program's optimizers. W
 it also keeps a `LoopClipping` open.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

@@ -5,8 +5,6 @@ the mean of the sites' values, as a DDP program all-reduces its validation loss.
 have no common step, and keep their own values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

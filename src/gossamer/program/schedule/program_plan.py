@@ -1,7 +1,5 @@
 """Derives a run's `StepPlan` from what the sites' programs have declared."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from fractions import Fraction

@@ -5,8 +5,6 @@ share of it. The schedulers' stated lengths, and how the program passed them, de
 `ScheduleClock` has to convert the run's steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -4,8 +4,6 @@ A scheduler that the run was not given begins again at a restart, and one that c
 site's steps drifts from the run's. Both would go unnoticed, so this module looks for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import torch

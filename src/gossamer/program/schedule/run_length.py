@@ -4,8 +4,6 @@ If `train.tokens` ends a run, a loop that counts another unit would make the run
 shorter than its schedule. So the counts of the first steps are extrapolated.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossamer.errors import ConfigError

@@ -4,8 +4,6 @@
 `optimizer.step()`, so schedulers, closures and checkpoints see the program's own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

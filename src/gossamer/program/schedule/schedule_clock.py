@@ -4,8 +4,6 @@ Sites that divide the data finish an epoch in fewer steps than the standalone pr
 step is converted to the step at which that program would have seen as many examples.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from fractions import Fraction
 

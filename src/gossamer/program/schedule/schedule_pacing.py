@@ -8,8 +8,6 @@ A state is saved within `run.step`, so a restarted loop would miss the *late* ca
 `run.step`. They are made for it in advance.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext

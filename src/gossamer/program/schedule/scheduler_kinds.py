@@ -4,8 +4,6 @@ They share no interface: some count their calls, others are passed the step or a
 stores its length under another name. These functions give uniform answers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ A schedule sized for the standalone program would be cut short by a run's fewer 
 for the run would end early if it were sped up. Its stated length tells which of them it is.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Sequence

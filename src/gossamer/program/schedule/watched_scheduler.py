@@ -5,8 +5,6 @@ scheduler's class is wrapped, as is `LRScheduler.__init__`, to notice schedulers
 run.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from functools import cache, partial, wraps

@@ -9,8 +9,6 @@ therefore *withheld*: they are not overwritten until the first gradients show th
 the same tensor.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from threading import get_ident

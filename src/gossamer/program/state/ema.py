@@ -6,8 +6,6 @@ updates its EMAs from its own weights, which follow the run's, and they are merg
 joining workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial

@@ -4,8 +4,6 @@ If one step of a site stands for k steps of the standalone program, an exponenti
 (EMA) would span k times as many examples. So its decay is raised to the power k during the run.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ An EMA need not have the model's names, and many initial values are equal, such 
 But it has the model's order, so each tensor is sought after the original of the one before.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from itertools import chain, pairwise
 

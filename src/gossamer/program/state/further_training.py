@@ -3,8 +3,6 @@
 Gradients alone are no sign, as saliency maps and adversarial tests compute them too.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterable
 

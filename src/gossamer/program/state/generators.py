@@ -7,8 +7,6 @@ Each new seed is derived from the RNG state with which the program entered the r
 with equal RNGs, as tensor-parallel ones do, therefore stay equal, and other ranks stay different.
 """
 
-from __future__ import annotations
-
 import random
 import weakref
 import zlib

@@ -4,8 +4,6 @@ By its end a program may have cast, quantised or freed its model, or merged its 
 tensor is held in several ways, and the newest of these that is still usable counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 

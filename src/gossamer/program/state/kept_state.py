@@ -8,8 +8,6 @@ keep their layout, and the workers need not agree on which tensors have changed.
 Small frozen parameters that a restarted program would draw anew are kept from the start.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 

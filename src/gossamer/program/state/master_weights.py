@@ -4,8 +4,6 @@ An optimizer with master weights computes in a copy of higher precision. Its fir
 average writes that copy to the model, so that the average is lost and the worker trains alone.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

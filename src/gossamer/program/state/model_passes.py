@@ -4,8 +4,6 @@ It reads Python's stack. Hooks on the modules would be copied and pickled with t
 ones make `torch.compile` warn.
 """
 
-from __future__ import annotations
-
 import inspect
 from types import FrameType
 

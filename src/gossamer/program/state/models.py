@@ -5,12 +5,10 @@ its optimizers may train parameters outside all of them. Container modules hold 
 are taken apart again for saving.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -25,7 +23,6 @@ from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import exported_tensors, overlapping, unusual_kind
 from gossamer.utils.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
 
-K = TypeVar("K")
 Models = nn.Module | Mapping[str, nn.Module] | Sequence[nn.Module]
 
 
@@ -162,7 +159,7 @@ def with_outside(model: nn.Module, outside: Sequence[Tensor], site: Site | None)
     return WithOutside(unwrapped(model, site), outside) if outside else model
 
 
-def apart_from(tensors: Mapping[K, Tensor], others: Iterable[Tensor]) -> dict[K, Tensor]:
+def apart_from[K](tensors: Mapping[K, Tensor], others: Iterable[Tensor]) -> dict[K, Tensor]:
     """Return the entries of `tensors` that share no memory with any tensor in `others`."""
     known = {f"other {index}": local_part(other) for index, other in enumerate(others)}
     pairs = overlapping(known | {repr(key): local_part(value) for key, value in tensors.items()})
@@ -182,14 +179,14 @@ class Sample(NamedTuple):
         return self.numel == other.numel and torch.equal(narrow, wide.to(narrow.dtype))
 
 
-def samples_of(tensors: Mapping[K, Tensor]) -> dict[K, Sample]:
+def samples_of[K](tensors: Mapping[K, Tensor]) -> dict[K, Sample]:
     """Return samples of the dense floating-point tensors."""
     dense = {k: t for k, t in tensors.items() if not (t.is_meta or unusual_kind(t))}
     floats = {key: tensor for key, tensor in dense.items() if tensor.is_floating_point()}
     return {key: Sample(sampled(tensor).cpu(), tensor.numel()) for key, tensor in floats.items()}
 
 
-def originals_of(copies: Mapping[K, Tensor], originals: Mapping[K, Tensor]) -> dict[K, K]:
+def originals_of[K](copies: Mapping[K, Tensor], originals: Mapping[K, Tensor]) -> dict[K, K]:
     """Map the key of each copy to the key of an original with the same values, in any dtype.
 
     Only samples are compared. Copies without a match are left out.

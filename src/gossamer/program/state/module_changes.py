@@ -4,8 +4,6 @@ A program that folds one layer into another changes weights and modules together
 the saved model's old modules would be a model that it never had.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ A single merge may move them all, so each write is sampled, and not only some as
 The samples are compared on the host once they have arrived, so no step waits for the device.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The interface of everything that follows a loop's weights: clamps, zeros, EMAs, write checks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 

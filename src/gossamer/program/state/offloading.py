@@ -1,7 +1,5 @@
 """Detects an optimizer that steps in host memory, where a step may take longer than its batch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

@@ -4,8 +4,6 @@ Nothing may be pickled, and workers may group and shard their parameters differe
 state becomes tensors that are named after their parameters, and scheduler state becomes JSON.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

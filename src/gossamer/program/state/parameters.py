@@ -5,8 +5,6 @@ and of lower precision. Each rank keeps its *share* (some rows) of every paramet
 vector. A *slot* is a parameter's entry in the vector's layout, and is named by its index.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -4,8 +4,6 @@ A projection leaves its own result as it is, but for rounding. A small decay mov
 further than rounding does, but it moves them on with each repeat.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch
@@ -30,7 +28,7 @@ def is_at_rest(projection: Projection, weights: Mapping[int, Tensor]) -> bool:
             return True
         for _ in range(_REPEATS - 1):
             results = projection({**weights, **results})
-    except (RuntimeError, IndexError):
+    except RuntimeError, IndexError:
         return False
     # The error of a sum may have the same sign in each repeat, as with `w / (norm + eps)`.
     may_creep = not all(map(_is_elementwise, projection.names))

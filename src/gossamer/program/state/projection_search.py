@@ -8,8 +8,6 @@ A recorded change counts as a *projection* only while it leaves the site's own w
 (`projection_checks`). That also rules out masks or bounds that are out of date.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from threading import get_ident
@@ -289,7 +287,7 @@ class ProjectionSearch(Projections):
         for projection in projections:
             try:
                 results = projection(weights)
-            except (RuntimeError, IndexError):
+            except RuntimeError, IndexError:
                 self._warn_of(set(projection.results))
                 continue
             for slot, values in results.items():

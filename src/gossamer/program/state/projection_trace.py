@@ -10,8 +10,6 @@ tensors from before the recording, are referenced weakly. Temporary ones, such a
 are computed from those again in each rerun.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager

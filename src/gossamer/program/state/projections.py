@@ -4,8 +4,6 @@ A merge may leave such bounds: outer momentum overshoots, codecs round, and a me
 is shorter. A program states them as `gm.join(project=...)`; otherwise see `projection_search`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Literal
@@ -36,7 +34,7 @@ def checked_project(given: Any) -> ProjectSetting:
         return False
     try:
         takes_model = _takes_model(given)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(
             f"project: give a function that takes the model or nothing, and brings the weights "
             f"within their bounds in place, or False if they have none; got {given!r:.80}"

@@ -5,8 +5,6 @@ a program's activations are not known before it trains, and may fill the device.
 state goes there only if it takes a small fraction of the free memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import get_args
 

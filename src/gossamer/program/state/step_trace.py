@@ -4,8 +4,6 @@ There it stands among the update's operations, which must not be rerun. Those re
 not derive from the weights, such as gradients. So only what follows a weight's last update is kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

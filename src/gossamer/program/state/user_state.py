@@ -5,8 +5,6 @@ cannot copy it from another worker. Each rank's state is encoded without pickle,
 for the checkpoint, and scattered again when the worker resumes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -6,8 +6,6 @@ vector while the loop waits. In turns, waiting for the device would stall traini
 samples the weights asynchronously, and compares them at the end of the round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from heapq import nlargest
 
@@ -183,7 +181,7 @@ class WriteChecks(WeightObserver):
         """Return True, only once, if merged updates keep changing frozen parameters."""
         samples, self._of_frozen = self._of_frozen, []
         # A change between any two writes means that the loop trains them at times, as in a GAN.
-        if not samples or not all(map(torch.equal, samples[1::2], samples[2::2])):
+        if not samples or not all(map(torch.equal, samples[1::2], samples[2::2], strict=False)):
             return False
         self._moves.trained(samples[0])
         return self._moves.exchanged(samples[-1])

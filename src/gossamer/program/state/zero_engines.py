@@ -3,8 +3,6 @@
 An engine owns all three, so its user need not pass them. Other models' arguments stay unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@ follows the last merge, so the run needs their masks (`gossamer.comm.held_zeros`
 step is not known in advance, so the masks are renewed before each merge.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping
 from itertools import count

@@ -3,8 +3,6 @@
 Each rank samples the stack of its training loop. Equal samples show that the loop has not moved.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 import traceback

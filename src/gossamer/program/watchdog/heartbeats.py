@@ -3,8 +3,6 @@
 Background threads exchange heartbeats between rank 0 and each other rank.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time
@@ -115,7 +113,7 @@ class Heartbeats:
                     while self._tell(channel) and self._hear(rank, channel):
                         self._closing.wait(pause_s if is_leader else 0.0)
                 self.left.append(rank)
-            except (OSError, RuntimeError):
+            except OSError, RuntimeError:
                 self.dead.append(rank)
 
     def _tell(self, channel: Channel) -> bool:

@@ -3,8 +3,6 @@
 The handlers only record the signal, and the `watchdog` thread acts on it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -4,8 +4,6 @@ A training loop may wait in a collective forever, so each rank has a watchdog th
 for all ranks. The others decide only if rank 0 is silent.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

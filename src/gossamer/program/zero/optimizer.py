@@ -3,8 +3,6 @@
 DeepSpeed keeps moments in flat, partitioned tensors. `ZeroOptimizer` presents them by parameter.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

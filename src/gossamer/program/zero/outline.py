@@ -4,8 +4,6 @@ DeepSpeed fills them only during a forward or backward pass. An `Outline` is a s
 model whose parameters have their true shapes, and are views of this rank's partitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any

@@ -4,8 +4,6 @@ An update to the model alone would be lost at the next step. So values are copie
 method's flat vector and the partitioned master weights, and the model gets them rounded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ DeepSpeed's own accessors, such as `safe_get_full_fp32_param`, would gather whol
 rank. So the offsets are computed here, from the layout of each of its optimizer wrappers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -131,7 +129,7 @@ def _ranges(numel: int, start: int, each: int, site: Site | Rank) -> tuple[slice
     The tensor has `numel` elements, and each rank holds `each` elements of the vector.
     """
     cuts = [min(max(rank * each - start, 0), numel) for rank in range(site.size + 1)]
-    return tuple(map(slice, cuts, cuts[1:]))
+    return tuple(map(slice, cuts, cuts[1:], strict=False))
 
 
 def _partition(

@@ -4,8 +4,6 @@ The engine's next step would undo a change to the model alone, and in stage 3 th
 empty. So those that the function uses are gathered, and its changes go to the master weights too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, NamedTuple
 

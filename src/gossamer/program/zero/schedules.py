@@ -3,8 +3,6 @@
 DeepSpeed's own schedulers are wrapped, so that their state has the form of PyTorch's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

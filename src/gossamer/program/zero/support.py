@@ -3,8 +3,6 @@
 The tables list the supported optimizers and wrappers, and the settings of unsupported features.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The update guard's events as sentences."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Divergence with finite values: a training loss far above the one with which the run began."""
 
-from __future__ import annotations
-
 import math
 from statistics import median_low
 

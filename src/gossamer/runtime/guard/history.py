@@ -1,7 +1,5 @@
 """A worker's history of update norms and losses, which its checkpoints keep."""
 
-from __future__ import annotations
-
 from statistics import median_high
 
 from pydantic import BaseModel

@@ -16,8 +16,6 @@ Where workers have their own data, their norms may be far apart. A joiner then b
 and a first update is suspect only at `RATIO` times the weights.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The update norms of a worker's peers, which they add to their reports to the coordinator."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol
 
 from gossamer.membership.protocol import UpdateNorms

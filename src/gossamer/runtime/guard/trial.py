@@ -4,8 +4,6 @@ Neither shows in one round, and a dropped update teaches nothing. So a worker wh
 gets a *trial*, in which its large updates are kept and its high loss is no divergence.
 """
 
-from __future__ import annotations
-
 import math
 from statistics import fmean, stdev
 from typing import Literal

@@ -11,8 +11,6 @@ The inner optimizer is reset, as a copy of its state would take twice the model'
 dropped gradient becomes zero. Only verdicts are on the tape, so a replay measures nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

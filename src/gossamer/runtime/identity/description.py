@@ -5,8 +5,6 @@ It has a text for each parameter and exchanged buffer, and both sides must have 
 of a library has other settings, and checkpoints up to 0.3.0 have neither table.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import zlib

@@ -5,8 +5,6 @@ harmless. Any other object may hold a site's own values, such as its rank or bat
 only well-known names count. Dropout is left out: it changes the training, not the trained function.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import zlib
@@ -167,7 +165,7 @@ def _vocabulary(name: str, tokenizer: Any) -> Found:
     tokenizer = tokenizer if hasattr(tokenizer, "get_vocab") else getattr(tokenizer, "tokenizer", 0)
     try:
         vocabulary = tokenizer.get_vocab()
-    except (AttributeError, NotImplementedError):  # an image processor has none
+    except AttributeError, NotImplementedError:  # an image processor has none
         return
     yield from _numbered(name, vocabulary)
 

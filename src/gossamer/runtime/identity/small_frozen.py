@@ -6,8 +6,6 @@ most likely a mistake. So frozen parameters may differ only if together they are
 model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

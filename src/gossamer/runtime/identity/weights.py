@@ -5,8 +5,6 @@ between the sums of two tensors estimates that between the tensors. Totals of ra
 ranks of a site gather nothing.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Sequence

@@ -17,8 +17,6 @@ failed chip may take its whole slice away, a fixed part of the worker. With `sli
 until the chips are back, the worker trains on smaller batches, in the same time for each step.
 """
 
-from __future__ import annotations
-
 import bisect
 import heapq
 from typing import Self

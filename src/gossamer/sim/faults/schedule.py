@@ -5,8 +5,6 @@ latter are Poisson arrivals with exponential durations. Each draw is a pure func
 kind, worker, index), so what a plan answers does not depend on what it was asked before.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import deque

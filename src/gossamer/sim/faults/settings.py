@@ -1,7 +1,5 @@
 """Failures in a simulated run: the recipe's `[faults]` section."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Any, ClassVar, Literal, Self
 

@@ -1,7 +1,5 @@
 """Fault windows on a time axis, generated lazily as far as they are queried."""
 
-from __future__ import annotations
-
 import bisect
 import functools
 import math

@@ -1,7 +1,5 @@
 """One transfer on the simulated network, and its state as plain integers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum

@@ -7,8 +7,6 @@ sender's saved state, and is not in the receiver's. (The rule is that of T. H. L
 "On distributed snapshots", 1987, which needs no order among letters.)
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace

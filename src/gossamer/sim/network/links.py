@@ -12,8 +12,6 @@ a snapshot can be taken at any instant without disturbing the run.
 There are no queues: a transfer fails when it has not moved for one keepalive.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ Delivery copies the payload and compares a digest taken at `send`. A sender that
 during the transfer would cause a data race between real machines, and raises `DataRace` here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from contextlib import suppress

@@ -5,8 +5,6 @@ its own. A relayed path is two such legs, to the relay and from it, which a tran
 same time: the relay passes bytes on as they come.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The rate that payload achieves on each path while it is under way, as a real receiver sees it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The settings of the simulated network: a recipe's [network] table."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container
 from itertools import permutations

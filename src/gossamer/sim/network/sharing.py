@@ -3,8 +3,6 @@
 Source: D. Bertsekas and R. Gallager, "Data Networks", 2nd ed., 1992, section 6.5.2.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

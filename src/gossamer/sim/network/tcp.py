@@ -4,8 +4,6 @@ A connection begins with a window of ten packets, and does so again after a paus
 Reno and CUBIC under loss are those of RFC 8312, section 5.1.
 """
 
-from __future__ import annotations
-
 import math
 
 SEGMENT_BYTES = 1460

@@ -1,7 +1,5 @@
 """One peer's connection to the simulated network: messages, letters and peer changes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 

@@ -1,7 +1,5 @@
 """Tokenizes examples (conversations, or prompts with completions), and marks their answers."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

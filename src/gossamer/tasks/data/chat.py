@@ -1,7 +1,5 @@
 """Turns conversations into tokens with a tokenizer's chat template, as `transformers` does."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterator, Sequence
@@ -74,7 +72,7 @@ class ChatTemplate:
             encoded = self._library.apply_chat_template(
                 messages, tools=tools, return_dict=True, return_assistant_tokens_mask=True
             )
-        except (TypeError, UnicodeError):  # half of a surrogate pair
+        except TypeError, UnicodeError:  # half of a surrogate pair
             return []
         return list(encoded["assistant_masks"])
 

@@ -1,7 +1,5 @@
 """The documents to train on, in pieces: from files, or from a data set of Hugging Face's hub."""
 
-from __future__ import annotations
-
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence

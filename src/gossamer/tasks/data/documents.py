@@ -1,7 +1,5 @@
 """Documents, which are texts or conversations, and how one is taken from a single column."""
 
-from __future__ import annotations
-
 import json
 import re
 import reprlib

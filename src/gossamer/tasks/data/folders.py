@@ -1,7 +1,5 @@
 """Chooses the files of a folder or a glob that are trained on, and says why others are not."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re

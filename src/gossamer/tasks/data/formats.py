@@ -1,7 +1,5 @@
 """The formats of data files, and which one a file has."""
 
-from __future__ import annotations
-
 import json
 import re
 from enum import Enum
@@ -67,7 +65,7 @@ def _is_json(text: str, form: RowReader, *, any_rows: bool) -> bool:
         return True
     try:
         row, _ = json.JSONDecoder().raw_decode(text, opening.end())
-    except (ValueError, RecursionError):  # or it is longer than what was read
+    except ValueError, RecursionError:  # or it is longer than what was read
         return f'"{form.column}":' in text and len(text.splitlines()) == 1
     return form.knows(row)
 

@@ -9,8 +9,6 @@ An IDX file, the format of MNIST and its relatives, holds:
     values                               row by row
 """
 
-from __future__ import annotations
-
 import gzip
 import math
 import zlib

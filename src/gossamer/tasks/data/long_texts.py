@@ -9,8 +9,6 @@ Only a Unigram model breaks ties by what is thousands of characters away. In a w
 may choose other, equally good tokens than for the whole.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -82,7 +80,7 @@ class PieceEncoder:
             (windows if self._tail or piece.continues else plain).append(text)
             self._tail = text[-_OVERLAP:] if piece.continues else ""
         plain_ids = iter(self._tokenizer.encode_all(plain))
-        encoded = map(_Window, windows, self._tokenizer.encodings(windows))
+        encoded = map(_Window, windows, self._tokenizer.encodings(windows), strict=True)
         for piece in pieces:
             if self._open is None and not piece.continues:
                 yield next(plain_ids)

@@ -1,7 +1,5 @@
 """Messages and tools of ShareGPT, Alpaca and OpenAI, in the form that chat templates take."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

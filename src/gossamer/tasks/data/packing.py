@@ -1,7 +1,5 @@
 """Batches for a loss on answers: whole examples, packed into sequences that are then padded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Dividing samples between workers: every sample to exactly one, the same way every time."""
 
-from __future__ import annotations
-
 import math
 from statistics import NormalDist
 

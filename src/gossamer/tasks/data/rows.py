@@ -1,7 +1,5 @@
 """The forms of a table's rows: which columns are read, and the document that they make."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from functools import lru_cache
 from typing import Any

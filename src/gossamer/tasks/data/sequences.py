@@ -1,7 +1,5 @@
 """Language modelling on one long sequence of ids (bytes or tokens), with a shard per worker."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

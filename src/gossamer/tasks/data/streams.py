@@ -1,7 +1,5 @@
 """Opens a data file as a stream of UTF-8, whatever its compression and encoding."""
 
-from __future__ import annotations
-
 import bz2
 import codecs
 import gzip

@@ -6,8 +6,6 @@ it reports each call to a server, writes a copy of the data, and guesses types, 
 "NA" and "007" become nothing and 7.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -10,8 +10,6 @@ tokens, and for a loss on answers `answers.bin` has a byte for each token: wheth
 of the release that first had them.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json
@@ -221,7 +219,7 @@ def _tokens_of_texts(
             yield ids, None
 
 
-def _with_progress(batches: Iterator[list[Piece]]) -> Generator[list[Piece], None, None]:
+def _with_progress(batches: Iterator[list[Piece]]) -> Generator[list[Piece]]:
     console = Console(stderr=True)
     tenths_shown = 0
     with Progress(console=console, transient=True, disable=not console.is_terminal) as progress:

@@ -1,7 +1,5 @@
 """Tokenizers: files `tokenizer.json`, as Hugging Face's libraries write them."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

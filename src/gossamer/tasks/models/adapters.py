@@ -1,7 +1,5 @@
 """LoRA adapters on a frozen model of Hugging Face, built, written and read by `peft`."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 Both are written in the format of `transformers`. Gossamer's own does not need that library.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from abc import ABC, abstractmethod

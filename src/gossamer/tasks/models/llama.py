@@ -8,8 +8,6 @@ Shapes in the comments: B sequences, T positions, D model width, N query heads, 
 E width of a head, V vocabulary.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Version 4 ignores the keys that version 5 has renamed, and takes defaults withou
 So the files get both spellings.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

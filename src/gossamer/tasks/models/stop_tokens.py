@@ -1,7 +1,5 @@
 """The tokens at which an exported model stops generating."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -8,8 +8,6 @@ evaluation is pessimistic. `norm = "group"` (Y. Wu and K. He, arXiv:1803.08494) 
 to agree on.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -10,8 +10,6 @@ A copy that the guard suspects is not sent. After the step the guard checks the 
 perhaps restores them, and the pull is answered anew.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from torch import Tensor

@@ -8,8 +8,6 @@ codebooks apart, and could make a variance negative.
 A chunk of large buffers is sent only after the syncer has pulled it (`serving.buffer_pulls`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

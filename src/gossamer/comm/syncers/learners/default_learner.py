@@ -16,8 +16,6 @@ Before the learner exits, at the run's end or at a stop or drain, it requests a 
 fragment with unmerged steps, and waits for the updates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterator

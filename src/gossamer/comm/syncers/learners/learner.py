@@ -5,8 +5,6 @@ parameters) from it and sends back merged updates. This module has the checkpoin
 the message handling that `DefaultLearner` and `PaperLearner` share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """A learner's estimates of the links' speed, from its own counts of steps, which replays repeat."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import median

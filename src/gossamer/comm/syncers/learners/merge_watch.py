@@ -3,8 +3,6 @@
 `Unmerged` warns during the run, and `MergeWatch` checks the result at its end.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossamer.comm.syncers.letters import LetterContext

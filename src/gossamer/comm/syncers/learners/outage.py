@@ -5,8 +5,6 @@ asks the others directly, as the coordinator is often away together with the syn
 learners give up together, or a late merge of some would outdate the steps of the others.
 """
 
-from __future__ import annotations
-
 from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.messages import Activity, read_all, send
 

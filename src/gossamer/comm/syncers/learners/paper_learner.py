@@ -3,8 +3,6 @@
 A merged fragment overwrites the local weights a fixed number of steps (tau) after it was pulled.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from torch import Tensor

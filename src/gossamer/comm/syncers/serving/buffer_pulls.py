@@ -6,8 +6,6 @@ in turn as fit into a share of the slowest link. It pulls a chunk from all learn
 their values are of one age.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The syncer of the default rule, whose merges overlap and take as long as their transfers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any

@@ -5,8 +5,6 @@ other. Answers stay unread in the mailbox until their merge, so that a checkpoin
 values.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

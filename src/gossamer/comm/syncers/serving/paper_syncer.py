@@ -1,7 +1,5 @@
 """The syncer of the paper's rule, which has one merge under way at a time."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from gossamer.comm.syncers.serving.syncer import SyncerFragments

@@ -4,8 +4,6 @@ The syncer holds the global weights. For each fragment (a part of the parameters
 learners' changes, averages them, takes the outer optimizer's step, and broadcasts the result.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from bisect import bisect
 from collections.abc import Sequence

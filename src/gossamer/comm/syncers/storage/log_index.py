@@ -5,8 +5,6 @@ way to weights that a peer has now. Entries from before a rollback, or of anothe
 never reached.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import NamedTuple, Protocol

@@ -11,8 +11,6 @@ a learner (`gossamer.runtime.syncer_start`), the syncer's values of it mean noth
 The first checksum afterwards shows each learner that it has the syncer's bits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 `SyncerShare` maps positions in the model's flat parameter vector to the syncer's shorter vectors.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 from collections.abc import Iterable

@@ -17,8 +17,6 @@ that a learner still lacks is written on debt.
 The rule has no clock or disk of its own; both are its `LogStore`'s.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

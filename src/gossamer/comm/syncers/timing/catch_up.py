@@ -4,8 +4,6 @@ No merge waits for a learner that lacks the fragment, as it cannot answer. Nor d
 fragment's new updates, which it could not apply yet: it asks for them with the next request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from typing import Any
 

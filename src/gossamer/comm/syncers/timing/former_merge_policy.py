@@ -4,8 +4,6 @@ A learner that has missed updates gets exact weights. Their fragment is not pull
 travel, and the others only one at a time. Merges are dense while a learner is silent or too slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

@@ -25,8 +25,6 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
   plain average, and so is an *overdue* one (`last_merge.overdue_after`), as after an outage.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -13,8 +13,6 @@ Source: Decoupled DiLoCo (arXiv:2604.21428), its minimum quorum and its adaptive
 safety factor is below 1 there and not published.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal, NamedTuple

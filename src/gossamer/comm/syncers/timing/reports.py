@@ -5,8 +5,6 @@ awaited one at a time: the pulls of the paper's protocol, and requests for weigh
 has lost.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
@@ -16,7 +14,6 @@ from gossamer.codec.partial import PartialFormat
 from gossamer.comm.syncers.letters import LetterContext, next_doublings
 from gossamer.comm.syncers.messages import (
     Answer,
-    M,
     Message,
     PaperPull,
     Report,
@@ -29,7 +26,8 @@ from gossamer.comm.syncers.timing.quorum import Estimate, Quorum, QuorumEvent
 from gossamer.merging.outer_step import Occasion
 from gossamer.mixing.fragments import Fragment
 
-_Reader = Callable[[int], Awaitable[M | None]]  # takes a learner's newest answer, if one has come
+# Takes a learner's newest answer, if one has come.
+type _Reader[M] = Callable[[int], Awaitable[M | None]]
 
 
 class Pulled(NamedTuple):
@@ -255,7 +253,9 @@ class Reports:
     def _needed(self) -> int:
         return max(1, min(self._minimum, len(self._connected)))
 
-    async def restore(self, learner: int, request: RestoreRequest, answer: _Reader[M]) -> list[M]:
+    async def restore[M: Message](
+        self, learner: int, request: RestoreRequest, answer: _Reader[M]
+    ) -> list[M]:
         """Request a learner's copy of a fragment's global weights, and wait for the reply.
 
         Return a list of the replies in time. If that learner is lost, another is asked.
@@ -266,7 +266,7 @@ class Reports:
             request = replace(request, step=self._restore_step)
         return await self._ask((learner,), request, answer)
 
-    async def pull(
+    async def pull[M: Message](
         self, learners: Iterable[int], step: int, part: int, answer: _Reader[M]
     ) -> list[M]:
         """Request a fragment from learners, in the paper's protocol; return the answers in time."""
@@ -274,7 +274,9 @@ class Reports:
         request = PaperPull(step=step, fragment=part, speedup_percent=speedup)
         return await self._ask(learners, request, answer)
 
-    async def _ask(self, learners: Iterable[int], request: Message, answer: _Reader[M]) -> list[M]:
+    async def _ask[M: Message](
+        self, learners: Iterable[int], request: Message, answer: _Reader[M]
+    ) -> list[M]:
         """Send learners a request, and return the answers that come in time, by learner.
 
         An answer is in time until the result is due. If fewer than K have come by then, or if

@@ -7,8 +7,6 @@ error is added to the fragment's next step. A learner that lacks the weights whi
 from, as after a join, a lost update or a rollback, sends a `WeightsRequest` (`recovery`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from contextlib import ExitStack
 from dataclasses import replace

@@ -4,8 +4,6 @@ So the learner keeps one record for each fragment (a part of the parameters), wi
 that says what may happen to the fragment next. `PaperLearner` uses only the record's counters.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from enum import Enum

@@ -9,8 +9,6 @@ Both kinds of reply give the same bits, so the replay of a tape needs no log. Jo
 have missed updates, restarted syncers and late sites all take this way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -242,7 +240,7 @@ class GlobalWeights:
         return [] if self._log is None else self._log.sources()
 
     def _missed(self, part: Fragment, held: Sequence[int]) -> list[LogEntry] | None:
-        starts = list(map(Stamp, held[::2], held[1::2]))
+        starts = list(map(Stamp, held[::2], held[1::2], strict=False))
         if not starts:
             return None
         if self._log is None:

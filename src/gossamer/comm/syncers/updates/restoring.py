@@ -5,8 +5,6 @@ with them its newest logged updates, which learners that are away or behind will
 learner has later merges, only those cross a link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 

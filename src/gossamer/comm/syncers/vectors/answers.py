@@ -11,8 +11,6 @@ the first changes nothing, and gives the checksum that shows damage. Each pass i
 each rank does the same on its own blocks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

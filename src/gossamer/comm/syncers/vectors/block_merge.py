@@ -8,8 +8,6 @@ at a time. So a merge needs memory for its result and a few blocks, however many
 The bits depend neither on the number of threads nor on the vector instructions that a CPU has.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -6,8 +6,6 @@ answer's change does (`tile_ranks`). That has the digits of bf16 in any process,
 depend on the number of ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import compress, repeat
 from typing import Any
@@ -171,7 +169,7 @@ def _encode_here(
     """Write a payload's body, and return its masks."""
     sizes = [tile.numel for tile in codec.tiles]
     scratch = _new_scratch(weights, sizes)
-    answers = map(TilePayload, codec.of_tiles, codec.split(payload), earlier)
+    answers = map(TilePayload, codec.of_tiles, codec.split(payload), earlier, strict=True)
     masks = []
     for answer, old, new in zip(
         answers, split_runs(base, sizes), torch.split(weights, sizes), strict=True
@@ -210,7 +208,7 @@ def _apply(name: str, codec: PartialCodec, payload: Tensor, base: Runs, values: 
 
 
 def _by_tile(codec: PartialCodec, payload: Tensor) -> Iterator[TilePayload]:
-    return map(TilePayload, codec.of_tiles, codec.split(payload), codec.masks(payload))
+    return map(TilePayload, codec.of_tiles, codec.split(payload), codec.masks(payload), strict=True)
 
 
 def _apply_here(
@@ -305,7 +303,9 @@ def _encode_on_ranks(  # noqa: PLR0917
     is_own = [owner == group.rank for owner in owners]
     codecs = list(compress(PartialCodec(tiles, PartialFormat(*form)).of_tiles, is_own))
     bodies = torch.split(body.local, [codec.num_bytes for codec in codecs])
-    answers = map(TilePayload, codecs, bodies, map(bytes.fromhex, compress(hex_masks, is_own)))
+    answers = map(
+        TilePayload, codecs, bodies, map(bytes.fromhex, compress(hex_masks, is_own)), strict=True
+    )
     news = compress(torch.split(weights.local, held_sizes(tiles, held, group.rank)), is_own)
     travelling = travelling_sizes(tiles, held, group.size)
     arrived = torch.split(change.local, list(compress(travelling, is_own)))

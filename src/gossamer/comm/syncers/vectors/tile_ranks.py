@@ -5,8 +5,6 @@ their bytes on a right factor each. Each rank decodes the rows that it holds. Bu
 has a whole tile can find its factors, so each tile has an *owner*, to which its change travels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import accumulate, pairwise

@@ -139,7 +139,7 @@ def _tensors_in(file: BinaryIO) -> dict[str, tuple[int, int]]:
             if name != "__metadata__":
                 start, end = map(int, entry["data_offsets"])
                 tensors[name] = (8 + header_bytes + start, end - start)
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         return {}
     return tensors
 
@@ -152,7 +152,7 @@ def _zip_entries_in(file: BinaryIO) -> list[tuple[int, int]]:
             file.seek(entry.header_offset)
             lengths = _ZIP_ENTRY.unpack(file.read(_ZIP_ENTRY.size))
             spans.append((file.tell() + sum(lengths), entry.compress_size))
-    except (zipfile.BadZipFile, NotImplementedError, struct.error, ValueError):
+    except zipfile.BadZipFile, NotImplementedError, struct.error, ValueError:
         return []
     return spans
 

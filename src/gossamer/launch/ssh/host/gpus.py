@@ -116,7 +116,7 @@ def _nvidia_smi(*options: str) -> str:
     """Return the output of nvidia-smi; "" if it is missing or fails."""
     try:
         output = subprocess.check_output(["nvidia-smi", *options], input=b"", timeout=_LISTING_S)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return output.decode(errors="replace")
 

@@ -86,7 +86,7 @@ def port_behind(host: str, port: int, token: str) -> int | None:
     try:
         with socket.create_connection((host, port), _DIAL_S) as way, way.makefile("rb") as stream:
             words = stream.readline(_GREETING_BYTES_MAX).split()
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return None
     is_own_greeting = len(words) == 2 and words[0] == token.encode()
     return int(words[1]) if is_own_greeting else None
@@ -96,7 +96,7 @@ def can_dial(host: str, port: int) -> bool:
     """Return whether this host can connect to an address."""
     try:
         socket.create_connection((host, port), _DIAL_S).close()
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     return True
 
@@ -113,7 +113,7 @@ def has_run(host: str, port: int, authority: str) -> bool:
     try:
         with socket.create_connection((host, port), _HANDSHAKE_S) as way, context.wrap_socket(way):
             return True
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
 
 

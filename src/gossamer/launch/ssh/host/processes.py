@@ -199,7 +199,7 @@ def last_end(folder: Path) -> State:
     """Return the state of a node that does not run."""
     try:
         code = int((folder / EXIT).read_text().partition("\n")[0])
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return "killed"
     if code > _STOPPED_CODE:
         return "killed"
