@@ -8,7 +8,7 @@ import json
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from io import BufferedReader
+from io import BufferedReader, FileIO
 from pathlib import Path
 
 import torch
@@ -38,6 +38,7 @@ DTYPE_NAMES = {
     torch.float8_e5m2: "F8_E5M2",
 }
 _DTYPES = {name: dtype for dtype, name in DTYPE_NAMES.items()}
+_BUFFER_BYTES = 4096  # Python's default would read 128 KiB for a header or a small tensor
 
 
 class StoredTensors(Mapping[str, Tensor]):
@@ -49,7 +50,8 @@ class StoredTensors(Mapping[str, Tensor]):
     def __init__(self, path: Path) -> None:
         self.path = path
         try:
-            with safe_open(path, framework="numpy"), path.open("rb") as file:  # checks the header
+            # `safe_open` checks the header.
+            with safe_open(path, framework="numpy"), path.open("rb", _BUFFER_BYTES) as file:
                 header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
                 self.header_bytes = file.tell()
                 self._identity = identity_of(file.fileno())
@@ -104,7 +106,7 @@ class StoredTensors(Mapping[str, Tensor]):
     def opened(self) -> Iterator[BufferedReader]:
         """Yield the open file; an `OSError` in the block becomes a `Damaged`."""
         try:
-            with self.path.open("rb") as file:
+            with BufferedReader(FileIO(self.path), _BUFFER_BYTES) as file:
                 if identity_of(file.fileno()) != self._identity:
                     raise OSError("it has changed while it was read")
                 yield file
