@@ -7,7 +7,7 @@ the optimizers that it wraps. Copies of the weights come with the weights that t
 
 from collections import deque
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -252,7 +252,8 @@ class _Layer:
         # Entries that only `state_dict` adds, and `load_state_dict` expects.
         added = {k: v for k, v in saved["state"].items() if isinstance(k, str) and k not in kept}
         state = {indices.get(owner, owner): own for owner, own in states.items()}
-        optimizer.load_state_dict({**saved, "state": added | state})
+        with _casting_to_parameters():
+            optimizer.load_state_dict({**saved, "state": added | state})
         loaded = {key: value for key, value in optimizer.state.items() if key not in added}
         kept.clear()
         kept.update(loaded)
@@ -265,6 +266,12 @@ class _Layer:
 def parameters_of(optimizer: Any) -> list[Tensor]:
     """Return the parameters of an optimizer's groups, in the order that `state_dict` numbers."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def _casting_to_parameters() -> AbstractContextManager[object]:
+    """Have `load_state_dict` cast to the parameters' types, which PyTorch plans to stop doing."""
+    preserve = getattr(torch.optim, "preserve_state_dtype_on_load", None)  # older ones always cast
+    return nullcontext() if preserve is None else preserve(False)
 
 
 def _inherits(optimizer: object, method: str) -> bool:
