@@ -64,6 +64,7 @@ from gossamer.training.norm_statistics import NO_DATA, NUM_BATCHES, STALE
 from gossamer.training.task import Prepares
 from gossamer.utils.checkpoint_folders import complete, newest_whole, written_atomically
 from gossamer.utils.files import link_or_copy
+from gossamer.utils.protocols import implements
 from gossamer.utils.run_files import (
     BEST,
     BEST_SIMULATED,
@@ -470,7 +471,7 @@ def _engine_of(run: RunFolder, recipe: Path | None, worker: Path | None = None) 
 
 def _with_data(engine: Engine) -> Engine:
     """Return the engine, with its task prepared if normalisation statistics need its batches."""
-    if engine.norm_statistics.can_be_renewed and isinstance(engine.task, Prepares):
+    if engine.norm_statistics.can_be_renewed and implements(engine.task, Prepares):
         workers = engine.training.workers
         try:
             engine.task.prepare(num_workers=workers, seed=engine.seed, num_steps=NUM_BATCHES)

@@ -39,6 +39,7 @@ from gossamer.training.task import Exports
 from gossamer.training.trial_export import failure_of, small_state
 from gossamer.utils.checkpoint_folders import is_empty, written_atomically
 from gossamer.utils.heartbeat import beating_while_written
+from gossamer.utils.protocols import implements
 from gossamer.utils.run_files import EMA_STEPS, EMA_WEIGHTS, OUTSIDE_MODEL
 from gossamer.utils.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
 from gossamer.utils.run_files import worker_folder as worker_folder  # noqa: PLC0414
@@ -255,7 +256,7 @@ def saving_failure(model: nn.Module) -> str | None:
     A large model of Transformers is saved without its weights, and one of PEFT with a single number
     for each. Other large ones are not tried.
     """
-    if not isinstance(model, SavesPretrained):
+    if not implements(model, SavesPretrained):
         return None
     state = small_state(model)
     if not (saves_adapters(model) or _takes_state(model)):
@@ -283,11 +284,11 @@ def write_model(
     folder: Path, model: nn.Module, state: dict[str, Tensor], task: object = None
 ) -> None:
     """Write a model into an existing folder; see `save_model`."""
-    if isinstance(task, Exports):
+    if implements(task, Exports):
         task.export(state, folder)
         return
     once = untied(model, state)
-    if not isinstance(model, SavesPretrained):
+    if not implements(model, SavesPretrained):
         write_tensors(folder / "model.safetensors", once)
     elif saves_adapters(model):
         save_adapters(folder, model, {n: gathered(once[n]) for n in without_base(model, once)})

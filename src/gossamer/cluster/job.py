@@ -29,6 +29,7 @@ from gossamer.training.step_watcher import WholeStep
 from gossamer.training.task import Prepares, Task
 from gossamer.training.trial_export import check_export
 from gossamer.training.turn import Turn
+from gossamer.utils.protocols import implements
 from gossamer.utils.run_files import FINAL
 
 _RELEASED_ARGUMENTS = (
@@ -373,7 +374,7 @@ class Job:
 
     def prepare_task(self) -> None:
         """Let the task divide its data. Raises `ConfigError`."""
-        if isinstance(self.task, Prepares):
+        if implements(self.task, Prepares):
             steps = self.training.rounds * self.method.inner_steps
             batches = math.ceil(steps / self.training.batch_divisor)
             self.task.prepare(num_workers=self.training.workers, seed=self.seed, num_steps=batches)

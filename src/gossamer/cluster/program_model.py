@@ -25,6 +25,7 @@ from gossamer.cluster.storage.loading import OTHER_WEIGHTS, WEIGHTS, Loading
 from gossamer.cluster.storage.read_back import read_back
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.sharding import gathered
+from gossamer.utils.protocols import implements
 from gossamer.utils.signatures import signature_of
 from gossamer.utils.stored_tensors import StoredTensors
 
@@ -49,7 +50,7 @@ def save_program_model(
             loading = _complete_adapters(folder, model, given, required)
             loading.write(folder)
         return loading
-    added = added_parameters(model, given) if isinstance(model, SavesPretrained) else None
+    added = added_parameters(model, given) if implements(model, SavesPretrained) else None
     if added is None:
         return save_weights(out, model, state)
     with writing_model(out) as folder:

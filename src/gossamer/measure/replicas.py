@@ -18,6 +18,7 @@ from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.training.engine import Engine, EvalReport
 from gossamer.training.probes import POSITIONS_MAX, log_probabilities
 from gossamer.training.task import FineTunes, StandsForText, Task
+from gossamer.utils.protocols import implements
 
 _PREDICTED_MAX = 1 << 26  # log-probabilities of one worker; those of all are held at once
 
@@ -41,7 +42,7 @@ def averaged_state(
 
 def is_measured_first(task: Task) -> bool:
     """Return whether a run is also evaluated before training, as round 0."""
-    return isinstance(task, FineTunes) and (task.is_pretrained or task.is_chat)
+    return implements(task, FineTunes) and (task.is_pretrained or task.is_chat)
 
 
 def measure_replicas(
@@ -111,7 +112,7 @@ def _perplexity(engine: Engine, loss: float) -> float | None:
 
 def _bits_per_byte(engine: Engine, loss: float) -> float | None:
     """The loss in a unit that does not depend on the tokenizer; None where there is no text."""
-    if not isinstance(engine.task, StandsForText):
+    if not implements(engine.task, StandsForText):
         return None
     num_bytes = engine.task.bytes_per_unit  # 0 where the tokenizer knows none of the text
     return loss / (math.log(2) * num_bytes) if num_bytes else None

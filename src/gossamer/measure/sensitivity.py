@@ -23,6 +23,7 @@ from gossamer.training.micro_batches import micro_batch_size, probe_logits
 from gossamer.training.probes import log_probabilities
 from gossamer.training.settings import Training
 from gossamer.training.task import Predicts, Task
+from gossamer.utils.protocols import implements
 
 Predict = Callable[[Tensor], Tensor]
 
@@ -90,7 +91,7 @@ def sensitivity_of(
         averaged: state dict of the averaged model, whose buffers all workers get.
         training: the run's settings, whose micro-batch limits the forward passes.
     """
-    if not isinstance(task, Predicts):
+    if not implements(task, Predicts):
         raise ConfigError("sensitivity compares predictions, and this task makes none")
     with torch.device("cpu"):
         model = task.build().eval()

@@ -8,6 +8,7 @@ from gossamer.errors import ConfigError
 from gossamer.settings import Scope, Settings
 from gossamer.training.task import Task, Writes
 from gossamer.utils.limits import SAMPLES_MAX
+from gossamer.utils.protocols import implements
 
 
 class Measure(Settings):
@@ -38,7 +39,7 @@ class Measure(Settings):
 
     def validate_for(self, task: Task) -> None:
         """Raise `ConfigError` if samples are requested from a task that generates no text."""
-        if self.samples and not isinstance(task, Writes):
+        if self.samples and not implements(task, Writes):
             raise ConfigError(
                 f"measure.samples: {self.samples} would be ignored, as the task writes no texts "
                 f"(text and causal_lm do); leave it out"

@@ -44,6 +44,7 @@ from gossamer.training.settings import Training
 from gossamer.training.step_watcher import WholeStep
 from gossamer.training.trial_export import SAVING_ERRORS
 from gossamer.utils.checkpoint_folders import written_atomically
+from gossamer.utils.protocols import implements
 from gossamer.utils.run_files import TEMPLATE
 
 
@@ -82,7 +83,7 @@ def save_user_model(
                 _save_part(root / name, models[name], tensors, own, shown=out / name)
             else:
                 save_model(root / name, nn.Module(), tensors)
-    if isinstance(tokenizer, SavesPretrained):
+    if implements(tokenizer, SavesPretrained):
         try:
             tokenizer.save_pretrained(str(out))
         except SAVING_ERRORS as error:
@@ -131,7 +132,7 @@ def _save_part(
             f"{kind} does not save or load {tensors_named(loading.others)} itself. Load "
             f"{OTHER_WEIGHTS} from the model's folder too, with `load_state_dict`",
         )
-    elif loading.way == "weights" and isinstance(model, SavesPretrained):
+    elif loading.way == "weights" and implements(model, SavesPretrained):
         notify(
             "model_saved_bare",
             f"{shown} has the model's weights alone, because the program has replaced layers, "

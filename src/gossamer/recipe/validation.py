@@ -15,6 +15,7 @@ from gossamer.sim.run_state import count_peers
 from gossamer.tasks.site_data import SITE, build_task
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.task import Prepares, Task, examples_of
+from gossamer.utils.protocols import implements
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +85,7 @@ def prepare(recipe: Recipe) -> Prepared:
         raise ConfigError(
             'run.checkpoint_every: with run.numerics = "none" there is nothing to save'
         )
-    if recipe.run.numerics == "real" and isinstance(task, Prepares):
+    if recipe.run.numerics == "real" and implements(task, Prepares):
         num_steps = recipe.train.rounds * recipe.method.inner_steps
         task.prepare(num_workers=workers, seed=recipe.seed, num_steps=num_steps)
     if recipe.run.numerics == "real" and recipe.run.world == "sim":

@@ -61,6 +61,7 @@ from gossamer.utils.files import (
     write_atomically,
 )
 from gossamer.utils.metrics_file import METRICS, MetricsFile, check_version
+from gossamer.utils.protocols import implements
 from gossamer.utils.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, round_of
 from gossamer.utils.shell import gossamer_command
 from gossamer.utils.stored_tensors import StoredTensors
@@ -281,7 +282,7 @@ class RunFolder:
 
         Raises `OSError` where the disk is full; nothing half-written stays.
         """
-        if not isinstance(task, Exports):
+        if not implements(task, Exports):
             return
         with written_atomically(self.exported) as temporary:
             task.export(averaged, temporary)
@@ -289,7 +290,7 @@ class RunFolder:
 
     def note_chat(self, task: Task) -> None:
         """Record whether the model was trained on chats, as `sample` cannot ask the data."""
-        if isinstance(task, FineTunes) and task.is_chat:
+        if implements(task, FineTunes) and task.is_chat:
             about = read_json_object(self.path / "model.json") | {"chat": True}
             write_atomically(self.path / "model.json", to_json(about, indent=2) + "\n")
 

@@ -48,6 +48,7 @@ from gossamer.training.task import Prepares, Revised, Task
 from gossamer.training.trial_export import check_export
 from gossamer.utils.dataframes import frame, rounds_of
 from gossamer.utils.gc_tuning import light_collector
+from gossamer.utils.protocols import implements
 from gossamer.utils.seeding import derive_seed
 
 if TYPE_CHECKING:
@@ -202,7 +203,7 @@ def method_of_run(method: Method, training: Training, resume: Path | str | None)
 
 def _task_of_run(task: Task, resume: Path | str | None) -> Task:
     """Return the task with the revision of the run that it continues."""
-    if resume and isinstance(task, Revised) and saved_revision(Path(resume)) < task.revision:
+    if resume and implements(task, Revised) and saved_revision(Path(resume)) < task.revision:
         tell_of_revision()
         return task.of_first_revision()
     return task
@@ -263,7 +264,7 @@ def prepare_engine(
 ) -> Engine:
     """Prepare the task for the run, and build its model. Raises `ConfigError`."""
     total_steps = training.rounds * method.inner_steps
-    if isinstance(task, Prepares):
+    if implements(task, Prepares):
         num_batches = math.ceil(total_steps / training.batch_divisor)
         task.prepare(num_workers=training.workers, seed=seed, num_steps=num_batches)
     engine = build(task, training, seed=seed, total_steps=total_steps)
@@ -328,7 +329,7 @@ def check_kinds(method: object, task: object, sections: tuple[object, ...]) -> N
         raise ConfigError(
             f"method: an object such as DiLoCo(inner_steps=20) needed; got {method!r}"
         )
-    if isinstance(task, type) or not isinstance(task, Task):
+    if isinstance(task, type) or not implements(task, Task):
         raise ConfigError(
             "task: an object with build(), loss(model, batch), train_batch(worker, step) and "
             f"eval_batches() needed; got {task!r}"
@@ -397,7 +398,7 @@ def _header(
 ) -> str:
     """Return the settings that decide the run, as JSON; a resumed run must agree with them."""
     every = settings.own_checkpoint_every
-    revision = engine.task.revision if isinstance(engine.task, Revised) else 1
+    revision = engine.task.revision if implements(engine.task, Revised) else 1
     unset = {name for name in _LATER_TIMING if not getattr(settings.timing, name)}
     header: dict[str, Any] = {
         "seed": settings.seed,

@@ -63,6 +63,7 @@ from gossamer.training.task import (
     prediction_loss,
 )
 from gossamer.training.tensor_kinds import exported_tensors
+from gossamer.utils.protocols import implements
 from gossamer.utils.seeding import derive_seed
 from gossamer.utils.tensors import norm_of
 
@@ -81,7 +82,7 @@ Number = float | Tensor
 def _units_of(task: Task, training: Training) -> tuple[str, int]:
     """Return the unit in which training is counted, and how many the largest step has."""
     divisor = training.batch_divisor
-    if isinstance(task, Counts):
+    if implements(task, Counts):
         return task.unit, max(1, task.units_per_batch // divisor)
     if training.batch_sizes is not None:  # merges weight workers by these counts
         return "samples", training.batch_size // divisor
@@ -199,7 +200,7 @@ class Engine:
     @property
     def holds_out_by_site(self) -> bool:
         """Return whether each worker has held-out data of its own."""
-        return self.training.data_weights is not None and isinstance(self.task, HoldsOutBySite)
+        return self.training.data_weights is not None and implements(self.task, HoldsOutBySite)
 
     def _build(self) -> nn.Module:
         """Build the model on the CPU, so that its initial weights are the same on every device."""
@@ -711,7 +712,7 @@ class Engine:
         """Return the loss and the metrics of one held-out batch, computed in micro-batches."""
         losses: list[tuple[float, float]] = []
         metrics: dict[str, list[tuple[float, float]]] = {}
-        scores = self.task.metrics if isinstance(self.task, Scores) else None
+        scores = self.task.metrics if implements(self.task, Scores) else None
         for given, share in cut_to(batch, self._micro_batch_size):
             part = moved(given, self.device)
             losses.append((float(prediction_loss(self.task, self.model, part)), share))
@@ -723,7 +724,7 @@ class Engine:
     @property
     def predicts(self) -> bool:
         """Return whether the task's models give distributions that can be compared."""
-        return isinstance(self.task, Predicts)
+        return implements(self.task, Predicts)
 
     def predict(
         self,
@@ -733,7 +734,7 @@ class Engine:
         positions_max: int | None = None,
     ) -> Tensor:
         """Log-probabilities on the fixed probe batch, fp32 [positions, classes]."""
-        if not isinstance(self.task, Predicts):
+        if not implements(self.task, Predicts):
             raise ConfigError(
                 f"{type(self.task).__name__} has no predictions to compare: give it the methods "
                 f"`predict(model, batch)` and `probe_batch()`"
@@ -747,7 +748,7 @@ class Engine:
         self, parameters: Tensor, buffers: Tensor, counters: Tensor, num_texts: int
     ) -> list[str]:
         """Return texts that a flat vector's model generates, always from the same seeds."""
-        if not isinstance(self.task, Writes):
+        if not implements(self.task, Writes):
             raise ConfigError(f"{type(self.task).__name__} writes no texts")
         with self._evaluating(parameters, buffers, counters):
             writer = self.task.writer(self.model)

@@ -15,6 +15,7 @@ from gossamer.training.batches import cut, cut_to, length_of, moved
 from gossamer.training.devices import to_host
 from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Predicts, Splits, Task, prediction_loss
+from gossamer.utils.protocols import implements
 
 PARTS_APART = 0.02  # of the loss: rounding in bf16
 
@@ -25,7 +26,7 @@ def micro_batch_size(task: Task, training: Training, worker: int = 0) -> int | N
     Args:
         worker: one whose data this process has.
     """
-    size = task.micro_batch_max if isinstance(task, Splits) else None
+    size = task.micro_batch_max if implements(task, Splits) else None
     if size is None and training.accumulate > 1:
         size = length_of(task.train_batch(worker, 0))
     if size is None:

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
 from gossamer.training.generate import Writer
+from gossamer.utils.protocols import implements
 
 Batch = Any  # whatever the task's own loss understands
 
@@ -72,7 +73,7 @@ class HoldsOutBySite(Protocol):
 
 def examples_of(task: Task, worker: int, *, is_needed: bool) -> int | None:
     """Return the size of a worker's data, if known. Raises `ConfigError` if it has to be."""
-    count = task.num_examples(worker) if isinstance(task, HasSizes) else None
+    count = task.num_examples(worker) if implements(task, HasSizes) else None
     if count is not None and count >= 1:
         return int(count)
     if is_needed:
@@ -114,7 +115,7 @@ class HasAuxiliaryLoss(Protocol):
 
 def prediction_loss(task: Task, model: nn.Module, batch: Batch) -> Tensor:
     """Return the loss by which a model is evaluated: a mean over samples, as perplexity needs."""
-    loss = task.loss_without_auxiliary if isinstance(task, HasAuxiliaryLoss) else task.loss
+    loss = task.loss_without_auxiliary if implements(task, HasAuxiliaryLoss) else task.loss
     return loss(model, batch)
 
 

@@ -17,6 +17,7 @@ from gossamer.errors import ConfigError
 from gossamer.training.devices import host_copy
 from gossamer.training.engine import Engine
 from gossamer.training.task import Exports
+from gossamer.utils.protocols import implements
 
 WHOLE_BYTES_MAX = 16 << 20
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -73,11 +74,11 @@ def failure_of(write: Callable[[Path], object]) -> str | None:
 def check_export(engine: Engine) -> None:
     """Raise `ConfigError` if the engine's task has an `export` that fails."""
     task = engine.task
-    if not engine.real or not isinstance(task, Exports):
+    if not engine.real or not implements(task, Exports):
         return
 
     def write(folder: Path) -> None:
-        if isinstance(task, TriesExport):
+        if implements(task, TriesExport):
             task.try_export(folder)
         elif (state := small_state(engine.model)) is not None:
             task.export(state, folder)
