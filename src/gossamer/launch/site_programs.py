@@ -4,6 +4,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.net.addresses import (
@@ -152,7 +153,7 @@ class SitePrograms:
 
     def _worker(self, name: str) -> SiteProgram:
         given = self.options
-        link = given.link_options() | {"listen": self._listen, "rate": self._rate}
+        link: dict[str, Any] = given.link_options() | {"listen": self._listen, "rate": self._rate}
         if not given.words:
             flags = {option.replace("_", "-"): value for option, value in link.items()}
             return self._command(name, {**flags, "index": self.file.worker, **self._joining()})

@@ -1,6 +1,7 @@
 """Builds the views of a run for workers, and its status and notes for users."""
 
 from collections.abc import Iterable, Sequence
+from typing import Any
 
 from gossamer.measure.costs import Bill, RunCosts
 from gossamer.measure.verdict import Verdict, verdict_of
@@ -346,7 +347,7 @@ def _worker_status(
 ) -> WorkerStatus:
     did_all = record.phase == "finished" and not record.came_late
     has_succeeded = did_all and not record.failure
-    figures = record.figures | {"ages": ages_of(record, now_s)}
+    figures: dict[str, Any] = record.figures | {"ages": ages_of(record, now_s)}
     if not record.alive:
         figures["transfer"] = None
     return WorkerStatus(

@@ -9,7 +9,7 @@ A point is recognised by its values: it lies near the weights at some time, as n
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor
@@ -193,7 +193,7 @@ def sample_of(tensor: Tensor) -> Tensor:
     return values[:: 1 + values.numel() // SAMPLED].real.float()
 
 
-def is_ordinary(value: object) -> bool:
+def is_ordinary(value: object) -> TypeGuard[Tensor]:
     """Return whether a value is a dense tensor that its elements describe completely.
 
     PyTorch asks subclasses that consist of several tensors, such as quantised moments with their

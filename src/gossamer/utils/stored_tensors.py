@@ -8,7 +8,7 @@ import json
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from io import BufferedReader, FileIO
+from io import BufferedReader
 from pathlib import Path
 
 import torch
@@ -106,7 +106,8 @@ class StoredTensors(Mapping[str, Tensor]):
     def opened(self) -> Iterator[BufferedReader]:
         """Yield the open file; an `OSError` in the block becomes a `Damaged`."""
         try:
-            with BufferedReader(FileIO(self.path), _BUFFER_BYTES) as file:
+            with self.path.open("rb", _BUFFER_BYTES) as file:
+                assert isinstance(file, BufferedReader)
                 if identity_of(file.fileno()) != self._identity:
                     raise OSError("it has changed while it was read")
                 yield file

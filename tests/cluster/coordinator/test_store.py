@@ -4,6 +4,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -167,8 +168,9 @@ def test_damage_is_an_error_that_says_so(tmp_path: Path) -> None:
     content = bytearray(path.read_bytes())
     content[8192:] = bytes(len(content) - 8192)
     path.write_bytes(content)
-    with pytest.raises(CheckpointError, match=r"cannot be read|no coordinator's file"):
-        Store(path).load()
+    refusal = pytest.raises(CheckpointError, match=r"cannot be read|no coordinator's file")
+    with refusal, closing(Store(path)) as damaged:
+        damaged.load()
 
 
 def test_a_flipped_bit_in_the_state_is_noticed(tmp_path: Path) -> None:

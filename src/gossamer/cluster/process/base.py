@@ -901,7 +901,8 @@ class Process(Participant):
         """
         progress = self.progress
         counted = partial(progress.run, "arithmetic on its parameters", progress.compute, work)
-        done = asyncio.get_running_loop().run_in_executor(self._arithmetic, counted)
+        loop = asyncio.get_running_loop()
+        done: asyncio.Future[R] = loop.run_in_executor(self._arithmetic, counted)
         return await uninterrupted(done)
 
     async def _idle(self) -> None:

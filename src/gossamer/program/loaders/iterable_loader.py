@@ -383,7 +383,8 @@ class BatchesLoader(IterableLoader):
             self._holds_uncounted = True
 
     def _whole_epoch(self, epoch: int) -> Iterator[Any]:
-        return iter(self._user.given)
+        given: Iterable[Any] = self._user.given
+        return iter(given)
 
     def _passes(self) -> Iterator[Iterable[Any]]:
         given = self._user.given

@@ -126,7 +126,8 @@ class Stream:
 
     def first_pass(self) -> Iterator[Any]:
         """Return a separate iterator over the first pass's batches; the position is unchanged."""
-        return iter(self._loader(self._part()))
+        loader: Iterable[Any] = self._loader(self._part())
+        return iter(loader)
 
     def whole_pass(self, number: int, batch: int) -> Iterator[Any]:
         """Return a separate iterator over a pass that only the site's ranks divide."""
@@ -137,7 +138,8 @@ class Stream:
         whole._user.batch = batch
         part = whole._part()
         set_pass(part, number)
-        return iter(whole._loader(part))
+        loader: Iterable[Any] = whole._loader(part)
+        return iter(loader)
 
     def _read_until(self, number: int) -> None:
         batches, self._batches = self._batches, None  # after an error, reading begins again

@@ -8,7 +8,7 @@ import copy
 import sys
 import weakref
 from collections.abc import Iterable, Iterator, Mapping, Sized
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampler, IterableDataset
@@ -73,7 +73,7 @@ class _DividedSampler(DistributedSampler[Any]):
         setattr(self._sampler, name, value)
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._sampler)
+        return iter(cast("Iterable[Any]", self._sampler))
 
     def __len__(self) -> int:
         return len(self._sampler)

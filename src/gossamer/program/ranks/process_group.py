@@ -182,12 +182,13 @@ class GroupSite(Site):
         self._ranks_by_rows = cache(_ranks_by_rows)  # a mesh recomputes its ranks on each call
 
     def _new_group(self) -> dist.ProcessGroup:
-        group: dist.ProcessGroup = dist.new_group(
+        group = dist.new_group(
             self._ranks,
             timeout=timedelta(seconds=LONGEST_BUSY_S),
             backend="gloo",
             use_local_synchronization=not self._is_everybody,
         )
+        assert isinstance(group, dist.ProcessGroup), "this rank is one of the group"
         return group
 
     def _holds_share(self, tensor: Tensor, shape: Extent | None = None) -> bool:
