@@ -1,5 +1,7 @@
 """One model over the stacked vectors of several replicas: their losses and gradients in a pass."""
 
+from __future__ import annotations  # `torch.compile` cannot trace those of an inner function
+
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
