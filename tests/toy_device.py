@@ -72,6 +72,7 @@ class Stream:
 
     def __init__(self, device: object = None, priority: int = 0) -> None:
         self.number = next(_stream_numbers)
+        self.stream_id, self.device_index, self.device_type = self.number, 0, 0  # FSDP2 reads them
         self.users: set[str] = set()
         self.is_done = True
 

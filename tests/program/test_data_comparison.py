@@ -29,14 +29,14 @@ class Examples:
     """A site's dataset."""
 
     def __init__(self, kind, site, order=range(40)):
-        self.make, self.site, self.order = EXAMPLES[kind], site, order
+        self.kind, self.site, self.order = kind, site, order
         self.rng = np.random.default_rng(site)
 
     def __len__(self):
         return len(self.order)
 
     def __getitem__(self, index):
-        return self.make(self.order[index], self.site, self.rng)
+        return EXAMPLES[self.kind](self.order[index], self.site, self.rng)
 
 
 class Streamed(Examples, IterableDataset):

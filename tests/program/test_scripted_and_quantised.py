@@ -9,6 +9,8 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.ao import quantization
+from torch.jit._script import script  # PyTorch 2.16 has these two only in private
+from torch.jit._trace import trace
 
 import gossamer as gm
 from gossamer.errors import ConfigError
@@ -16,6 +18,7 @@ from harnesses.joining import coordinator
 
 pytestmark = [
     pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:`torch.jit.:FutureWarning"),
     pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:.*reduce_range:UserWarning"),
 ]
 
@@ -32,16 +35,16 @@ def plain() -> Any:
 
 def with_scripted_part() -> Any:
     model = plain()
-    model[0] = torch.jit.script(model[0])
+    model[0] = script(model[0])
     return model
 
 
 def scripted() -> Any:
-    return torch.jit.script(plain())
+    return script(plain())
 
 
 def traced() -> Any:
-    return torch.jit.trace(plain().eval(), BATCH)
+    return trace(plain().eval(), BATCH)
 
 
 def quantised() -> Any:

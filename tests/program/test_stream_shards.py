@@ -379,9 +379,11 @@ def test_shards_are_measured_in_a_process_that_the_program_has_set_up():
     def set_up(_):
         os.environ["SHARD_LENGTH"] = "1"
 
+    # Local functions reach a process only by a fork.
+    processes = {"num_workers": 1, "worker_init_fn": set_up, "multiprocessing_context": "fork"}
     kind = pytest.importorskip("datasets").IterableDataset
     stream = kind.from_generator(rows, gen_kwargs={"shards": [*range(80)]}).shuffle(0, None, 2)
-    run = Run(lambda: DataLoader(stream, BATCH, num_workers=1, worker_init_fn=set_up), 10)
+    run = Run(lambda: DataLoader(stream, BATCH, **processes), 10)
     run.train(20)  # the slow site needs time for the steps that its process has prefetched
     assert run.train() == Counter(range(80)) and run.sites[0].loader.dealt_shards == 8
 

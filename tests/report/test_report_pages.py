@@ -309,8 +309,9 @@ def test_a_live_page_gets_what_is_new_and_shows_nobody_else(crashed: Record) -> 
         assert after["columns"]["loss-time"][name]["loss"][-1] == 0.125
         strange = urllib.request.Request(server.url, headers={"Host": "example.org"})
         for refused in (server.url[:-1] + "-", server.url.partition("?")[0], strange):
-            with pytest.raises(urllib.error.HTTPError, match="403"):
+            with pytest.raises(urllib.error.HTTPError, match="403") as raised:
                 urllib.request.urlopen(refused)
+            raised.value.close()
 
 
 @pytest.mark.extended
