@@ -166,7 +166,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     _repair_streams(sys.argv[1:] if arguments is None else arguments)
     share_cores()
     code = run(arguments)
-    gc.freeze()  # else the last collection looks at all objects of PyTorch, for most of a second
+    if "triton" not in sys.modules:  # which would print its frozen objects as leaks
+        gc.freeze()  # else the last collection looks at all of PyTorch, for most of a second
     # It still takes a moment to end. Ctrl-C then shall not print a traceback or change the code.
     signal.signal(signal.SIGINT, lambda *_: os._exit(code))
     sys.exit(code)
