@@ -5,6 +5,8 @@ add kinds and fields, so a reader should skip those that it does not know. In re
 "boundary" and "round" also have the fields of `gossamer.metrics.METRICS` that are known.
 """
 
+from __future__ import annotations  # the page of events shows them as they are written
+
 from typing import Any, NotRequired, TypedDict
 
 
