@@ -7,6 +7,7 @@ import io
 import json
 import lzma
 import re
+import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import chain
@@ -23,7 +24,15 @@ def _open_zstd(file: IO[bytes]) -> Any:
         from compression import zstd
     except ImportError:
         raise ValueError("this Python was built without zstd; unpack the file") from None
-    return zstd.open(file)
+
+    def blocks() -> Iterator[bytes]:
+        unpacked = zstd.open(file)
+        try:
+            yield from iter(lambda: unpacked.read(_BLOCK_BYTES), b"")
+        except zstd.ZstdError as error:
+            raise OSError(str(error)) from None
+
+    return io.BufferedReader(_BlockFile(blocks()))
 
 
 # By suffix: the first bytes of such a file, and what opens it.
@@ -90,8 +99,8 @@ def _unpacked(path: Path, raw: IO[bytes]) -> Iterator[bytes]:
     file = raw if unpack is None else unpack(raw)
     try:
         yield from iter(lambda: file.read(_BLOCK_BYTES), b"")
-    except Exception as error:  # each format has its own class of errors
-        if unpack is None or isinstance(error, MemoryError):
+    except (lzma.LZMAError, zlib.error, EOFError, OSError) as error:
+        if unpack is None:
             raise
         raise ConfigError(f"data {str(path)!r} cannot be unpacked: {error}") from None
 
