@@ -56,7 +56,7 @@ def test_a_long_wait_names_it_too(
 
     monkeypatch.setattr(process_group, "CONNECTED_S", 0.0)
     monkeypatch.setattr("gossamer.notices._log.handlers", [caplog.handler, Noting()])
-    monkeypatch.setattr(dist, "new_group", lambda *_, **__: logged.wait(60))
+    monkeypatch.setattr(dist, "new_group", lambda *_, **__: logged.wait(60) and group)
     GroupSite(group)
     assert "set GLOO_SOCKET_IFNAME" in caplog.text
     assert "it is not set here" in caplog.text
@@ -65,6 +65,7 @@ def test_a_long_wait_names_it_too(
 def test_a_group_inherits_no_operation_of_a_single_process() -> None:
     """Such an operation would silently leave out the other ranks."""
     operations = {name for name, member in vars(Site).items() if callable(member)}
+    operations.discard("__annotate_func__")  # Python's own, for the annotated attributes
     assert "barrier" in operations and operations <= vars(GroupSite).keys()
 
 

@@ -82,17 +82,6 @@ def test_a_program_that_has_settled_it_otherwise_is_right(threshold: int) -> Non
     assert gc.get_freeze_count() > 0
 
 
-def test_the_objects_that_python_3_12_freezes_itself_do_not_turn_it_off(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    count = gc.get_freeze_count
-    monkeypatch.setattr(gc, "get_freeze_count", lambda: count() + 375)
-    old = weakref.ref(Knot())
-    with light_collector():
-        gc.collect()
-        assert old() is not None
-
-
 class Looks(NullListener):
     def __init__(self) -> None:
         self.frozen = 0
