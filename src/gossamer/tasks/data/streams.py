@@ -20,6 +20,7 @@ _BLOCK_BYTES = 1 << 14
 
 
 def _open_zstd(file: IO[bytes]) -> Any:
+    """Open a file of zstd. The module is imported here, as some builds of Python lack it."""
     try:
         from compression import zstd
     except ImportError:
