@@ -243,3 +243,15 @@ class Connection:
         self.interrupt()
         with self._closing:
             self._socket.close()
+        if isinstance(self._socket, ssl.SSLSocket):
+            _forget_tls_errors()
+
+
+def _forget_tls_errors() -> None:
+    """Empty this thread's queue of OpenSSL's errors.
+
+    Python leaves a broken pipe there, and raises it again whenever another of the thread's
+    connections has to wait. It has no call for this, but empties the queue after a bad cipher.
+    """
+    with contextlib.suppress(ssl.SSLError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("no such cipher")
