@@ -14,6 +14,7 @@ from torch.jit._trace import trace
 
 import gossamer as gm
 from gossamer.errors import ConfigError
+from gossamer.program.state.module_changes import ModuleChange, ModuleWatch
 from harnesses.joining import coordinator
 
 pytestmark = [
@@ -99,6 +100,20 @@ def test_a_loop_saves_the_model_that_it_would_train_alone(build: Any, tmp_path: 
         step(alone)
     saved = load_file(tmp_path / "run" / "worker-000" / "model" / "model.safetensors")
     torch.testing.assert_close(saved, dict(alone.state_dict()))
+
+
+def test_a_watched_model_may_be_freed_while_another_is_traced() -> None:
+    """The garbage collector frees it at any time."""
+    models = [plain()]
+    watch = ModuleWatch(models[0], "", lambda: None)
+    models[0][1] = nn.Identity()
+
+    def doubled(values: Tensor) -> Tensor:
+        models.clear()
+        return 2 * values
+
+    assert trace(doubled, BATCH)(BATCH + 1).equal(2 * (BATCH + 1))
+    assert watch.changes() == [ModuleChange("1")]
 
 
 @pytest.mark.parametrize("build", BUILDS)

@@ -6,8 +6,10 @@ the saved model's old modules would be a model that it never had.
 
 import weakref
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+import torch
 from torch import Size, nn
 from torch.nn.parameter import is_lazy
 
@@ -122,8 +124,23 @@ class ModuleWatch:
             last_look.look = None
 
     def _note_freed(self, modules: Any) -> None:
-        self._last_changes = list(self._outline.changes(modules, self._name))
+        with _untraced():  # the garbage collector may call this while another model is traced
+            self._last_changes = list(self._outline.changes(modules, self._name))
         self._on_freed()
+
+
+@contextmanager
+def _untraced() -> Iterator[None]:
+    """Suspend this thread's `torch.jit.trace`, which would record each look at a shape."""
+    if not torch.jit.is_tracing():
+        yield
+        return
+    state = torch._C._get_tracing_state()
+    torch._C._set_tracing_state(None)
+    try:
+        yield
+    finally:
+        torch._C._set_tracing_state(state)
 
 
 def _children_of(modules: Any) -> dict[str, nn.Module]:
