@@ -1,5 +1,6 @@
 """A site's worker index and the run's settings, which the coordinator gives on first use."""
 
+import multiprocessing
 import socket
 from collections.abc import Callable, Mapping
 from typing import Any, cast
@@ -47,6 +48,7 @@ class Reservation:
     def reserved(self) -> Reserved:
         """Return this worker's reserved index; all ranks must make the first call together."""
         if self._reserved is None:
+            _check_not_imported_again()
             reserved = ask_coordinator(self._options, self._site, self._reserve, Reserved)
             settings = self._site.broadcast(lambda: self._settings.model_dump(mode="json"))
             self._settings = RunSettings.model_validate(settings, strict=False)
@@ -119,3 +121,12 @@ class Reservation:
             client, listen=options.listen, advertise=options.advertise, worker=index
         )
         return reserved
+
+
+def _check_not_imported_again() -> None:
+    """Raise `ConfigError` in a process of `multiprocessing` that is importing the program."""
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
+        raise ConfigError(
+            "a process that the program has started, such as a DataLoader's, runs its file again "
+            'and would join the run too; put the training under `if __name__ == "__main__":`'
+        )
