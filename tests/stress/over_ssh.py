@@ -4,7 +4,7 @@
 
 The three hosts are those of `harnesses/ssh_hosts.py`. Each scenario checks the model that arrives
 on the laptop, and that no process is left. If a check fails, the hosts' files are kept.
-`rented` downloads wheels, and needs a /usr/bin/python3 of this Python's version.
+`rented` downloads wheels, and needs this version of Python in /usr/local/bin or /usr/bin.
 """
 
 import json
@@ -372,7 +372,10 @@ def rented(hosts: SshHosts) -> None:
     for name in NAMES:
         put(hosts.root / name, {".pip/pip.conf": index})
     hosts.add_tenant()
-    hosts.rent(python_with(hosts.root / "python", own, "/usr/bin/python3"))
+    program_name = f"python3.{sys.version_info.minor}"
+    of_system = shutil.which(program_name, path="/usr/local/bin:/usr/bin")  # not in root's home
+    assert of_system, f"install {program_name} for all users"
+    hosts.rent(python_with(hosts.root / "python", own, of_system))
     program = trainer(hosts, 1200)
     (hosts.work / "base").rename(hosts.work / "data")
     script = "import os; assert os.getuid()" + TRAIN.replace('"base"', '"data"')
