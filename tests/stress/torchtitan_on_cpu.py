@@ -18,7 +18,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
-from torch.distributed import fsdp, pipelining
+from torch.distributed import fsdp
 from torch.nn.functional import scaled_dot_product_attention
 
 from gossamer.torchtitan.wrapping import wrapper
@@ -57,23 +57,7 @@ def do_without_cuda() -> None:
 
     kind = fsdp.FSDPModule
     kind.set_gradient_divide_factor = wrapper(kind.set_gradient_divide_factor, sum_plainly)
-    if VERSION == "0.4.0":
-        do_without_torch_2_15()
     patch("distributed.utils:set_pg_timeouts", lambda _: None)
-
-
-def do_without_torch_2_15() -> None:
-    def make_policy(call: partial[Any]) -> Any:
-        call.keywords.pop("param_dtype_override_fn", None)
-        return call()
-
-    def shard(call: partial[Any]) -> Any:
-        return call(mesh=call.keywords["mesh"]["dp_shard"], dp_mesh_dims=None)
-
-    for name in ("analyze_pipeline_activation_liveness", "PipelineStageInfo"):
-        vars(pipelining).setdefault(name, object)
-    patch("distributed.fsdp:MixedPrecisionPolicy", make_policy)
-    patch("distributed.fsdp:fully_shard", shard)
 
 
 def options_of_02() -> list[str]:
@@ -115,7 +99,6 @@ def config_of_04() -> Any:
     config = import_module("torchtitan_recipes.tests.models.llama3").llama3_debugmodel(32)
     del config.model.layers[1:]
     config.model.local_compile_regions = []
-    config.activation_remat = None  # needs torch 2.15
     config.training.num_tokens_per_microbatch_per_dp_rank = 64
     config.training.num_tokens_per_train_step = 256
     config.optim.lr_scheduler.decay_ratio = None
