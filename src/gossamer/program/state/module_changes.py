@@ -132,15 +132,16 @@ class ModuleWatch:
 @contextmanager
 def _untraced() -> Iterator[None]:
     """Suspend this thread's `torch.jit.trace`, which would record each look at a shape."""
-    if not torch.jit.is_tracing():
+    native: Any = torch._C  # its stubs lack the setter
+    state = native._get_tracing_state()
+    if state is None:
         yield
         return
-    state = torch._C._get_tracing_state()
-    torch._C._set_tracing_state(None)
+    native._set_tracing_state(None)
     try:
         yield
     finally:
-        torch._C._set_tracing_state(state)
+        native._set_tracing_state(state)
 
 
 def _children_of(modules: Any) -> dict[str, nn.Module]:
