@@ -27,6 +27,7 @@ from harnesses.ports import reserve_address, reserve_port
 
 H, OPEN = 4, 10**6
 SYSTEMS = ("factored_gossip", "gasloc", "local_mixvr", "decoupled_diloco")
+WANTED = Counter([*range(EXAMPLES)] * 2)  # each example in both epochs
 
 
 class Sites:
@@ -183,11 +184,14 @@ class Sites:
             if index < rounds and index in within and notes.name.endswith(str(site))
         ]
 
+    def repeated(self) -> Counter[int]:
+        """Return the examples that are in the model more often than the program asks."""
+        return Counter(self.trained()) - WANTED
+
     def check(self, *, repeats_max: int = 0) -> str:
-        counts, wanted = Counter(self.trained()), Counter([*range(EXAMPLES)] * 2)
-        skipped = (wanted - counts - Counter(self.uncertain)).total()
-        repeated = (counts - wanted).total()
-        line = f"{skipped} skipped and {repeated} repeated of {wanted.total()}"
+        skipped = (WANTED - Counter(self.trained()) - Counter(self.uncertain)).total()
+        repeated = self.repeated().total()
+        line = f"{skipped} skipped and {repeated} repeated of {WANTED.total()}"
         assert not skipped and repeated <= repeats_max, line
         return line
 

@@ -1,6 +1,7 @@
 """Sites of the default method come and go at any step, as the syncer has the run's model."""
 
 import json
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -33,16 +34,26 @@ def test_a_site_reaches_its_loop_while_the_other_does_no_step(tmp_path: Path, ra
 
 def test_a_run_resumes_with_other_workers_and_inner_steps(tmp_path: Path) -> None:
     with Sites(tmp_path, "recommended") as sites:
-        for workers, inner_steps, step in (2, H, 22), (1, 30, 90), (3, 7, None):
+
+        def begin(workers: int, inner_steps: int) -> None:
             sites.method = f"recommended:inner_steps={inner_steps}"
             sites.gate(0)
             sites.begin(workers)
             sites.train_to(0)
-            if step is not None:
-                sites.train_to(step)
-                sites.stop()
+
+        begin(2, H)
+        sites.train_to(22)
+        sites.stop()
+        of_absent = sites.trained(1)
+        begin(1, 30)
+        sites.train_to(90)
+        sites.stop()
+        begin(3, 7)
         sites.end()
-        sites.check()
+        # Site 0 may have stopped before the other's last merge, and then trains those steps again.
+        repeated = sites.repeated()
+        assert repeated == Counter(of_absent[::-1][: repeated.total()])
+        sites.check(repeats_max=len(of_absent))
         # One site's last round may have a single batch.
         summaries = tmp_path.glob("run/worker-*/summary.json")
         losses = [json.loads(path.read_text())["train_loss"] for path in summaries]
