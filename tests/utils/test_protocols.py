@@ -2,9 +2,12 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import gossamer as gm
+from gossamer.cluster.job import Job
 from gossamer.tasks.text import TextTask
+from gossamer.tasks.toy import TinyMLP
 from gossamer.training.task import Prepares
 from gossamer.utils.protocols import implements
 
@@ -26,6 +29,15 @@ def test_a_wrapped_task_trains_as_the_task_does() -> None:
         return TextTask(model="llama-nano", batch_size=2, sequence_length=16)
 
     assert loss(Wrapper(text())) == loss(text())
+
+
+def test_a_wrapped_task_is_prepared_in_a_cluster_run() -> None:
+    task: Any = TinyMLP()
+    task.prepare = Mock()
+    wrapped: Any = Wrapper(task)
+    job = Job(gm.DiLoCo(inner_steps=2), wrapped, gm.Training(workers=3, rounds=5))
+    job.build_engine()
+    task.prepare.assert_called_once_with(num_workers=3, seed=job.seed, num_steps=2 * 5)
 
 
 def test_a_wrapper_lacks_what_its_object_lacks() -> None:
