@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from os.path import commonprefix
 from typing import Any
 
 import numpy as np
@@ -156,8 +155,12 @@ def _after(prompt: list[int], ids: list[int]) -> Mask:
     return np.arange(len(ids)) >= _num_equal(prompt, ids)
 
 
-def _num_equal(first: Any, second: Any) -> int:
-    return len(commonprefix([first, second]))  # noqa: RUF071 - they are no paths
+def _num_equal(first: Sequence[object], second: Sequence[object]) -> int:
+    """Return the length of two sequences' common beginning."""
+    for index, (one, other) in enumerate(zip(first, second, strict=False)):
+        if one != other:
+            return index
+    return min(len(first), len(second))
 
 
 def _answers(
