@@ -116,3 +116,17 @@ def test_a_missing_package_is_named_with_what_installs_it(installed: Path) -> No
         shell.needs_extra("cluster", "a run"),
     ):
         import no_such.module  # noqa: F401
+
+
+@pytest.mark.parametrize(
+    ("cause", "expected"),
+    [
+        (ModuleNotFoundError(name="tokenizers.models"), "needs tokenizers; install it with"),
+        (RuntimeError("built for another PyTorch"), "RuntimeError: built for another PyTorch"),
+    ],
+)
+def test_a_lazy_import_is_reported_by_its_cause(cause: Exception, expected: str) -> None:
+    inner = ModuleNotFoundError("Could not import module 'PreTrainedModel'")
+    inner.__cause__ = cause
+    with pytest.raises(ConfigError, match=expected), shell.needs_extra("hf", "a model"):
+        raise ModuleNotFoundError("Could not import module 'Trainer'") from inner

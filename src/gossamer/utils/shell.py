@@ -41,10 +41,22 @@ def needs_extra(extra: str, purpose: str) -> Iterator[None]:
     try:
         yield
     except ModuleNotFoundError as error:
-        package = (error.name or extra).partition(".")[0]
-        raise ConfigError(
-            f"{purpose} needs {package}; install it with: {install_command(extra)}"
-        ) from None
+        cause = _failure_behind(error)
+        command = install_command(extra)
+        if not isinstance(cause, ModuleNotFoundError):
+            raise ConfigError(
+                f"{purpose} needs a package whose import fails ({type(cause).__name__}: {cause}); "
+                f"repair it, or install these in a new environment: {command}"
+            ) from cause
+        package = (cause.name or extra).partition(".")[0]
+        raise ConfigError(f"{purpose} needs {package}; install it with: {command}") from None
+
+
+def _failure_behind(error: BaseException) -> BaseException:
+    """Return an import's own error: Transformers wraps any in a nameless `ModuleNotFoundError`."""
+    while isinstance(error, ModuleNotFoundError) and not error.name and error.__cause__:
+        error = error.__cause__
+    return error
 
 
 def _typed(program: Path) -> str:
