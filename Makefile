@@ -2,7 +2,7 @@
 # and again when pyproject.toml or constraints.txt have changed. The demo installs only what it
 # needs; the other targets add everything for development.
 
-# The tests need Ray, which has no build for a later Python than that of .python-version.
+# With a later Python than that of .python-version, Ray has no build and its tests are skipped.
 PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 TIER := standard
 WORKERS := auto

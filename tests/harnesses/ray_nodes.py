@@ -12,6 +12,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
+needs_ray = pytest.mark.skipif(
+    sys.version_info >= (3, 15), reason="Ray has no build for Python 3.15"
+)
+
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 ROOM = (2, 2, 3)  # CPUs and (imagined) GPUs: enough for three processes without the last node
 RUN = "run_remotely"  # what Ray calls a process that has a run of a comparison

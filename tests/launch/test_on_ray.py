@@ -18,10 +18,10 @@ from gossamer.report.run_folder import RunFolder
 from harnesses import warm_python
 from harnesses.launching import PROGRAM
 from harnesses.polling import wait_for
-from harnesses.ray_nodes import HOSTS, kill_node, three_nodes
+from harnesses.ray_nodes import HOSTS, kill_node, needs_ray, three_nodes
 from harnesses.recipes import RECIPE
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, needs_ray]
 
 PATIENCE_S = 600.0  # ends what hangs; on a busy machine Ray alone takes minutes to start a process
 

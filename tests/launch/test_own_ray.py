@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from harnesses.ray_nodes import needs_ray
+
 ISOLATED = [
     "unshare",
     "--map-root-user",
@@ -44,6 +46,7 @@ print(home)
 """
 
 
+@needs_ray
 @pytest.mark.extended
 @pytest.mark.processes
 def test_it_asks_no_other_host_and_keeps_the_users_home(tmp_path: Path) -> None:

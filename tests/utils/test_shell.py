@@ -82,6 +82,7 @@ def extras() -> dict[str, list[str]]:
     """Return the requirements of pyproject.toml's extras, with `gossamer[...]` replaced by its."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     found: dict[str, list[str]] = project["optional-dependencies"]
+    found = {name: [line.partition(";")[0] for line in lines] for name, lines in found.items()}
     inner = {f"gossamer[{name}]": packages for name, packages in found.items()}
 
     def expanded(packages: list[str]) -> list[str]:
