@@ -370,6 +370,7 @@ def test_later_passes_keep_out_what_a_shuffled_stream_skips(make):
 
 @pytest.mark.extended
 @pytest.mark.processes
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # it forks on purpose
 def test_shards_are_measured_in_a_process_that_the_program_has_set_up():
     def rows(shards):
         for shard in shards:

@@ -250,6 +250,7 @@ async def test_control_messages_do_not_wait_behind_payload() -> None:
 @pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize("forks", [15, *scheduled(60)])
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # it forks on purpose
 async def test_processes_that_are_forked_meanwhile_live(forks: int) -> None:
     """A data loader forks its own in the middle of a run."""
 
