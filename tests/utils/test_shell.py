@@ -123,7 +123,7 @@ def test_a_missing_package_is_named_with_what_installs_it(installed: Path) -> No
     ("cause", "expected"),
     [
         (ModuleNotFoundError(name="tokenizers.models"), "needs tokenizers; install it with"),
-        (RuntimeError("built for another PyTorch"), "RuntimeError: built for another PyTorch"),
+        (RuntimeError("built for\nanother PyTorch"), "RuntimeError: built for another PyTorch"),
     ],
 )
 def test_a_lazy_import_is_reported_by_its_cause(cause: Exception, expected: str) -> None:

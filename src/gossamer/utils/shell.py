@@ -44,8 +44,9 @@ def needs_extra(extra: str, purpose: str) -> Iterator[None]:
         cause = _failure_behind(error)
         command = install_command(extra)
         if not isinstance(cause, ModuleNotFoundError):
+            reason = " ".join(str(cause).split())  # a library's message may have several lines
             raise ConfigError(
-                f"{purpose} needs a package whose import fails ({type(cause).__name__}: {cause}); "
+                f"{purpose} needs a package whose import fails ({type(cause).__name__}: {reason}); "
                 f"repair it, or install these in a new environment: {command}"
             ) from cause
         package = (cause.name or extra).partition(".")[0]
