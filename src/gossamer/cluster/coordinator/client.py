@@ -118,7 +118,7 @@ _USUAL_WAIT_S = 10.0  # healthy workers start and end this far apart, which need
 AWAY_PATIENCE_S = 600.0  # long enough to start a coordinator again by hand
 _PAUSES_S = (0.1, 0.2, *[0.5] * 30, 1.0, 2.0, 5.0)  # short for as long as a coordinator may start
 _LAST_EVENTS_S = 2.0  # by which a silent coordinator may delay a process that leaves
-_CUT_S = 2.0  # a proxy may end connections regularly, so shorter outages behind one are not logged
+_CUT_S = 2.0  # shorter outages are not logged where a cut connection is expected
 _TEMPORARY = frozenset(
     {
         grpc.StatusCode.UNAVAILABLE,
@@ -214,6 +214,7 @@ class Client:
         self._answered_s = time.monotonic()  # when that came
         self._follows = asyncio.Event()  # cleared between leaving the run and joining it again
         self._follows.set()
+        self._is_leaving = False  # from its request to leave until it joins again
         self._away_since_s: float | None = None  # since its last answer, where it is out of reach
         self._quiet_until_s: float | None = None  # set during an outage that is not logged yet
         self._random = random.Random(uuid.uuid4().int)  # spreads the retries
@@ -332,6 +333,7 @@ class Client:
         self._joined = request
         self._view = self.me.view
         self._follows.set()
+        self._is_leaving = False
         return self.me
 
     async def watch(self, position: Callable[[], tuple[int, int]]) -> AsyncIterator[View]:
@@ -572,6 +574,7 @@ class Client:
             kept=self.kept(),
         )
         self.before_leaving()
+        self._is_leaving = True
         last_events_s = self._keepalive.grown(_LAST_EVENTS_S)
         try:
             await self.send_events(last_events_s)  # first, as the coordinator ends with its run
@@ -757,9 +760,18 @@ class Client:
         pause_s = _PAUSES_S[min(failures, len(_PAUSES_S)) - 1]
         await asyncio.sleep(pause_s * self._random.uniform(0.75, 1.25))
 
+    def _expects_cut(self) -> bool:
+        """Return whether the connection may end although nothing is wrong.
+
+        A proxy may end connections regularly. A coordinator ends with its last worker, who may
+        notice that before the answer to its leave arrives.
+        """
+        has_ended = self._view is not None and self._view.phase == "ended"
+        return self.proxy is not None or self._is_leaving or has_ended
+
     def _note_unreachable(self, why: str) -> None:
         now_s = asyncio.get_running_loop().time()
-        if self.connected and self.proxy is not None:
+        if self.connected and self._expects_cut():
             self._quiet_until_s = now_s + _CUT_S
         elif self.connected or now_s >= (self._quiet_until_s or math.inf):
             self._quiet_until_s = None
