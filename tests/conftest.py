@@ -63,14 +63,6 @@ if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:  # by `nohup`; programs wo
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # by a shell's `&`; tests send Ctrl-C
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-
-def _is_of_this_test(record: logging.LogRecord) -> bool:
-    """Return False for gRPC's complaint about a late event for the loop of an earlier test."""
-    is_closed = bool(record.exc_info) and str(record.exc_info[1]) == "Event loop is closed"
-    return not (is_closed and "PollerCompletionQueue" in record.getMessage())
-
-
-logging.getLogger("asyncio").addFilter(_is_of_this_test)
 # With pytest's handlers, `logging` looks set up, and notices would not be printed as for a user.
 logging.getLogger("gossamer.notices").addHandler(StderrHandler())
 

@@ -1,6 +1,7 @@
 """gRPC channels and servers, with every timeout derived from the keepalive; see `silence`."""
 
 import asyncio
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass
@@ -22,6 +23,20 @@ Options = list[tuple[str, Any]]
 _PING_BEHIND_PAYLOAD_S = 600.0  # a socket's buffer of 4 MB empties in this time at 56 kbit/s
 _UNWIND_TURNS = 16  # of the event loop, in which a cancelled handler has ended
 _CALL_TIMEOUT_LEAST_S = 10.0  # a coordinator that stores a large run may take seconds
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Return False for the traceback of a gRPC event whose event loop has closed.
+
+    All loops of a process share gRPC's queue of events, and gRPC does not wait for the calls that
+    it cancels. So another loop may find the last event of such a call, which nobody awaits.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    is_closed = str(error) == "Event loop is closed"
+    return not (is_closed and "PollerCompletionQueue" in record.getMessage())
+
+
+logging.getLogger("asyncio").addFilter(_is_worth_logging)
 
 
 def _common_options(rule: SilenceRule, mark: int, largest_bytes: int) -> Options:
