@@ -85,6 +85,15 @@ async def test_an_outage_that_keeps_a_worker_from_leaving_is_told(
         await asyncio.wait([leaving])
 
 
+async def test_an_outage_during_a_workers_last_events_is_told_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notices: Notices
+) -> None:
+    async with lone_worker(tmp_path) as (coordinator, worker):
+        monkeypatch.setattr(worker.client, "send_events", lambda _: hang_up(coordinator, worker))
+        assert not await worker.client.leave("stopped", "it is done", timeout_s=0.0)
+    assert notices.codes.count("coordinator_away") == 1
+
+
 async def test_a_worker_that_has_joined_again_warns_at_once(
     tmp_path: Path, notices: Notices
 ) -> None:

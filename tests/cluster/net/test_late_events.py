@@ -1,9 +1,12 @@
 """gRPC's events for an event loop that has closed."""
 
+import logging
 import subprocess
 import sys
 
 import pytest
+
+from gossamer.cluster.net.channels import _is_worth_logging
 
 PROGRAM = """
 import asyncio, logging, os, socket
@@ -45,3 +48,10 @@ def test_only_the_programs_own_use_of_a_closed_loop_prints_a_traceback() -> None
     )
     assert "PollerCompletionQueue" not in done.stderr
     assert "Exception in callback BaseEventLoop.call_soon" in done.stderr
+
+
+def test_other_errors_of_grpcs_poller_are_logged() -> None:
+    error = RuntimeError("a real fault")
+    text = "Exception in callback PollerCompletionQueue._handle_events()"
+    record = logging.makeLogRecord({"msg": text, "exc_info": (RuntimeError, error, None)})
+    assert _is_worth_logging(record)

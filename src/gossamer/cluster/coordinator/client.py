@@ -574,10 +574,10 @@ class Client:
             kept=self.kept(),
         )
         self.before_leaving()
-        self._is_leaving = True
         last_events_s = self._keepalive.grown(_LAST_EVENTS_S)
         try:
             await self.send_events(last_events_s)  # first, as the coordinator ends with its run
+            self._is_leaving = True
             async with asyncio.timeout(self._keepalive.grown(timeout_s)):
                 answer = await self._call_with_retries("Leave", request, Accepted)
             self.on_verdict(answer.verdict)
