@@ -19,6 +19,7 @@ MESSAGE = re.compile(r"""str\(.*(error|failure|reason).*\)|.*(message|failure|la
 OF_OTHER_PROGRAMS = {  # whose errors have no types, such as ssh, torchrun or a user's program
     "cli.py": 1,
     "cluster/coordinator/store.py": 1,
+    "cluster/net/channels.py": 1,
     "cluster/net/proxy.py": 1,
     "cluster/net/tls_diagnosis.py": 1,
     "commands/help.py": 3,
