@@ -81,7 +81,7 @@ if TYPE_CHECKING:
     from gossamer.training.settings import Training
     from gossamer.training.task import Task
 
-__version__ = "0.11.0"
+__version__ = "0.12.0"
 
 note_exit_codes()
 atexit.register(report_uncaught_refusal)

@@ -36,7 +36,7 @@ from gossamer.order.messages import Answer, Claim
 from gossamer.printing import printable
 from gossamer.settings import explain
 
-PROTOCOL = 14  # raised with each release that changes a message
+PROTOCOL = 15  # raised with each release that changes a message
 # By protocol.
 _RELEASES = {
     "6": "0.3",
@@ -48,6 +48,7 @@ _RELEASES = {
     "12": "0.9",
     "13": "0.10",
     "14": "0.11",
+    "15": "0.12",
 }
 MAX_MESSAGE_BYTES = 1 << 20
 LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided

@@ -779,7 +779,7 @@ async def test_a_worker_of_another_version_is_refused_and_both_sides_say_so(
 ) -> None:
     monkeypatch.setattr(control, "encode", of_another_version)
     said = (
-        "gossamer 0.10 cannot work with gossamer 0.11; "
+        "gossamer 0.11 cannot work with gossamer 0.12; "
         "install the same version of gossamer on all machines"
     )
 
