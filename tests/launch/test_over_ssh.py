@@ -243,7 +243,8 @@ def test_ignored_files_runs_and_environments_are_not_copied(
         subprocess.run(["git", "init", "-q", tmp_path / name], check=True)
     monkeypatch.setattr(working_folder, "LARGE_BYTES", 10)
     assert files_to_copy(tmp_path / "work", ["--data=./data/x", "python"]) == sorted(copied)
-    large, left_out, ignored = caplog.messages
+    large, left_out, ignored, secret = caplog.messages
+    assert "may hold credentials: .env;" in secret
     assert "the largest file is .gitignore" in large
     assert left_out.startswith("data/x is not copied")
     assert "ignores it: data/, module/a.o;" in ignored

@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossamer.errors import ConfigError
+from gossamer.launch.ssh.credentials import is_credential
 from gossamer.launch.ssh.host.folders import DATA
+from gossamer.notices import notify
 
 _OPTION = re.compile(r"^[^/]*=")
 
@@ -41,6 +43,7 @@ def by_name(given: Sequence[str | Path], directory: Path) -> dict[str, Path]:
             raise ConfigError(f"--data {path}: there is no such file or folder on this machine")
         if directory.is_relative_to(path):
             raise ConfigError(f"--data {path} holds the working folder; name only the data in it")
+        refuse_home(path, f"--data {path}", "name only the data in it")
         if any(parent in paths for parent in path.parents):
             continue
         if path.is_relative_to(directory):
@@ -53,6 +56,14 @@ def by_name(given: Sequence[str | Path], directory: Path) -> dict[str, Path]:
         else:
             sources[path.name] = path
     return sources
+
+
+def refuse_home(folder: Path, given_as: str, advice: str) -> None:
+    """Raise `ConfigError` if a folder that would be sent is the home folder, or holds that."""
+    if Path.home().resolve().is_relative_to(folder.resolve()):
+        raise ConfigError(
+            f"{given_as} has your whole home folder, which is not copied to hosts; {advice}"
+        )
 
 
 def in_copy(word: str, sources: dict[str, Path], directory: Path) -> str:
@@ -74,12 +85,16 @@ def value_in(word: str) -> str:
 
 
 def scan(name: str, source: Path) -> DataPath:
-    """Return what a path holds; links count as what they lead to. Raises `ConfigError`."""
+    """Return what a path holds, but for credentials in a folder. Raises `ConfigError`.
+
+    Links count as what they lead to.
+    """
     files = []
+    secrets: list[Path] = []
     size_bytes = 0
     listing = hashlib.sha256()
     try:
-        for path in _all_in(source):
+        for path in _all_in(source, secrets):
             files.append(str(path.relative_to(source.parent)))
             status = path.stat()
             if path.is_file():
@@ -89,15 +104,23 @@ def scan(name: str, source: Path) -> DataPath:
         raise ConfigError(
             f"--data {name}: cannot read {error.filename}: {error.strerror}"
         ) from None
+    if secrets:
+        names = ", ".join(str(name / path.relative_to(source)) for path in secrets)
+        text = f"not copied, as it holds credentials: {names}"
+        notify("secrets_kept", f"{text}; to send such a file, move it out and give it to --data")
     key = hashlib.sha256(os.fsencode(name)).hexdigest()[:8]
     return DataPath(name, source, files, size_bytes, f"{DATA}/{key}/{listing.hexdigest()[:16]}")
 
 
-def _all_in(path: Path) -> Iterator[Path]:
+def _all_in(path: Path, secrets: list[Path]) -> Iterator[Path]:
+    """Yield a path and all below it; credentials are added to `secrets` instead."""
     yield path
     if path.is_dir():
         for child in sorted(path.iterdir()):
-            yield from _all_in(child)
+            if is_credential(child):
+                secrets.append(child)
+            else:
+                yield from _all_in(child, secrets)
 
 
 def _absolute(path: str | Path) -> Path:

@@ -57,6 +57,9 @@ def record_of(given: dict[str, Any], kept: HostsRecord | None) -> HostsRecord:
     _check_addresses(record)
     _check_rate_and_bucket(given)
     _check_this_machine(record)
+    if kept is None:
+        advice = "put the program into a folder of its own, and launch from there"
+        data_paths.refuse_home(record.directory, f"the working folder {record.directory}", advice)
     return record
 
 

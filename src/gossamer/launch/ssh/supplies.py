@@ -31,7 +31,8 @@ class Current(NamedTuple):
 def current_of(record: HostsRecord) -> Current:
     """Return what this machine has, and record it as the run's. Raises `ConfigError`."""
     words = [*record.words, record.recipe or ""]
-    files = working_folder.files_to_copy(record.directory, words, list(record.data))
+    setup = record.setup or ""
+    files = working_folder.files_to_copy(record.directory, words, list(record.data), setup)
     data = _scan_data(record)
     record.import_roots = working_folder.import_roots(record.directory, files)
     record.data_versions = [path.version for path in data]

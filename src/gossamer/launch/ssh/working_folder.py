@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from gossamer.launch.ssh.credentials import may_be_credential
 from gossamer.launch.ssh.data_paths import value_in
 from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
 from gossamer.launch.ssh.host.folders import ROOT
@@ -20,23 +21,29 @@ LARGE_BYTES = 500 * 10**6
 _SKIPPED = (".git", ".ssh", "__pycache__", ROOT)
 # The files by which a folder is a Python environment, a run, or has a run's keys.
 _MARKERS = ("pyvenv.cfg", "conda-meta", "prepared-run.txt", "certs/ca-key.pem")
+_HARMLESS = (".gitignore", ".python-version")  # although they are hidden
 _PACKAGE_TABLE = re.compile(r"^\[(project|build-system|tool\.poetry)\]", re.MULTILINE)
 
 
-def files_to_copy(root: Path, words: Sequence[str], data: Sequence[str] = ()) -> list[str]:
+def files_to_copy(
+    root: Path, words: Sequence[str], data: Sequence[str] = (), setup: str = ""
+) -> list[str]:
     """Return files and empty folders; say if they are large, and what is left out.
 
     Args:
         words: those of the command, which may name files.
         data: the names of what is sent by --data instead.
+        setup: the command of --setup, which may name files too.
     """
-    walk = _Walk(root, data)
+    named = [*words, *data, *(word.strip("'\";") for word in setup.split())]
+    walk = _Walk(root, data, [root / os.path.normpath(value_in(word)) for word in named])
     total = sum(walk.sizes.values())
     if total > LARGE_BYTES:
         largest = max(walk.sizes, key=walk.sizes.__getitem__)
         text = f"copying {format_bytes(total)} from {root} to each host; the largest file is "
         notify("large_copy", f"{text}{largest}. .gitignore omits files, and --data shares them")
     _tell_left_out(root, words, [*walk.sizes, *data], walk.ignored)
+    _tell_secrets(walk)
     return sorted(walk.sizes)
 
 
@@ -67,19 +74,26 @@ class _Walk:
     Attributes:
         sizes: the bytes of all that is copied, by name.
         ignored: what Git ignores and a program may need; a folder's name ends with a slash.
+        secrets: what stays here as it may hold credentials, likewise.
+        named_secrets: such files that are copied, as they are among the `named` paths.
     """
 
-    def __init__(self, root: Path, data: Sequence[str]) -> None:
+    def __init__(self, root: Path, data: Sequence[str], named: Sequence[Path]) -> None:
         self.sizes: dict[str, int] = {}
         self.ignored: list[str] = []
+        self.secrets: list[str] = []
+        self.named_secrets: list[str] = []
         self._root = root
+        self._named = named
         self._data = [root / name for name in data]
         self._ignored_by_git = _ignored_in(root)
+        self._committed = _committed_in(root)
         self._enter(root)
 
     def _enter(self, folder: Path) -> None:
         if folder != self._root and (folder / ".git").exists():  # a submodule has its own rules
             self._ignored_by_git |= _ignored_in(folder)
+            self._committed |= _committed_in(folder)
         for path in sorted(folder.iterdir()):
             if not self._is_skipped(path):
                 self._visit(path)
@@ -100,12 +114,27 @@ class _Walk:
             self.sizes[name] = 0
         elif not os.access(path, os.R_OK):
             notify("file_not_copied", f"{path} is not copied, as you may not read it")
+        elif self._is_secret(path) and not any(n.is_relative_to(path) for n in self._named):
+            self.secrets.append(f"{name}/" if path.is_dir() else name)
         elif path.is_file():
             self.sizes[name] = path.stat().st_size
+            if may_be_credential(path, self._root):
+                self.named_secrets.append(name)
         elif _has_entries(path):
             self._enter(path)
         elif path.is_dir():
             self.sizes[name] = 0
+
+    def _is_secret(self, path: Path) -> bool:
+        """Return whether a path may hold credentials, as all may in an unnamed secret folder."""
+        is_beside_named = path.parent not in (self._root, *self._named)
+        if is_beside_named and self._is_secret(path.parent):
+            return True
+        is_hidden = path.name.startswith(".") and path.name not in _HARMLESS
+        is_marker = path.is_file() and not path.stat().st_size  # such as .project-root
+        if is_hidden and not is_marker and path not in self._committed:
+            return True
+        return may_be_credential(path, self._root)
 
     def _note_ignored(self, path: Path, name: str) -> None:
         if any(path in data.parents for data in self._data):
@@ -114,6 +143,8 @@ class _Walk:
                     self._note_ignored(child, f"{name}/{child.name}")
         elif _has_entries(path) and not is_environment_or_cache(path):
             self.ignored.append(f"{name}/")
+        elif may_be_credential(path, self._root):
+            self.secrets.append(name)
         elif path.is_file() and not path.name.startswith("."):
             self.ignored.append(name)
 
@@ -157,6 +188,15 @@ def _tell_left_out(root: Path, words: Sequence[str], sent: list[str], ignored: l
         notify("files_ignored", text, severity="info")
 
 
+def _tell_secrets(walk: _Walk) -> None:
+    if walk.secrets:
+        text = f"not copied, as it is hidden or may hold credentials: {', '.join(walk.secrets)}"
+        notify("secrets_kept", f"{text}; --data PATH sends a path, and --env NAME a variable")
+    if walk.named_secrets:
+        text = "copied, as the command names it, although it may hold credentials"
+        notify("secrets_sent", f"{text}: {', '.join(walk.named_secrets)}", severity="info")
+
+
 def _some_of(names: list[str]) -> str:
     return names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more"
 
@@ -172,15 +212,25 @@ def _by_folder(names: list[str]) -> str:
 
 def _ignored_in(folder: Path) -> set[Path]:
     """Return the paths that Git ignores, also in a folder that is no repository."""
-
-    def git(*words: str) -> subprocess.CompletedProcess[bytes]:
-        return subprocess.run(["git", *words], cwd=folder, capture_output=True, check=False)
-
     listing = ("ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--directory")
-    done = git(*listing)
+    done = _git(folder, *listing)
     is_ignored_by_outer_repository = done.stdout == b"./\0"
     if done.returncode != 0 or is_ignored_by_outer_repository:
         with tempfile.TemporaryDirectory() as empty:
-            git("init", "--bare", empty)
-            done = git(f"--git-dir={empty}", "--work-tree=.", *listing)
-    return {folder / os.fsdecode(name) for name in done.stdout.split(b"\0") if name}
+            _git(folder, "init", "--bare", empty)
+            done = _git(folder, f"--git-dir={empty}", "--work-tree=.", *listing)
+    return _paths_in(folder, done.stdout)
+
+
+def _committed_in(folder: Path) -> set[Path]:
+    """Return the files that Git tracks, and their folders; none outside a repository."""
+    files = _paths_in(folder, _git(folder, "ls-files", "-z").stdout)
+    return files.union(*(file.parents for file in files))
+
+
+def _git(folder: Path, *words: str) -> subprocess.CompletedProcess[bytes]:
+    return subprocess.run(["git", *words], cwd=folder, capture_output=True, check=False)
+
+
+def _paths_in(folder: Path, listing: bytes) -> set[Path]:
+    return {folder / os.fsdecode(name) for name in listing.split(b"\0") if name}

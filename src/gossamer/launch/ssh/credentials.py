@@ -1,0 +1,55 @@
+"""The recognition of credentials among the files that a launcher would send to its hosts.
+
+No list has all tools' files. So in the working folder the ways in which people and tools keep a
+secret count too: a hidden name, and a mode that shuts others out. Data is judged only by what is
+certain, as an example that is left out would change the training.
+"""
+
+import os
+import re
+import stat
+from pathlib import Path
+
+_BYTES_MAX = 2**15  # of a file that is read; keys and tokens are small, and models are not
+_OF_OTHERS = stat.S_IRGRP | stat.S_IROTH
+_LOGINS = re.compile(
+    r"\.env(\..*)?|.*\.env|\.envrc|[._]netrc|\.git-credentials|\.(npm|pypi)rc|\.pgpass|\.s3cfg"
+    r"|\.boto|\.(aws|azure|docker|gnupg|kaggle|kube|ssh)|kaggle\.json|rclone\.conf|kubeconfig"
+    r"|.*\.(p12|pfx|jks|kdbx)"
+)
+_KEY = rb"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----(\s|\\n)+\w|PuTTY-User-Key-File-\d"
+_KEY_FILE = re.compile(rb'\s*(\{.*"private_key":\s*")?(' + _KEY + rb")", re.DOTALL)
+_TELLING_NAME = re.compile(
+    r"(.*[._-])?(token|secrets?|credentials?|creds|passwords?|(api|access)[_-]?keys?)"
+    r"(\.(txt|json|ya?ml|toml|ini|cfg|conf|csv|sh))?",
+    re.IGNORECASE,
+)
+# A key; a token of Hugging Face, GitHub, GitLab, OpenAI or Anthropic; an access key of AWS.
+_SECRET = re.compile(
+    _KEY + rb"|\b(hf_[A-Za-z0-9]{30}|gh[opsu]_\w{30}|github_pat_\w{30}|glpat-[\w-]{20}"
+    rb"|sk-[\w-]{40}|AKIA[A-Z0-9]{16})"
+)
+
+
+def is_credential(path: Path) -> bool:
+    """Return whether a file or folder is a known tool's login, or a private key."""
+    return bool(_LOGINS.fullmatch(path.name) or _KEY_FILE.match(_small_content(path)))
+
+
+def may_be_credential(path: Path, root: Path) -> bool:
+    """Return whether a file or folder in the working folder `root` shows any sign of a secret."""
+    content = _small_content(path)
+    if _LOGINS.fullmatch(path.name) or _SECRET.search(content):
+        return True
+    if not content:
+        return False
+    # Under a strict umask all files are private, which then tells nothing.
+    is_private = root.stat().st_mode & _OF_OTHERS and not path.stat().st_mode & _OF_OTHERS
+    return bool(is_private or _TELLING_NAME.fullmatch(path.name))
+
+
+def _small_content(path: Path) -> bytes:
+    """Return the content of a small text file; empty for anything else."""
+    is_small = path.is_file() and path.stat().st_size <= _BYTES_MAX
+    content = path.read_bytes() if is_small and os.access(path, os.R_OK) else b""
+    return b"" if b"\0" in content else content
