@@ -19,6 +19,7 @@ from gossamer.cluster.program_fingerprint import (
 )
 from gossamer.membership.protocol import Declaration, ProgramFingerprint, Stage
 from gossamer.membership.spec import EventRefused
+from gossamer.utils.command_lines import without_values
 
 
 @pytest.fixture(autouse=True)
@@ -97,9 +98,31 @@ def test_only_what_the_program_may_have_written_becomes_an_output() -> None:
 def test_secrets_stay_at_the_site() -> None:
     program = taken(
         "env HF_TOKEN=hush python train.py --api-key hush --hub_token=hush --max_tokens 5 "
-        "--data sftp://me:hush@host/x"
+        "--data sftp://me:hush@host/x --db-pass=hush"
     )
     assert "hush" not in program.model_dump_json() and "--max_tokens 5" in program.command
+
+
+@pytest.mark.parametrize(
+    ("command", "shown"),
+    [
+        (
+            "python train.py --lr=3e-4 --seed -1 --bf16",
+            "python train.py --lr=3e-4 --seed -1 --bf16",
+        ),
+        ("/opt/bin/python3.14 a/b.py --x hush hush", "python3.14 a/b.py --x *** ***"),
+        ("env A=hush B=2 python -m pkg.train -m hush", "env A=*** B=2 python -m pkg.train -m ***"),
+        ("torchrun --standalone train.py hush.py", "torchrun --standalone train.py ***"),
+        ("trainer fit db.login=hush +lr=.5", "trainer *** db.login=*** +lr=.5"),
+        ("tool -phush -p hush --p hush=1 aHVzaA== 'a hush'", "tool *** -p *** --p *** *** ***"),
+        ("tool --id=12345678901234567890 --id 12e4567", "tool --id=*** --id ***"),
+        ('tool https://a/?hush=1 \'{"key": "hush"}\'', "tool *** ***"),
+        ("sh -c 'KEY=hush python train.py --n 4'", "sh -c *** python train.py --n 4"),
+    ],
+)
+def test_others_see_only_the_options_names_and_numbers(command: str, shown: str) -> None:
+    assert taken(command).command == shown
+    assert without_values(shown.split()) == shown  # as a report applies it once more
 
 
 def test_odd_arguments_and_large_files_are_not_read() -> None:

@@ -42,7 +42,7 @@ def test_programs_find_their_run_and_go_on_after_a_stop(
     command += ["--set", "cluster.certificates=certs"]
     with (tmp_path / "log").open("w") as file:
         launcher = subprocess.Popen(
-            [*command, "--", "python", PROGRAM, "3"], stderr=file, stdout=file
+            [*command, "--", "python", PROGRAM, "3", "--db-pass=made-up"], stderr=file, stdout=file
         )
     try:
         text = wait_for(
@@ -62,6 +62,10 @@ def test_programs_find_their_run_and_go_on_after_a_stop(
     assert "its node" in Path("run/worker-001/log.txt").read_text()
     assert "resumes after round 3, step 3" in Path("run/worker-001/log.txt").read_text()
     assert len(list(Path("run").glob("worker-*/model/*.safetensors"))) == 2
+    files = [path for path in Path("run").rglob("*") if path.is_file()]
+    with_secret = {f.name: f.stat().st_mode & 0o777 for f in files if b"made-up" in f.read_bytes()}
+    assert with_secret == {"program.json": 0o600}
+    assert " 3 --db-pass=***" in Path("run/report.html").read_text()
     assert cli.run(["launch", "--resume", "run"]) == 2
     assert "has finished" in capsys.readouterr().err
 

@@ -7,7 +7,6 @@ files and modules, which a shell or another wrapper may hide from the supervisor
 import hashlib
 import os
 import re
-import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -18,8 +17,8 @@ from gossamer.cluster.outcome import OUTCOME_VARIABLE, is_launched
 from gossamer.cluster.site_name import site_name
 from gossamer.membership.protocol import FILES_COMPARED, ProgramFingerprint
 from gossamer.printing import printable
+from gossamer.utils.command_lines import without_values, words_of
 from gossamer.utils.files import write_atomically
-from gossamer.utils.urls import HIDDEN, without_secrets
 
 PROGRAM_VARIABLE = "GOSSAMER_PROGRAM"
 JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")
@@ -30,7 +29,7 @@ _BYTES_MAX = 2**20
 _OF_JOB = (*JOB_IDS, "SLURM_ARRAY_JOB_ID", "HOSTNAME", "SLURMD_NODENAME", "MASTER_ADDR", "TMPDIR")
 _TOKEN = r"(?<!(?:eos|bos|pad|unk|sep|cls)[-_])(?<!mask[-_])token"  # not one of a tokenizer
 _SECRET = rf"[\w.-]*(?:{_TOKEN}|secret|password|(?:api|access)[-_]?key)"
-# Options that may differ between two starts of the same program.
+# Options that may differ between two starts of the same program, as a renewed token does.
 _VARIED = re.compile(
     rf"-*({_SECRET}|((local|node|machine)[-_])rank|(master|rdzv|main.process)[-_]\w+|host|port"
     r"|dist.url|init.method|(run|job).(name|id)|log(ging)?.dir|cuda_visible_devices)=",
@@ -52,10 +51,8 @@ def of_command(words: Sequence[str], directory: Path) -> ProgramFingerprint:
         name = Path(path).name
         if name.endswith(_SOURCES) or not _OUTPUT.search(f"{option} {name}"):
             paths[path if name in paths else name] = path
-    shown = " ".join(shlex.quote(without_secrets(word)) for word in words)
-    shown = re.sub(rf"(?i)(?<![\w.-])(-{_SECRET} |{_SECRET}=)\S+", rf"\1{HIDDEN}", shown)
     return ProgramFingerprint(
-        command=printable(shown),
+        command=printable(without_values(list(words_of(words)))),
         directory=printable(str(directory)),
         arguments=tuple((_digest(word), _digest(_without_job(word))) for word in arguments[:1024]),
         files=_digests(paths, directory),
@@ -148,7 +145,7 @@ def recorded_program(outcome: Path | str | None) -> ProgramFingerprint | None:
 def _arguments(words: Sequence[str]) -> list[str]:
     """Return a command's script, its arguments as OPTION=VALUE, and assignments to variables."""
     found: list[str] = []
-    for word in _split(words):
+    for word in words_of(words):
         is_value = found and re.fullmatch(r"-[^=]+", found[-1]) and not word.startswith("--")
         is_value = is_value and word != "-m" and not word.endswith(".py")
         found.append(f"{found.pop()}={word}" if is_value else word)
@@ -158,16 +155,6 @@ def _arguments(words: Sequence[str]) -> list[str]:
     first *= any(_STARTER.match(Path(word).name) for word in found[:first])
     kept = (word for index, word in enumerate(found) if index >= first or re.match(r"\w+=", word))
     return [word for word in kept if not _VARIED.match(word)]
-
-
-def _split(words: Sequence[str]) -> Iterator[str]:
-    """Yield the words of a command line, and in place of the text after `sh -c` its words."""
-    for index, word in enumerate(words):
-        inner = [word]
-        if re.search(r"\b(ba|da|z)?sh( -\w+)* -\w*c$", " ".join(words[max(0, index - 4) : index])):
-            with suppress(ValueError):  # quotes that only a shell understands
-                inner = [part.rstrip(";") for part in shlex.split(os.path.expandvars(word))]
-        yield from inner
 
 
 def _without_job(argument: str) -> str:

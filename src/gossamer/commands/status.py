@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from datetime import datetime, timedelta
@@ -223,7 +224,7 @@ def ask[T](
 
 def through_ssh(run: str, *, with_model: bool = False, with_best: bool = False) -> str:
     """Return `run`, or for the folder of an active run over SSH a site file that leads to it."""
-    if not Path(run, HOSTS_JSON).is_file():
+    if not os.access(Path(run, HOSTS_JSON), os.R_OK):  # another user has only what was fetched
         return run
     from gossamer.launch.ssh.access import reach
 
@@ -270,7 +271,7 @@ def _certificates_of(folder: Path) -> Path | None:
             return made
     named = None
     config = folder / "config.toml"
-    if (folder / PROGRAM_JSON).is_file():
+    if os.access(folder / PROGRAM_JSON, os.R_OK):  # which only its owner may
         from gossamer.launch.program_session import LaunchedProgram
         from gossamer.report.run_folder import read_json_object
 

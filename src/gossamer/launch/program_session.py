@@ -259,7 +259,8 @@ def _with_values_of(asked: LaunchedProgram, stored: Mapping[str, Any]) -> Launch
 
 
 def _write_settings(folder: Path, asked: LaunchedProgram) -> None:
-    write_atomically(folder / PROGRAM_JSON, to_json(asked.model_dump(mode="json"), indent=2) + "\n")
+    text = to_json(asked.model_dump(mode="json"), indent=2) + "\n"
+    write_atomically(folder / PROGRAM_JSON, text, is_private=True)  # the command may have secrets
 
 
 def run_program(

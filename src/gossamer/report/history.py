@@ -24,6 +24,7 @@ from gossamer.report.pair_rates import RateTable, pairs_of_status
 from gossamer.report.records import Event, Record
 from gossamer.report.share_table import recorded_table, share_table, with_pooled
 from gossamer.report.site_table import SITE_HEADINGS, site_rows, trouble_lines
+from gossamer.utils.command_lines import without_values
 from gossamer.utils.shell import printable
 
 _CURVES = ("boundary", "round", "measure", "disagreement")
@@ -77,7 +78,7 @@ class RunHistory:
         found = defaultdict(list)
         newest = {event["worker"]: event["command"] for event in self.of("program")}
         for worker, command in sorted(newest.items()):
-            found[command].append(worker)
+            found[without_values(command.split())].append(worker)  # up to 0.11.0 it has values
         return found
 
     @property

@@ -67,12 +67,15 @@ class HostsRecord(BaseModel):
             return cls(**_migrated(json.loads(path.read_bytes())))
         except FileNotFoundError, NotADirectoryError:
             raise ConfigError(f"{folder} has no run that began with --hosts") from None
+        except PermissionError:
+            raise ConfigError(f"{path} is private; only its owner can control the run") from None
         except ValueError, TypeError, KeyError:
             raise ConfigError(f"{path} is damaged, or needs a later release of Gossamer") from None
 
     def write(self, folder: Path) -> None:
-        """Store the record in a run's folder."""
-        write_atomically(folder / HOSTS_JSON, json.dumps(dict(self), indent=2, default=str))
+        """Store the record in a run's folder, for its owner alone: commands may have secrets."""
+        text = json.dumps(dict(self), indent=2, default=str)
+        write_atomically(folder / HOSTS_JSON, text, is_private=True)
 
     @classmethod
     def update(cls, folder: Path, changes: dict[str, Any]) -> None:
