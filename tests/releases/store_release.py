@@ -1,4 +1,4 @@
-"""Stores tiny runs and the public names of a release: python store_release.py COMMIT."""
+"""Stores tiny runs of a release: python store_release.py COMMIT [large]."""
 
 import json
 import os
@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tarfile
 import tempfile
 import time
 from pathlib import Path
@@ -34,6 +35,7 @@ inner_steps = 4
 REGRESSION = 'name = "least_squares"\ndimension = 8'
 CLASSIFIER = 'name = "released_task:Settings"'
 MATRIX = 'name = "released_matrix:Settings"'
+TABLE = 'name = "released_table:Settings"'
 SLOW = "\n[timing]\nstep_time = '1s'\nparameters = 1_000_000_000\nranks = 8"
 SLOW += "\n[network]\nbandwidth = '50Mbit/s'"
 SAVED = "\n[run]\ncheckpoint_every = 2"
@@ -280,6 +282,26 @@ def store_partial_merges(release: Release, target: Path) -> None:
                 shutil.rmtree(checkpoint)
 
 
+def store_large_runs(release: Release, target: Path) -> None:
+    """Store a simulation and a real run of millions of parameters, with their last checkpoints."""
+    shutil.copy(HERE / "released_table.py", release.work / "src")
+    template = RECIPE.replace("inner_steps = 4", "inner_steps = 8").replace("0.02", "0.005")
+    worlds = {"train-large": SAVED, "launch-large": REAL + PACED}
+    release.run_all(
+        {
+            name: template.format(task=TABLE, rounds=ROUNDS, more=DEFAULT + world)
+            for name, world in worlds.items()
+        }
+    )
+    for name in worlds:
+        run = shutil.copytree(release.work / name, release.work / "kept" / name, ignore=UNWANTED)
+        for folder in filter(Path.is_dir, run.iterdir()):
+            for checkpoint in sorted([*folder.glob("round-*"), *folder.glob("merge-*")])[:-1]:
+                shutil.rmtree(checkpoint)
+        with tarfile.open(target / f"{name}.tar.zst", "w:zst", level=15) as archive:
+            archive.add(run, name)
+
+
 def store_tokens(release: Release, target: Path, name: str) -> None:
     """Store one of `TEXTS` and its token cache."""
     for folder in (release.work, target):
@@ -291,7 +313,6 @@ def store_tokens(release: Release, target: Path, name: str) -> None:
 def store(release: Release, target: Path) -> None:
     target.mkdir(parents=True)
     shutil.copy(HERE / "released_task.py", release.work / "src")
-    (target / "names.txt").write_text(release.python(HERE / "surface.py"))
     expected = {"join": release.join(MORE_ROUNDS, "whole-join")}
     release.join(ROUNDS, "join")
     own = OWN_RUNS.get(target.name, DEFAULT_RUNS)
@@ -326,4 +347,6 @@ def store(release: Release, target: Path) -> None:
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as work:
-        store(Release(sys.argv[1], Path(work)), HERE / "stored" / sys.argv[1])
+        commit, *options = sys.argv[1:]
+        write = store_large_runs if options == ["large"] else store
+        write(Release(commit, Path(work)), HERE / "stored" / commit)

@@ -23,7 +23,7 @@ STORED = Path(__file__).parent / "stored"
 
 def test_the_recipes_and_checkpoints_of_earlier_releases_have_former_rules(tmp_path: Path) -> None:
     runs = [*STORED.glob("*/train-decoupled"), *STORED.glob("*/train-default")]
-    since_0_7 = ("6e5ac9aa", "b6c101ea", "1e1035d4", "a3add8f8")
+    since_0_7 = ("6e5ac9aa", "b6c101ea", "1e1035d4", "a3add8f8", "d4bc2208")
     runs = [run for run in runs if run.parent.name not in since_0_7]
     assert len(runs) == 8
     for run in runs:

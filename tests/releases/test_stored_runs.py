@@ -41,7 +41,7 @@ from harnesses.ports import reserve_address
 STORED = Path(__file__).parent / "stored"
 RELEASES = sorted(path.name for path in STORED.iterdir() if path.is_dir())
 each_release = pytest.mark.parametrize("release", RELEASES)
-SINCE_0_6 = ("c930f9e8", "6e5ac9aa", "b6c101ea", "1e1035d4", "a3add8f8")
+SINCE_0_6 = ("c930f9e8", "6e5ac9aa", "b6c101ea", "1e1035d4", "a3add8f8", "d4bc2208")
 since_0_5 = pytest.mark.parametrize("release", ["b150a6f6", *SINCE_0_6])
 
 
@@ -127,7 +127,7 @@ def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
     assert cli.run(["report", *runs]) == 0
 
 
-@pytest.mark.standard("a3add8f8")
+@pytest.mark.standard("d4bc2208")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(("release", "name"), stored("*/launch-gossip*"))
 def test_a_launched_run_goes_on(release: str, name: str, tmp_path: Path) -> None:
@@ -239,7 +239,7 @@ def test_a_coordinator_goes_on_with_its_store(release: str, tmp_path: Path) -> N
     assert [seat.phase for seat in coordinator.membership.seats] == ["finished"] * 2
 
 
-@pytest.mark.standard("a3add8f8")
+@pytest.mark.standard("d4bc2208")
 @pytest.mark.usefixtures("warm_python")
 @each_release
 def test_a_loop_of_one_s_own_goes_on(release: str, tmp_path: Path) -> None:
@@ -299,7 +299,7 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool
     assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
 
 
-@pytest.mark.standard("a3add8f8")
+@pytest.mark.standard("d4bc2208")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("kept", ["stopped", "bucket"])
 @since_0_5
@@ -334,7 +334,7 @@ def test_the_default_method_goes_on_with_a_prepared_loader(
     assert now > merges
 
 
-@pytest.mark.standard("a3add8f8")
+@pytest.mark.standard("d4bc2208")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(("workers", "inner_steps"), [(2, 4), (1, 2), (3, 50)])
 @since_0_5
@@ -357,7 +357,7 @@ def test_a_launched_run_of_the_default_method_goes_on_and_replays_whole(
     torch.testing.assert_close(replayed, ended)
 
 
-@pytest.mark.standard("a3add8f8")
+@pytest.mark.standard("d4bc2208")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("release", [release for release, _ in stored("*/hosts")])
 @pytest.mark.skipif(not all(map(shutil.which, ("ssh", "rsync"))), reason="needs ssh and rsync")
@@ -397,7 +397,7 @@ def test_a_program_is_compared_with_its_record() -> None:
 )
 @pytest.mark.parametrize(
     ("release", "version"),
-    [("6e5ac9aa", 8), ("b6c101ea", 9), ("1e1035d4", 10), ("a3add8f8", 11)],
+    [("6e5ac9aa", 8), ("b6c101ea", 9), ("1e1035d4", 10), ("a3add8f8", 11), ("d4bc2208", 12)],
 )
 def test_a_releases_version_of_each_checkpoint_is_among_the_stored(
     checkpoints: str, release: str, version: int
