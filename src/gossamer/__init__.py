@@ -18,7 +18,6 @@ except ImportError:
     ) from None
 
 from gossamer.cluster.outcome import report_uncaught_refusal
-from gossamer.migrations.modules import keep_old_paths
 from gossamer.utils import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
 from gossamer.utils.exit_codes import note_exit_codes
 
@@ -85,7 +84,6 @@ __version__ = "0.12.0"
 
 note_exit_codes()
 atexit.register(report_uncaught_refusal)
-keep_old_paths()
 
 __all__ = [
     "ADPSGD",

@@ -59,7 +59,7 @@ MAY_IMPORT = {
         "gossamer.outer",
     },
     "migrations": PURE
-    | {"importlib", "json", "logging", "pathlib", "sys", "types", "safetensors", "torch"}
+    | {"json", "pathlib", "safetensors", "torch"}
     | {"gossamer.errors", "gossamer.migrations", "gossamer.notices"},
 }
 

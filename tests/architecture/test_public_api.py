@@ -1,10 +1,8 @@
-"""docs/reference/api.md lists the public API: all that is exported, documented or released."""
+"""docs/reference/api.md lists the public API: all that is exported or documented."""
 
 import importlib
 import re
 from pathlib import Path
-
-import gossamer
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/reference/api.md"
@@ -47,21 +45,3 @@ def test_the_manual_and_the_examples_import_only_public_names() -> None:
     }
     public = {(module, name) for module, names in listed().items() for name in names}
     assert imported and imported - public == set()
-
-
-def test_each_released_name_is_listed_under_its_present_module() -> None:
-    releases = sorted(ROOT.glob("tests/releases/stored/*/names.txt"))
-    paths = {line for file in releases for line in file.read_text().splitlines()}
-    public = {
-        id(getattr(importlib.import_module(module), name))
-        for module, names in listed().items()
-        for name in names
-    }
-    unlisted = []
-    for path in sorted(paths):
-        # A function or class in a module, and not an attribute, argument or flag.
-        if found := re.fullmatch(r"(gossamer(?:\.[a-z_]+)*)\.(\w+)", path):
-            released = getattr(importlib.import_module(found[1]), found[2])
-            if id(released) not in public:
-                unlisted.append(path)
-    assert len(paths) > len(gossamer.__all__) and unlisted == []

@@ -1,4 +1,4 @@
-"""Import paths that users' programs and recipes name, those of moved modules included."""
+"""Import paths that users' programs and recipes name."""
 
 import importlib
 import importlib.util
@@ -9,7 +9,6 @@ import sys
 import pytest
 
 import gossamer
-from gossamer.migrations.modules import MOVED, RENAMED
 from gossamer.settings import Settings
 
 COMM = (
@@ -60,23 +59,13 @@ NAMES = {
     "gossamer:Listener": "sim.listener",
     "gossamer:StopFlag": "sim.listener",
     "gossamer:TaskSettings": "tasks.settings",
-    "gossamer.cluster.join:Run": "program.run",
-    "gossamer.cluster.join:join": "program.joining",
-    "gossamer.cluster.join.engine:UserEngine": "program.engine.engine",
-    "gossamer.cluster.join.watchdog:RankWatchdog": "program.watchdog.watchdog",
     "gossamer.comm.context:TrainReport": "training.replica",
-    "gossamer.config:load_recipe": "recipe.loading",
-    "gossamer.training.causal_lm:CausalLMTask": "tasks.causal_lm",
-    "gossamer.training.images:ImageTask": "tasks.images",
-    "gossamer.training.task_settings:TaskSettings": "tasks.settings",
-    "gossamer.training.text:TextTask": "tasks.text",
 }
 
 
 @pytest.mark.parametrize("name", MODULES)
 def test_a_public_module_is_where_it_was(name: str) -> None:
     spec = importlib.util.find_spec(f"gossamer.{name}")  # `integrations` needs extras to import
-    assert name not in MOVED
     assert spec is not None and spec.origin is not None
 
 
@@ -101,29 +90,6 @@ def test_a_module_that_became_a_package_offers_its_settings(package: str, home: 
     }
     assert classes
     assert {name: getattr(offered, name, None) for name in classes} == classes
-
-
-@pytest.mark.parametrize(("old", "new"), MOVED.items())
-def test_a_moved_module_is_the_same_under_its_old_name(old: str, new: str) -> None:
-    module = importlib.import_module(f"gossamer.{old}")
-    assert module is importlib.import_module(f"gossamer.{new}")
-    assert module.__name__ == f"gossamer.{new}"
-
-
-@pytest.mark.parametrize("below", ["", ".trainer_run", ".trainer_data", ".state", ".state.ema"])
-def test_a_moved_package_has_the_same_modules_under_its_old_name(below: str) -> None:
-    module = importlib.import_module(f"gossamer.cluster.join{below}")
-    assert module is importlib.import_module(f"gossamer.program{below}")
-    assert module.__name__ == f"gossamer.program{below}"
-
-
-def test_a_moved_package_has_no_other_modules() -> None:
-    assert importlib.util.find_spec("gossamer.cluster.join.nothing") is None
-
-
-@pytest.mark.parametrize(("old", "new"), RENAMED.items())
-def test_a_renamed_object_is_the_same_under_its_old_name(old: str, new: str) -> None:
-    assert pkgutil.resolve_name(f"gossamer.{old}") is pkgutil.resolve_name(f"gossamer.{new}")
 
 
 @pytest.mark.parametrize("name", ["join", "load", "simulate"])

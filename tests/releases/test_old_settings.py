@@ -1,15 +1,10 @@
 """Recipes, settings and flags of the first release are accepted, with a line about the new ones."""
 
-import shutil
-from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import gossamer as gm
-from gossamer import cli
-from gossamer.cluster.job import Job
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
 from gossamer.methods import AcceleratedGASLoC, GASLoC
@@ -110,23 +105,3 @@ def test_form_b_is_refused_where_workers_drift_apart() -> None:
     gm.simulate(method=GASLoC(**settings), task=TinyMLP(), workers=4, rounds=1)
     with pytest.raises(ConfigError, match="drift apart"):
         gm.simulate(method=GASLoC(form="B", **settings), task=TinyMLP(), workers=4, rounds=1)
-
-
-@pytest.mark.extended
-def test_flags_of_report(tmp_path: Path) -> None:
-    run = shutil.copytree(Path(__file__).parent / "stored/dc24eb6f/train-diloco", tmp_path / "run")
-    assert cli.run(["report", str(run), "--no-plots"]) == 0
-    assert not (run / "report.html").exists()
-    assert cli.run(["report", str(run), "--plots", "--out", str(tmp_path / "pages")]) == 0
-    written = {path.name for path in (tmp_path / "pages").iterdir()}
-    assert written == {"report.html", "loss_over_time.png"}
-
-
-def test_a_job_takes_the_settings_of_its_run_singly() -> None:
-    given: list[Any] = [gm.DiLoCo(), TinyMLP(), gm.Training(workers=2), 7, 30.0]
-    named: dict[str, Any] = {"rejoin_moments": "keep", "checkpoint_every": 4}
-    job = Job(*given, **named)
-    assert (job.seed, job.deadline_s, job.moments, job.checkpoint_every) == (7, 30.0, "keep", 4)
-    named = {"keepalive_s": 2.0}
-    changed = replace(job, **named).configuration
-    assert changed == {**job.configuration, "keepalive_s": 2.0}

@@ -5,9 +5,7 @@ from typing import Any
 
 import pytest
 
-import gossamer as gm
 from gossamer.cluster.storage.selection import read_label
-from gossamer.integrations import TrainerRun
 from gossamer.migrations.programs import (
     release_in_checkpoint,
     release_in_store,
@@ -59,11 +57,3 @@ def test_a_store_keeps_its_release() -> None:
     assert release_in_store({}) == "0.5.0"
     assert release_in_store(store_marks("0.5.0")) == "0.5.0"
     assert release_in_store(store_marks("0.11.0")) == "0.11.0"
-
-
-def test_an_adapter_still_has_the_questions_of_0_7(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = gm.join()
-    part = TrainerRun(run)
-    assert (part.began_before_0_6, part.data.began_before_0_7) == (False, False)
-    monkeypatch.setattr(run.sites, "began_with", lambda: "0.6.0")
-    assert (part.began_before_0_6, part.data.began_before_0_7) == (False, True)

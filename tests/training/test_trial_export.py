@@ -51,7 +51,7 @@ def test_a_simulation_with_a_folder_tries_the_export(
 def test_a_worker_tries_the_export_before_it_joins(tmp_path: Path) -> None:
     job = Job(METHOD, Misnamed(), Training(workers=1, rounds=1))
     with pytest.raises(gm.ConfigError, match=REFUSAL):
-        WorkerProcess(job, ProcessLink("127.0.0.1:1", "127.0.0.1:0"), folder=tmp_path)
+        WorkerProcess(job, ProcessLink("127.0.0.1:1"), folder=tmp_path)
 
 
 def test_a_full_temporary_folder_is_no_fault_of_the_model() -> None:

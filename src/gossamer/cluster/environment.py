@@ -9,7 +9,6 @@ from typing import Any
 
 from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.errors import ConfigError
-from gossamer.migrations.arguments import released_order
 from gossamer.utils.urls import COPIED_TO, below
 
 PREFIX = "GOSSAMER_"
@@ -18,7 +17,6 @@ SITE_MARK = "PYTHON_GOSSAMER_SITE"  # over ssh, `deepspeed` passes on PYTHON* bu
 _OF_ONE_RUN = ("COORDINATOR", "WORKER", "HOST", "FOLDER", "CERTIFICATES", "LISTEN", "OUTCOME")
 
 
-@released_order("coordinator worker host folder certificates data_port listen advertise proxy rate")
 @dataclass(frozen=True)
 class WorkerEnvironment(LinkOptions):
     """The launcher's settings for one worker; None for those that are not given.

@@ -3,8 +3,8 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import KW_ONLY, dataclass, field, fields, replace
-from functools import cached_property, wraps
+from dataclasses import KW_ONLY, dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
@@ -31,21 +31,6 @@ from gossamer.training.trial_export import check_export
 from gossamer.training.turn import Turn
 from gossamer.utils.protocols import implements
 from gossamer.utils.run_files import FINAL
-
-_RELEASED_ARGUMENTS = (
-    "method",
-    "task",
-    "training",
-    "seed",
-    "deadline_s",
-    "keepalive_s",
-    "step_time_s",
-    "rejoin_moments",
-    "checkpoint_every",
-    "about_task",
-    "tape",
-)
-"""The arguments of `Job` in earlier releases, in their order."""
 
 
 class StepEngine(Protocol):
@@ -278,23 +263,6 @@ class SyncerWork(Work, Protocol):
         """Return an engine with the model's first values; None if only the learners have them."""
 
 
-def _accepts_released_arguments[J](cls: type[J]) -> type[J]:
-    """Let `Job` also take the fields of `SharedSettings` singly, as earlier releases did."""
-    init: Callable[..., None] = cls.__init__
-
-    @wraps(init)
-    def _init(self: J, *args: Any, **given: Any) -> None:
-        positional = dict(zip(_RELEASED_ARGUMENTS[: len(args)], args, strict=True))
-        given = dict(**positional, **given)
-        single = {f.name: given.pop(f.name) for f in fields(SharedSettings) if f.name in given}
-        settings = replace(given.pop("settings", SharedSettings()), **single)
-        init(self, settings=settings, **given)
-
-    cls.__init__ = _init  # type: ignore[method-assign,assignment]
-    return cls
-
-
-@_accepts_released_arguments
 @dataclass(frozen=True)
 class Job:
     """A recipe's work for the processes of a cluster run: a method, a task and their settings.

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 from gossamer.measure.pooled import missing_note
 from gossamer.membership.protocol import Status, Trouble
 from gossamer.metrics import mean
-from gossamer.migrations.modules import former_names
 from gossamer.notices import hides_details
 from gossamer.printing import bars_cleared, folded
 from gossamer.utils.pace import seconds_left
@@ -262,6 +261,3 @@ def trouble_line(text: str, age_s: float) -> str:
     began = now - timedelta(seconds=age_s)
     day = "" if began.date() == now.date() else f"{began:%Y-%m-%d} "
     return f"{text}, since {day}{began:%H:%M:%S} ({format_duration(round(age_s))})"
-
-
-__getattr__ = former_names(__name__)

@@ -29,7 +29,6 @@ from gossamer.comm.checks import Digest, checked
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.merging.rounding import precise_codec
 from gossamer.mixing.merge import mean_of, weighted_average
-from gossamer.notices import notify_once
 from gossamer.sharding import gathered
 from gossamer.training.layout import blocks_of, has_blocks, new_like
 from gossamer.utils.tensors import as_one_call
@@ -50,14 +49,12 @@ class Coding:
         residual: error feedback: what this worker's payloads have lost so far [n], zero at first.
             It is averaged with the values, and written to when an average is adopted. Over any
             number of averages, M times what was adopted and all residuals sum to what was given.
-        since: what all members hold, bit for bit [n]; an average encodes the differences to it.
     """
 
     codec: str = PLAIN
     parts: int = 1
     exact_tail: int = 0
     residual: Tensor | None = None
-    since: Tensor | None = None
 
     def of(self, values: Tensor) -> EncodedVector:
         """Return a view of `values` [n] together with this coding."""
@@ -75,28 +72,6 @@ class Coding:
 
 AS_IS = Coding()
 """Nothing is encoded."""
-
-
-def start_of(codec: str, *agreed: Tensor) -> Tensor | None:
-    """Return copies of vectors that all members hold, for `Coding.since`; None without a codec."""
-    notify_once(
-        "old_name",
-        "start_of and Coding(since=...) are now gossamer.comm.common.CommonVectors",
-        severity="info",
-    )
-    return None if codec == PLAIN else torch.cat(agreed)
-
-
-def own_coding(coding: Coding) -> Coding:
-    """Return the coding that a method has passed itself, with a notice that it need not."""
-    if coding is AS_IS:
-        return coding
-    notify_once(
-        "old_name",
-        "coding= is no longer needed: averages and mixes apply the method's `codec` themselves",
-        severity="info",
-    )
-    return coding
 
 
 @dataclass(frozen=True, slots=True)
@@ -467,9 +442,6 @@ class EncodedVector:
             for part, residual in zip(parts, _split_to(self.residual, sizes), strict=True):
                 assert part.residual is not None
                 part.residual.copy_(residual)
-
-
-Written = EncodedVector  # its name in earlier releases
 
 
 def joined(parts: Sequence[EncodedVector]) -> EncodedVector:

@@ -28,7 +28,6 @@ progress (`Context.waiting_for`), so its result does not depend on the deadline.
 
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from itertools import compress
 
@@ -47,14 +46,14 @@ from gossamer.comm.agreement import (
 )
 from gossamer.comm.attempts import OnePhaseAttempt, TwoPhaseAttempt
 from gossamer.comm.checks import checksum
-from gossamer.comm.coding import AS_IS, Coding, EncodedVector, joined, own_coding
+from gossamer.comm.coding import AS_IS, Coding, EncodedVector, joined
 from gossamer.comm.context import Context, Read, Round, Transfer
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.receiving import Missed, receive_all, receive_contributions
 from gossamer.comm.segments import Flight, Pipeline, average_chunk, send_contributions
 from gossamer.comm.shown import check_finite
 from gossamer.comm.tags import GROUP, Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
+from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import (
     CollectiveFailed,
     CommError,
@@ -109,25 +108,7 @@ async def all_reduce_until_complete(
     name = kind if fragment is None else f"{kind}.{fragment}"
     if coding is None:
         coding = await _methods_coding(ctx, name, values, parts=parts)
-    elif own_coding(coding).since is not None:
-        return await _all_reduce_differences(ctx, round_, kind, values, step=step, coding=coding)
     average = partial(all_reduce_mean, ctx, values=values, coding=coding, again=again, flag=flag)
-    agreed, _ = await _repeated(ctx, round_, kind, average, step=step, what="all-reduce")
-    return agreed
-
-
-async def all_reduce_encoded(
-    ctx: Context,
-    round_: Round,
-    kind: str,
-    values: Tensor,
-    coding: Coding,
-    *,
-    again: Callable[[], object] | None,
-    step: int = 0,
-) -> Round:
-    """Do `all_reduce_until_complete` with another codec than the method's."""
-    average = partial(all_reduce_mean, ctx, values=values, coding=coding, again=again)
     agreed, _ = await _repeated(ctx, round_, kind, average, step=step, what="all-reduce")
     return agreed
 
@@ -177,19 +158,6 @@ async def _repeated[R](
             if attempt and disputes.gone is not None:  # it knows of a change before this worker
                 await wait_for_change(ctx, round_, disputes.gone, ctx.deadline / 8)
     raise CollectiveFailed(f"{kind} {what} of round {round_.index}: {ATTEMPTS_MAX} attempts")
-
-
-async def _all_reduce_differences(
-    ctx: Context, round_: Round, kind: str, values: Tensor, *, step: int, coding: Coding
-) -> Round:
-    """Average how far `values` are from `coding.since`, which all members hold alike."""
-    assert coding.since is not None
-    moved = await ctx.compute(torch.sub, values, coding.since)
-    plain = replace(coding, since=None)
-    agreed = await all_reduce_until_complete(ctx, round_, kind, moved, step=step, coding=plain)
-    if len(agreed.members.workers) > 1:  # else they are their own mean, to the last bit
-        await ctx.compute(torch.add, moved, coding.since, out=values)
-    return agreed
 
 
 async def all_reduce_mean(
@@ -412,7 +380,6 @@ async def average_survivors(
     out: Tensor | None = None,
     parts: int = 1,
     feedback: bool = True,
-    exact: bool = False,
     coding: Coding | None = None,
 ) -> tuple[int, ...]:
     """Average `values` in place over those of `group` whose links hold; the others keep their own.
@@ -421,7 +388,7 @@ async def average_survivors(
         values: flat, contiguous; same length on all workers of the group.
         group: sorted workers, by default the round's members.
         step: position in the round, where a round has several.
-        traffic, exact: see `traffic_of`.
+        traffic: `CONTROL` goes without a codec.
         out: like `values`; receives the average instead of `values`, which stay unchanged.
         parts, feedback: see `Encoding.coding`.
         coding: overrides the method's codec.
@@ -435,21 +402,9 @@ async def average_survivors(
         if out is not None:
             await ctx.compute(out.copy_, values)
         return (ctx.worker,)
-    traffic = traffic_of(traffic, exact=exact)
-    if coding is not None:
-        if (since := own_coding(coding).since) is not None:
-            moved = await ctx.compute(torch.sub, values, since)
-            plain = replace(coding, since=None)
-            survivors = await average_survivors(
-                ctx, round_, kind, moved, group=group, step=step, traffic=traffic, coding=plain
-            )
-            await ctx.compute(torch.add, moved, since, out=values if out is None else out)
-            return survivors
-    elif not traffic.is_encoded:
-        coding = AS_IS
-    else:
+    if coding is None and traffic.is_encoded:
         coding = await _methods_coding(ctx, kind, values, parts=parts, feedback=feedback)
-    vector = await _with_coding(ctx, values, coding)
+    vector = await _with_coding(ctx, values, coding or AS_IS)
     tag = round_.tag(kind, step=step)
     return await _average_segments(ctx, tag, workers, vector, traffic, out=out)
 

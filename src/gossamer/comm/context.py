@@ -14,7 +14,6 @@ not write to it. What a receiver gets is its own. The simulator checks both.
 from __future__ import annotations
 
 from abc import abstractmethod
-from annotationlib import Format, get_annotations
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -26,7 +25,7 @@ from torch import Tensor
 from gossamer.comm.ledger import own_bytes
 from gossamer.comm.rules import Rules
 from gossamer.comm.tags import Members, Tag
-from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
+from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import CollectiveFailed, CommError, RunFailed, WorkerFaulty
 from gossamer.training.replica import TrainReport
 
@@ -65,7 +64,6 @@ class MethodState:
     Args:
         residuals: what this worker's encoded payloads have lost so far, by vector, where there is
             error feedback (see `comm.coding`). The worker's own: a joiner's start at zero.
-        residual: the same in one vector, for methods that pass a `Coding` of their own.
         codec_origin: the point to which gossip encodes differences; see `comm.points`.
 
     Attributes:
@@ -91,14 +89,7 @@ class MethodState:
 
     rounds_completed: int = field(default=0)
     residuals: dict[str, Tensor] = field(default_factory=dict)
-    residual: Tensor | None = field(default=None, metadata={"own": True})
     codec_origin: Tensor | None = field(default=None, metadata=OPTIONAL)
-
-    def __init_subclass__(cls) -> None:
-        super().__init_subclass__()
-        declared = get_annotations(cls, format=Format.FORWARDREF)
-        if "residual" in declared and "residual" not in vars(cls):
-            cls.residual = field()  # the subclass's own field, which inherits no default
 
     def last_merge_s(self) -> float:
         """Return the expected duration of a merge before the worker exits; 0 if none is known."""
@@ -159,17 +150,9 @@ class Transfer(Protocol):
 class Outlet(Protocol):
     """Sends messages: callers use `send`, implementations define `dispatch`."""
 
-    def send(
-        self,
-        dst: int,
-        tag: Tag,
-        payload: Tensor,
-        traffic: Traffic = PAYLOAD,
-        *,
-        exact: bool = False,
-    ) -> Transfer:
-        """Start a transfer; does not wait. For the arguments see `Outgoing` and `traffic_of`."""
-        return self.dispatch(Outgoing(dst, tag, payload, traffic_of(traffic, exact=exact)))
+    def send(self, dst: int, tag: Tag, payload: Tensor, traffic: Traffic = PAYLOAD) -> Transfer:
+        """Start a transfer; does not wait. For the arguments see `Outgoing`."""
+        return self.dispatch(Outgoing(dst, tag, payload, traffic))
 
     @abstractmethod
     def dispatch(self, message: Outgoing) -> Transfer:

@@ -12,7 +12,7 @@ from gossamer.comm import buffer_marks
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Coding
-from gossamer.comm.collectives import all_reduce_encoded, all_reduce_until_complete, gather_numbers
+from gossamer.comm.collectives import all_reduce_until_complete, gather_numbers
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.final_ema import average_ema
 from gossamer.comm.final_group import FinalGroup
@@ -239,8 +239,14 @@ async def _average_fragments(
             if p in rounded:
                 mean = await ctx.compute(_progress, weights, index, p, slices, vectors)
                 await ctx.compute(check_finite, ctx, mean, "unmerged progress")
-                round_ = await all_reduce_encoded(
-                    ctx, round_, kind, mean, Coding(DIFFERENCE_CODEC), again=None, step=next(steps)
+                round_ = await all_reduce_until_complete(
+                    ctx,
+                    round_,
+                    kind,
+                    mean,
+                    coding=Coding(DIFFERENCE_CODEC),
+                    step=next(steps),
+                    is_finite=True,
                 )
                 await ctx.compute(mean.add_, await ctx.compute(gather, anchor, slices))
             else:

@@ -5,7 +5,6 @@ import math
 
 from torch import Tensor
 
-from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round
 from gossamer.comm.neighbours import exchange
 from gossamer.comm.shown import PeerView
@@ -56,7 +55,6 @@ class Meetings:
         topology: who may meet; a fixed graph.
         rate: meetings of a worker per step, on average.
         num_steps: the inner steps of the round.
-        coding: see `PeerView`.
     """
 
     def __init__(
@@ -68,12 +66,10 @@ class Meetings:
         topology: Topology,
         rate: float,
         num_steps: int,
-        coding: Coding | None = None,
     ) -> None:
         self._ctx = ctx
         self._round = round_
         self._kind = kind
-        self._coding = coding
         members = round_.members.workers
         meetings = meetings_of_round(
             topology.edges(ctx.seed, round_.index, members),
@@ -107,9 +103,7 @@ class Meetings:
 
         Raises `NonFiniteError` where `values` are not finite; nothing was sent.
         """
-        mine = await self._ctx.compute(
-            PeerView, self._ctx, self._kind, values, coding=self._coding, origin=origin
-        )
+        mine = await self._ctx.compute(PeerView, self._ctx, self._kind, values, origin=origin)
         partner = meeting.partner_of(self._ctx.worker)
         if partner not in self._present:
             self._ctx.record("skipped_meetings", 1.0)

@@ -12,11 +12,10 @@ import torch
 from torch import Tensor
 
 from gossamer.comm import buffer_marks
-from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Read, Round, Transfer
 from gossamer.comm.shown import PeerView
 from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
+from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import CommError
 from gossamer.mixing.data_weights import hastings_row
 from gossamer.sharding import elementwise
@@ -140,8 +139,6 @@ async def mix_neighbours(
     *,
     step: int = 0,
     traffic: Traffic = PAYLOAD,
-    exact: bool = False,
-    coding: Coding | None = None,
     origin: Tensor | None = None,
 ) -> tuple[int, ...]:
     """`x_i <- x_i + sum_j W_ij (x_j - x_i)` in place over the neighbours whose edge held.
@@ -155,7 +152,7 @@ async def mix_neighbours(
         neighbours: (peer, W_ij), sorted by peer; both ends give the same weight. See
             `MixingGraph.neighbours`, and for data weights `mixing.data_weights.weighted_row`.
         step: position in the round, where a round has several.
-        traffic, exact: see `traffic_of`.
+        traffic: `CONTROL` goes without a codec.
         coding, origin: see `PeerView`.
 
     Returns:
@@ -163,10 +160,7 @@ async def mix_neighbours(
 
     Raises `NonFiniteError` where this worker's own values are not finite; nothing was sent.
     """
-    traffic = traffic_of(traffic, exact=exact)
-    mine = await ctx.compute(
-        PeerView, ctx, kind, values, traffic=traffic, coding=coding, origin=origin
-    )
+    mine = await ctx.compute(PeerView, ctx, kind, values, traffic=traffic, origin=origin)
     peers = [peer for peer, _ in neighbours]
     tag = round_.tag(kind, step=step)
     received = await exchange(ctx, tag, mine, peers, read=mine.accept)

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Read, Round
 from gossamer.comm.shown import PeerView
 from gossamer.errors import CommError
@@ -33,7 +32,6 @@ async def average_pair(
     partner: int | None,
     *,
     parts: int = 1,
-    coding: Coding | None = None,
     origin: Tensor | None = None,
 ) -> bool:
     """Average `values` with `partner`'s in place; on any failure both keep their own.
@@ -49,12 +47,11 @@ async def average_pair(
         kind: what the bytes are for, in the ledger; the same at both ends.
         partner: a worker that names this one as its partner too; see `random_partner`.
         parts: see `PeerView`.
-        coding: see `PeerView`.
         origin: see `PeerView`.
     """
     if partner is None:
         return True
-    mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, coding=coding, origin=origin)
+    mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, origin=origin)
     theirs = await _exchange(ctx, round_, kind, mine.payload, partner, read=mine.accept)
     if theirs is None:
         return False
@@ -71,7 +68,6 @@ async def partners_values(
     partner: int,
     *,
     parts: int = 1,
-    coding: Coding | None = None,
     origin: Tensor | None = None,
 ) -> Tensor | None:
     """Exchange values with `partner` and return the partner's; None if the exchange failed.
@@ -80,7 +76,7 @@ async def partners_values(
     follows when nobody reads `values` any longer, and they need no copy. For the result with a
     codec see `PeerView.of_peer`.
     """
-    mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, coding=coding, origin=origin)
+    mine = await ctx.compute(PeerView, ctx, kind, values, parts=parts, origin=origin)
     return await _exchange(ctx, round_, kind, mine.payload, partner, read=mine.of_peer)
 
 

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Round
 from gossamer.comm.receiving import LAST_LOOK
 from gossamer.comm.shown import PeerView
@@ -19,7 +18,6 @@ async def push_shares(
     arcs: Sequence[tuple[int, int]],
     *,
     step: int = 0,
-    coding: Coding | None = None,
     origin: Tensor | None = None,
 ) -> None:
     """Keep an equal share of `mass`, push one along each outgoing arc, and add those received.
@@ -33,7 +31,6 @@ async def push_shares(
             which no codec touches. What a codec cannot hold of a share its sender keeps.
         arcs: (from, to), all of this step, the same on all workers.
         step: position in the round, where a round has several.
-        coding: see `PeerView`.
         origin: see `PeerView`; without the weight, by which it is scaled.
 
     Raises `NonFiniteError` where `mass` is not finite, or more than the codec can hold; nothing was
@@ -41,14 +38,14 @@ async def push_shares(
     """
     if origin is not None:  # push-sum is linear, so it can mix the distances from the origin
         await ctx.compute(_add_weighted_, mass, origin, -1)
-        await push_shares(ctx, round_, kind, mass, arcs, step=step, coding=coding)
+        await push_shares(ctx, round_, kind, mass, arcs, step=step)
         await ctx.compute(_add_weighted_, mass, origin, 1)
         return
     receivers = [b for a, b in arcs if a == ctx.worker]
     senders = [a for a, b in arcs if b == ctx.worker]
     tag = round_.tag(kind, step=step)
     split = await ctx.compute(lambda: mass.mul_(1 / (1 + len(receivers))).clone())
-    share = await ctx.compute(PeerView, ctx, kind, split, exact_tail=1, coding=coding)
+    share = await ctx.compute(PeerView, ctx, kind, split, exact_tail=1)
     if (kept := await ctx.compute(share.kept)) is not None:
         await ctx.compute(mass.add_, kept, alpha=len(receivers))
     transfers = [ctx.send(peer, tag, share.payload) for peer in receivers]

@@ -6,9 +6,7 @@ their own in the same way, once, before the outer step, and so hold the same bit
 without a joiner never rounds. The anchor changes by at most 2^-16 of its size.
 """
 
-import importlib
 from dataclasses import dataclass
-from typing import Any
 
 from torch import Tensor
 
@@ -43,9 +41,3 @@ class AnchorState(MethodState):
 
     def note_rounded(self) -> None:
         self.is_rounded = True
-
-
-def __getattr__(name: str) -> Any:
-    if name == "average_outer_gradient":  # here up to 0.3.0; its module imports this one
-        return getattr(importlib.import_module("gossamer.comm.outer_step"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from torch import Tensor
 
 from gossamer.comm.checks import check_norms
-from gossamer.comm.coding import AS_IS, Coding, own_coding
+from gossamer.comm.coding import AS_IS, Coding
 from gossamer.comm.context import Context
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import EncodingError, NonFiniteError
@@ -50,7 +50,6 @@ class PeerView:
         parts, exact_tail: see `Coding`.
         traffic: the traffic class in which the payload is to go.
         is_bounded: `norm_ratio_max` holds for them; not for what is counted or measured.
-        coding: overrides the method's codec.
         origin: [n], the same at both ends; the codec gets the difference to it. For parameters
             pass `ctx.encoding.origin`, which is the default for `ctx.replica.parameters` itself.
 
@@ -70,13 +69,9 @@ class PeerView:
         exact_tail: int = 0,
         traffic: Traffic = PAYLOAD,
         is_bounded: bool = True,
-        coding: Coding | None = None,
         origin: Tensor | None = None,
     ) -> None:
-        if coding is not None:  # what a mix cannot encode stays with its worker: no residual
-            coding = own_coding(Coding(coding.codec, coding.parts, coding.exact_tail))
-        else:
-            coding = Coding(ctx.encoding.codec, parts, exact_tail) if traffic.is_encoded else AS_IS
+        coding = Coding(ctx.encoding.codec, parts, exact_tail) if traffic.is_encoded else AS_IS
         self.traffic = traffic
         self._vector = coding.of(values)
         if origin is None and ctx.encoding.origin is not None and values is ctx.replica.parameters:
@@ -155,6 +150,3 @@ class PeerView:
 def _rebase_(values: Tensor, old: Tensor, new: Tensor) -> None:
     for block, of_old, of_new in blocks_of(values, old, new):
         block.sub_(of_old).add_(of_new)
-
-
-Shown = PeerView  # its name in earlier releases

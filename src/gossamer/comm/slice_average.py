@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.coding import Coding
-from gossamer.comm.collectives import all_reduce_encoded
+from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import OPTIONAL, Context, MethodState, Round
 from gossamer.comm.manifest import round_as_sent_
 from gossamer.comm.shown import encoding_errors
@@ -78,7 +78,9 @@ class SliceAverage:
         residual = await ctx.compute(gather, residuals[KIND], self._slices)
         coding = Coding(SLICE_CODEC, residual=residual)
         again = partial(self._mean.copy_, self._sent)
-        round_ = await all_reduce_encoded(ctx, round_, KIND, self._mean, coding, again=again)
+        round_ = await all_reduce_until_complete(
+            ctx, round_, KIND, self._mean, coding=coding, again=again, is_finite=True
+        )
         await ctx.compute(scatter, residuals[KIND], self._slices, residual)
         return round_
 
@@ -130,6 +132,8 @@ async def average_unsent(
 
     await ctx.compute(subtract)
     coding = Coding(FINAL_CODEC)
-    round_ = await all_reduce_encoded(ctx, round_, kind, unsent, coding, step=step, again=subtract)
+    round_ = await all_reduce_until_complete(
+        ctx, round_, kind, unsent, coding=coding, step=step, again=subtract, is_finite=True
+    )
     await ctx.compute(torch.sub, weights, unsent, out=parameters)
     return round_

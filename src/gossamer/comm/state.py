@@ -30,8 +30,6 @@ _OWN = "residuals"  # of each worker alone: no donor gives them
 def state_tensors(state: MethodState) -> dict[str, Tensor]:
     """Return all tensors of a state by name, those of the worker alone last; not copies."""
     own = {f"{_OWN}.{name}": residual for name, residual in state.residuals.items()}
-    if isinstance(state.residual, Tensor):
-        own["residual"] = state.residual
     return shared_tensors(state) | own
 
 
@@ -105,7 +103,7 @@ def _memory_of(tensor: Tensor) -> int:
 
 
 def _fields(state: MethodState) -> dict[str, Any]:
-    shared = (f for f in dataclasses.fields(state) if f.name != _OWN and "own" not in f.metadata)
+    shared = (f for f in dataclasses.fields(state) if f.name != _OWN)
     values = ((f, getattr(state, f.name)) for f in shared)
     return {
         f.name: v for f, v in values if "optional" not in f.metadata or isinstance(v, Tensor) or v
@@ -143,7 +141,7 @@ def settle(state: MethodState, replica: Replica) -> None:
     Integers are a method's counters, which it reads one by one, and stay in host memory.
     """
     device = replica.parameters.device
-    for name, value in (_fields(state) | {"residual": state.residual}).items():
+    for name, value in _fields(state).items():
         if isinstance(value, Tensor) and value.is_floating_point():
             setattr(state, name, to_device(value, device))
     for name, residual in state.residuals.items():
@@ -158,9 +156,6 @@ def tensors_by_name(replica: Replica, tensors: Mapping[str, Tensor]) -> dict[str
         "counters": replica.counters,
         **{f"state.{name}": tensor for name, tensor in tensors.items()},
     }
-
-
-places_of = tensors_by_name  # its name in earlier releases
 
 
 def moments_of(replica: Replica) -> dict[str, Tensor]:

@@ -2,8 +2,6 @@
 
 from dataclasses import dataclass
 
-from gossamer.notices import notify_once
-
 CONTROL_BYTES_MAX = 1 << 16  # between hosts, larger control messages go with the payload
 
 
@@ -37,13 +35,3 @@ CONTROL = Traffic(
     is_encoded=False, is_scaled=False, may_fail=False, is_checked=False, goes_first=True
 )
 """Votes, counters, predictions and buffers."""
-
-
-def traffic_of(traffic: Traffic, *, exact: bool) -> Traffic:
-    """Return the class of traffic that a call asks for: `exact` is the former name of `CONTROL`."""
-    if not exact:
-        return traffic
-    notify_once(
-        "old_name", "exact=True is now traffic=gossamer.comm.traffic.CONTROL", severity="info"
-    )
-    return CONTROL

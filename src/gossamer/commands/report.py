@@ -10,7 +10,6 @@ import typer
 
 from gossamer.commands.options import JsonOption, check_ending, print_json
 from gossamer.errors import ConfigError
-from gossamer.migrations.flags import report_files
 from gossamer.utils.files import SCHEMA_VERSION
 from gossamer.utils.shell import print_note
 
@@ -64,7 +63,6 @@ def report(
     pdf: PdfOption = None,
     trace: TraceOption = None,
     json: JsonOption = False,
-    plots: Annotated[bool | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Print a table of runs, and write a page with interactive figures.
 
@@ -86,7 +84,6 @@ def report(
     from gossamer.report.records import pairs_by_run, whole_runs
     from gossamer.report.run_folder import write_file
 
-    out, png = report_files(runs[0], out, png, plots=plots)
     check_ending("--out", out, ".html")
     pictures: dict[Kind, Path | None] = {"png": png, "svg": svg, "pdf": pdf}
     for kind, file in pictures.items():
@@ -99,7 +96,7 @@ def report(
     if trace is not None:
         files[trace] = chrome_trace(records)
     is_asked_for = out is not None or bool(files)
-    if out is not None or not (files or plots is False):
+    if out is not None or not files:
         files |= _page(records, histories, out, runs)
     written = [str(path) for path, content in files.items() if content]
     if empty := [str(path) for path, content in files.items() if not content]:

@@ -23,7 +23,6 @@ from gossamer.launch.later_runs import run_folder, run_name, stamp_in
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.site_file import STORE_FILE, SiteFile, check_names_no_code
 from gossamer.membership.protocol import PreparedRun
-from gossamer.migrations.arguments import released_order
 from gossamer.utils.fingerprint import fingerprint
 from gossamer.utils.units import parse_rate, write_rate
 from gossamer.utils.urls import COPIED_TO, below
@@ -46,10 +45,6 @@ _TOLD_BY_WORKER = (
 )
 
 
-@released_order(
-    "recipe words changes out coordinator listen advertise data_port syncer_port proxy rate "
-    "metrics node_rank restarts"
-)
 @dataclass(frozen=True)
 class SiteOptions(LinkOptions):
     """The options of `gossamer start`; `words` is the command line of the user's program."""

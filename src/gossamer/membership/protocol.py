@@ -789,9 +789,6 @@ class ProgressReport(Figures):
     platform: Short = ""  # its versions and device
 
 
-Standing = ProgressReport  # its name until 0.3.0
-
-
 class Report(ProgressReport, FromProcess):
     """A worker's or syncer's regular message."""
 

@@ -6,7 +6,6 @@ again before its last merge is done.
 
 import math
 
-from gossamer.migrations.modules import former_names
 from gossamer.migrations.tuning import Tuning, tuning_of
 
 _TODAY = tuning_of()
@@ -32,6 +31,3 @@ def merge_interval(
 def target_s(wanted_steps: int, step_s: float, tuning: Tuning) -> float:
     """Return the time in which a merge must cross the links; `wanted_steps` is `merge_interval`."""
     return max(max(tuning.target_steps, wanted_steps) * step_s, tuning.target_s_least)
-
-
-__getattr__ = former_names(__name__)

@@ -5,11 +5,9 @@ A method file reads like its paper's algorithm box. It does everything through `
 
 from abc import abstractmethod
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import ConfigDict, Field, model_validator
-from torch import Tensor
 
 from gossamer.codec import PLAIN, check_codec, codec_of, is_lossy, is_sparse
 from gossamer.codec.partial import has_partial_form
@@ -18,7 +16,6 @@ from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.manifest import Writing
 from gossamer.comm.syncers.storage.share import SyncerShare
 from gossamer.errors import ConfigError
-from gossamer.migrations import names
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
 from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.migrations.tuning import Tuning, tuning_of
@@ -26,7 +23,6 @@ from gossamer.mixing.anchored_average import Anchored
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.graphs import MixingGraph, Weights
 from gossamer.mixing.topologies import Topology, mixing_graph
-from gossamer.notices import notify_once
 from gossamer.settings import Scope, Settings
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
@@ -84,7 +80,6 @@ class Method(Settings):
     name: ClassVar[str]
     since_later: ClassVar[tuple[str, ...]] = ("norm_ratio_max", "update_guard")
     is_elastic: ClassVar[bool] = False  # the built-in loop works with members of any index
-    State: ClassVar[Any] = names.StateClass()
 
     inner_steps: Annotated[int, Scope.CHANGEABLE] = Field(
         100,
@@ -315,22 +310,6 @@ class Method(Settings):
                 f'stay apart. "int8" is safe'
             )
         return None
-
-    def new_residual(self, replica: Replica, parts: int = 1) -> Tensor | None:
-        """Return the start of `MethodState.residual`, [parts P]; None without error feedback."""
-        notify_once(
-            "old_name",
-            "new_residual is no longer needed: averages keep their errors in state.residuals",
-            severity="info",
-        )
-        if self.codec == PLAIN or self.encoding(MethodState()).residuals is None:
-            return None
-        return replica.parameters.new_zeros(parts * replica.parameters.numel())
-
-    @cached_property  # unlike a property, it gives way to a subclass's setting of this name
-    def overlaps(self) -> bool:
-        """Return whether part of the communication is hidden behind training. Nothing uses it."""
-        return names.overlaps(self)
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()

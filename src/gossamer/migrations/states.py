@@ -6,7 +6,9 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import CheckpointError
+from gossamer.notices import notify_once
 
+_WHOLE = "of all averages"  # the one vector of error feedback, until `split_residual`
 # By the module of a method's loop: today's name of its one vector of error feedback.
 _RESIDUALS = {
     **dict.fromkeys(("diloco", "eager_diloco"), "outer"),
@@ -26,6 +28,8 @@ def upgrade_state(
         tensors: a worker's state is in those whose names begin with "state.".
     """
     scalars, tensors = dict(scalars), dict(tensors)
+    if "state.residual" in tensors:
+        tensors[f"state.residuals.{_WHOLE}"] = tensors.pop("state.residual")
     if kind == "LearnerState" and "state.versions" in tensors:
         versions = tensors["state.versions"]
         tensors["state.heard"] = versions.clone()
@@ -41,14 +45,12 @@ def upgrade_state(
 
 
 def split_residual(method: Any, state: Any, layout: Any) -> None:
-    """Move a state's one `residual` to `residuals`, which has a vector for each average.
-
-    A loop of the user's own keeps it, as it passes that vector to its averages itself.
-    """
+    """Split a state's one vector of error feedback into a vector for each average."""
     package, _, module = type(method).run.__module__.rpartition(".")
-    if not isinstance(state.residual, Tensor) or not package.startswith("gossamer.methods"):
+    whole = state.residuals.pop(_WHOLE, None)
+    if whole is None:
         return
-    whole = state.residual
+    module = module if package.startswith("gossamer.methods") else ""
     if module in _RESIDUALS:
         parts = {_RESIDUALS[module]: whole}
     elif module == "local_mixvr":
@@ -64,6 +66,7 @@ def split_residual(method: Any, state: Any, layout: Any) -> None:
         fragments = method.cut(layout)
         parts = {f"outer.{f.index}": torch.cat([whole[s] for s in f.slices]) for f in fragments}
     else:
+        text = f"the stored rounding errors of {method.name} fit no average, and start at zero"
+        notify_once("state_reset", text)
         return
     state.residuals |= {name: part.clone() for name, part in parts.items()}
-    state.residual = None

@@ -6,7 +6,6 @@ more. The coordinator's ledger replies with an `Answer`, which may contain a `Gr
 
 from dataclasses import dataclass, replace
 
-from gossamer.migrations.modules import former_names
 from gossamer.order.division import Batching, Division
 from gossamer.order.ranges import Ranges, Spans
 from gossamer.order.stream_places import StreamGrant, StreamRequest
@@ -135,6 +134,3 @@ class Answer:
     has_all: bool = False
     is_settled: bool = False
     has_stragglers: bool = False
-
-
-__getattr__ = former_names(__name__)

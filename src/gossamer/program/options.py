@@ -28,7 +28,6 @@ from gossamer.membership.protocol import LONGEST_BUSY_S, Message, RunSettings
 from gossamer.membership.settings import Interval, StateOn, parse_interval
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
-from gossamer.migrations.arguments import released_order
 from gossamer.notices import notify
 from gossamer.program.engine.evaluation import Evaluate
 from gossamer.program.engine.setup import Predict
@@ -45,10 +44,6 @@ NEEDS_ADDRESS = (
 )
 
 
-@released_order(
-    "address seed worker listen advertise data_port proxy certificates folder rate "
-    "checkpoint_every rejoin_moments batch_sizes events evaluate"
-)
 @dataclass(frozen=True, kw_only=True)
 class Options(LinkOptions):
     """The validated arguments of `join`; a run-wide setting that is None is the coordinator's."""

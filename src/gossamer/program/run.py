@@ -18,7 +18,6 @@ from gossamer.membership.protocol import (
     HeldOutLoss,
 )
 from gossamer.methods.base import Method
-from gossamer.migrations.modules import former_names
 from gossamer.notices import notify
 from gossamer.program.after_loop import AfterLoop
 from gossamer.program.engine.closure import Closure
@@ -435,6 +434,3 @@ class Run(ABC):
         """Count the optimizer's steps since the run's last one as the loop's own."""
         if self._after_loop is not None:
             self._after_loop.forget_training()
-
-
-__getattr__ = former_names(__name__)

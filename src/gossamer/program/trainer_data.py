@@ -15,7 +15,6 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Declaration, Stage
-from gossamer.migrations.releases import is_before
 from gossamer.program.alone import AloneRun
 from gossamer.program.declaring import declare
 from gossamer.program.loaders.batch_division import BatchDivision
@@ -160,11 +159,6 @@ class TrainerData:
         The Trainer would do the same with its `DistributedSampler`.
         """
         self._run.inputs.compares_ranks = False
-
-    @property
-    def began_before_0_7(self) -> bool:
-        """The former name of `TrainerRun.began_before("0.7.0")`."""
-        return is_before(self._run.sites.began_with(), "0.7.0")
 
     def warn_of_own_order(self, obstacle: str) -> None:
         """Warn that the run cannot divide the Trainer's data among the sites, due to `obstacle`."""

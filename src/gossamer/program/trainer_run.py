@@ -146,11 +146,6 @@ class TrainerRun:
         """Return whether the run keeps the rules from before `release`."""
         return is_before(self.run.sites.began_with(), release)
 
-    @property
-    def began_before_0_6(self) -> bool:
-        """The former name of `began_before("0.6.0")`."""
-        return self.began_before("0.6.0")
-
     def mark(self) -> dict[str, Any]:
         """Return the metadata that marks a Trainer's checkpoint as written during this run."""
         if not is_site(self.run):

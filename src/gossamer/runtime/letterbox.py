@@ -53,8 +53,6 @@ class Letterbox:
         for waiter in waiting:
             _end(waiter)
 
-    tell = notify  # its name in earlier releases
-
     async def mail(self, seen: int, timeout_s: float | None) -> int:
         """See `Mail.mail`."""
         if self._news > seen or (timeout_s is not None and timeout_s <= 0):

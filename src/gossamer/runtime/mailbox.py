@@ -52,9 +52,6 @@ class Incoming:
         return 0
 
 
-Parcel = Incoming  # its name in earlier releases
-
-
 @dataclass(slots=True)
 class Average:
     """An average that this worker takes part in; see `Context.averaging`.

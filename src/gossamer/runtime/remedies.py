@@ -9,7 +9,6 @@ from gossamer.comm.slow_links import SHARE_MIN
 from gossamer.measure.costs import Setup
 from gossamer.membership.protocol import ModelSize
 from gossamer.methods.base import Method
-from gossamer.migrations.modules import former_names
 from gossamer.utils.units import format_bytes
 
 EACH_STEP = frozenset({"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"})
@@ -269,6 +268,3 @@ def _rounded_up(number: float) -> int:
     """Return the next whole number with two significant digits."""
     unit: int = 10 ** max(0, len(str(math.ceil(number))) - 2)
     return math.ceil(number / unit) * unit
-
-
-__getattr__ = former_names(__name__)

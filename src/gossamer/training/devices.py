@@ -276,9 +276,6 @@ class SideStream:
         return on_side_stream
 
 
-Sideline = SideStream  # its name in earlier releases
-
-
 def _share(result: Any, stream: torch.cuda.Stream) -> None:
     """Keep the memory of a result's tensors from being reused until `stream` is done with it."""
     for tensor in each_tensor(result):

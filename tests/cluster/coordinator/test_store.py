@@ -17,7 +17,7 @@ from harnesses.tiers import scheduled
 VICTIM = """
 import os, signal, sqlite3, sys
 from pathlib import Path
-from gossamer.cluster import store
+from gossamer.cluster.coordinator import store
 
 class Victim(sqlite3.Connection):
     statements = None

@@ -15,8 +15,10 @@ def test_options_of_start_reach_the_process_unless_its_program_gives_its_own() -
     started = SiteOptions(listen="a:1", advertise="b:2", data_port=3, proxy="c:4", rate="8Mbit/s")
     found = WorkerEnvironment.of(WorkerEnvironment(**started.link_options()).variables())
     given = dict.fromkeys(started.link_options()) | {"advertise": "own:5"}
-    in_released_order = ProcessLink("hub:6", "a:1", "own:5", None, 1e6, 0.0, "http://c:4", 3)
-    assert ProcessLink("hub:6", **checked_link(given, found)) == in_released_order
+    expected = ProcessLink(
+        "hub:6", listen="a:1", advertise="own:5", rate=1e6, proxy="http://c:4", data_port=3
+    )
+    assert ProcessLink("hub:6", **checked_link(given, found)) == expected
 
 
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "::"])

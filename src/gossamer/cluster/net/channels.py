@@ -16,7 +16,6 @@ from gossamer.cluster.net.keepalive import Keepalive
 from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.cluster.net.silence import SilenceRule, watch_silence
 from gossamer.errors import ConfigError
-from gossamer.migrations.arguments import released_order
 
 Options = list[tuple[str, Any]]
 
@@ -202,7 +201,6 @@ def caller_of(context: aio.ServicerContext[Any, Any]) -> Identity | None:
     return None if pem is None else identity_of(pem)
 
 
-@released_order("coordinator listen advertise credentials rate delay_s proxy data_port")
 @dataclass(frozen=True)
 class ProcessLink(LinkOptions):
     """The network settings of a process: where it listens, and how it reaches the others.

@@ -17,7 +17,6 @@ from gossamer.cluster.process.stream_claims import Broadcast, Gather, StreamClai
 from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.errors import ConfigError
 from gossamer.membership.length import ends_at_multiples
-from gossamer.migrations.modules import former_names
 from gossamer.notices import notify
 from gossamer.order.account import Account, division_from_json, stored_order
 from gossamer.order.cursor import Cursor, cursors_in, has_cursors
@@ -644,6 +643,3 @@ class Position:
         if is_asynchronous and grant.places:  # so that training never waits for a round trip
             self._next_grant = self.claims.ask_soon(request)
         return grant
-
-
-__getattr__ = former_names(__name__)

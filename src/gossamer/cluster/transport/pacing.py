@@ -5,8 +5,6 @@ import math
 import threading
 from collections.abc import Awaitable, Callable
 
-from gossamer.migrations.modules import former_names
-
 _CONTINUES_S = 0.1
 """A sender that returns within this time was busy or woken late: the link was not idle."""
 
@@ -176,6 +174,3 @@ class Watchdog:
                 return
             self._due = now + self._period_s / 8
         self._timer = self._loop.call_at(self._due, self._check)
-
-
-__getattr__ = former_names(__name__)

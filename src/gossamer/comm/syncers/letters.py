@@ -30,7 +30,7 @@ from gossamer.comm.syncers.storage.log_index import UNKNOWN_VERSION
 from gossamer.comm.syncers.storage.pending_weights import PendingWeights
 from gossamer.comm.syncers.storage.update_log import UpdateLog
 from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
+from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import ConfigError, PayloadCorrupt
 from gossamer.mixing.costs import MergeWork
 from gossamer.training.turn import Turn
@@ -75,11 +75,6 @@ class Letter:
     payload: Tensor
     process_id: bytes = b""
 
-    @property
-    def life(self) -> bytes:
-        """Return `process_id`, under its name in earlier releases."""
-        return self.process_id
-
 
 class Mail(Protocol):
     """The interface for letters: best-effort messages, of which a newer replaces an older."""
@@ -94,16 +89,14 @@ class Mail(Protocol):
         part: int = 0,
         note: tuple[int, ...] = (),
         traffic: Traffic = PAYLOAD,
-        exact: bool = False,
     ) -> None:
         """Start sending a best-effort message to peer `dst`, with the header `note`.
 
-        It replaces an unsent one of the same `kind` and `part`. See `Letter`, `Outgoing` and
-        `traffic_of`.
+        It replaces an unsent one of the same `kind` and `part`. See `Letter` and `Outgoing`.
         """
         tag = Tag(kind, 0, step=step, part=part)
         note = tuple(note)  # without the names of its numbers, as it is received and traced
-        self.dispatch_letter(Outgoing(dst, tag, payload, traffic_of(traffic, exact=exact), note))
+        self.dispatch_letter(Outgoing(dst, tag, payload, traffic, note))
 
     @abstractmethod
     def dispatch_letter(self, letter: Outgoing) -> None:

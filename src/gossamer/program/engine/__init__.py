@@ -16,7 +16,3 @@ objects belongs to one thread:
 `turns` extends both sides for methods that communicate during training, and `closure` for methods
 that replace `optimizer.step()`.
 """
-
-from gossamer.migrations.modules import former_names
-
-__getattr__ = former_names(__name__)

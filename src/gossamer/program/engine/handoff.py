@@ -19,7 +19,6 @@ from gossamer.cluster.changes import Changes
 from gossamer.cluster.job import Losses, Queued
 from gossamer.cluster.storage.user_state import StateSource
 from gossamer.errors import GossamerError, Interrupted, TooLate
-from gossamer.migrations.modules import former_names
 from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import notify
 from gossamer.program.engine.loss_check import LossSpan
@@ -255,6 +254,3 @@ class Handoff:
                 future.set_exception(value)
             else:
                 future.set_result(value)
-
-
-__getattr__ = former_names(__name__)

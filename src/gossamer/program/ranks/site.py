@@ -20,7 +20,6 @@ from torch import Tensor, nn
 
 import gossamer.errors
 from gossamer.errors import ConfigError, GossamerError, RunFailed
-from gossamer.migrations.site_names import ReleasedSiteNames
 from gossamer.notices import notify
 from gossamer.sharding.channels import Channel
 from gossamer.sharding.placement import rows_of_rank
@@ -48,7 +47,7 @@ Shapes = tuple[Extent, ...]
 """The shapes of the tensors in a flat vector, or sections of them."""
 
 
-class Site(ReleasedSiteNames):
+class Site:
     """The collective operations of a site: the processes that together are one worker.
 
     All ranks must call the same methods in the same order. This class serves a single process,

@@ -3,7 +3,3 @@
 `watchdog` is the thread that decides. `signals` catches the signals, `heartbeats` connects the
 ranks, and `hangs` finds the rank that holds up the others.
 """
-
-from gossamer.migrations.modules import former_names
-
-__getattr__ = former_names(__name__)

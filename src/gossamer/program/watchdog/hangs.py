@@ -9,8 +9,6 @@ import traceback
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from gossamer.migrations.modules import former_names
-
 RUNS, IN_COLLECTIVE, WAITS_FOR_SITE = range(3)  # the likeliest cause of a hang comes first
 
 _SITE = "gossamer.program.ranks.process_group"
@@ -84,6 +82,3 @@ def hanging(ranks: Sequence[int]) -> str:
     """Return a phrase such as "rank 3 of this site hangs", for error messages."""
     names = ", ".join(map(str, ranks[:8])) + " and more" * (len(ranks) > 8)
     return f"ranks {names} of this site hang" if ranks[1:] else f"rank {names} of this site hangs"
-
-
-__getattr__ = former_names(__name__)
