@@ -29,9 +29,8 @@ def merge_seconds() -> float:
     weights = torch.randn(VALUES)
     answers = [codec.encode(torch.randn(VALUES)) for _ in range(2)]
     plan = MergePlan(step=IntervalRule(0.5).step(Occasion(steps=40)))
-    rules = SimpleNamespace(encodes_differences=True)
     context = SimpleNamespace(
-        continues=True, encoding=ENCODING, rules=rules, update_log=None, pending_weights=()
+        continues=True, encoding=ENCODING, update_log=None, pending_weights=()
     )
     state = SimpleNamespace(point=weights, residuals={}, versions=[0])
     sender = UpdateSender(context, state, [], OuterState(weights, torch.zeros(VALUES)))

@@ -62,6 +62,18 @@ def test_a_page_has_the_table_of_ablations() -> None:
     assert table in (ROOT / "benchmarks" / "README.md").read_text("utf-8")
 
 
+def test_each_ablation_finds_the_rule_that_it_patches() -> None:
+    program = f"""
+import sys
+sys.path.insert(0, {str(FOLDER)!r})
+from ablations import WITHOUT
+for rule in WITHOUT.values():
+    with rule as replacement:
+        print(getattr(rule.target, rule.attribute) is replacement)
+"""
+    assert output_of("-c", program).split() == ["True"] * 10
+
+
 def test_a_page_has_the_table_of_the_presets_on_slow_links() -> None:
     table = output_of(str(FOLDER / "presets.py"), "--show").strip()
     assert "bert_w128" in table

@@ -1,13 +1,16 @@
 """The default method without each of its rules, on four sites.
 
-    SAME_MODEL_DATA=FOLDER python benchmarks/same_model/ablations.py [--show] [--rules RULE ...]
+    python benchmarks/same_model/ablations.py --show
+    SAME_MODEL_DATA=FOLDER python benchmarks/same_model/ablations.py --results NEW_FOLDER
 
-The baseline has all rules, also those that new runs lack. A cell is the mean rise in the loss
-without one rule, over runs with equal seeds. It is bold if the loss rises with each of three seeds.
+Each rule is patched out of the package. A cell is the mean rise in the loss without it, over runs
+with equal seeds. It is bold if the loss rises with each of three seeds. The stored runs had two
+rules more, extrapolation and momentum for whole batches, so new ones need a folder of their own.
 The other options are those of `table.py`. All cells take many hours, and `--cases` chooses a part.
 """
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import mean
@@ -18,23 +21,27 @@ from results import RESULTS, SEEDS, Results
 from runs import DEFAULT, Run
 from table import option_parser, print_head, print_row
 
-from gossamer.migrations.releases import NEWEST
-from gossamer.migrations.tuning import TUNINGS
+from gossamer.codec import factor_fit
+from gossamer.comm.syncers.learners import default_learner
+from gossamer.merging import outer_step, rounding
+from gossamer.merging.relearning import Relearning
+from gossamer.methods import DecoupledDiLoCo
+from gossamer.methods.auto_outer import OuterMethod
+from gossamer.training.engine import Engine
 
-ALL_RULES = replace(TUNINGS[NEWEST], has_undivided_momentum=True, extrapolates=True)
+STORED = RESULTS.with_name("ablations")
 BASELINE = "baseline"
-WITHOUT: dict[str, dict[str, Any]] = {
-    "held_peak": {"holds_peak_rate": False},
-    "whole_batch_clipping": {"estimates_whole_batch": False},
-    "partial_merges": {"has_partial_merges": False},
-    "several_terms": {"refines_factors": False},
-    "momentum": {"has_momentum": False, "has_undivided_momentum": False},
-    "earlier_momentum": {"noisy_rare_steps": ALL_RULES.rare_steps},
-    "lower_rate": {"lowers_rate": False},
-    "extrapolation": {"extrapolates": False},
-    "relearning": {"detects_relearning": False},
-    "last_merge_in_int8": {"has_precise_merges": False},
-    "last_merges_scale": {"unshortens": False},
+WITHOUT: dict[str, AbstractContextManager[Any]] = {
+    "held_peak": patch.object(DecoupledDiLoCo, "always_scales", OuterMethod.always_scales),
+    "whole_batch_clipping": patch.object(Engine, "_divided_steps", lambda *_: None),
+    "partial_merges": patch.object(DecoupledDiLoCo, "has_partial_merges", new=False),
+    "several_terms": patch.object(factor_fit, "_TERMS_MAX", 1),
+    "momentum": patch.object(outer_step, "rarity", lambda *_: 0.0),
+    "earlier_momentum": patch.object(outer_step, "_NOISY_RARE_STEPS", 24),
+    "lower_rate": patch.object(outer_step, "rate_for_momentum", lambda _: 1.0),
+    "relearning": patch.object(Relearning, "share", 0.0),
+    "last_merge_in_int8": patch.object(default_learner, "deserves_precision", return_value=False),
+    "last_merges_scale": patch.object(rounding, "unshortened", lambda usual: usual),
 }
 
 _LINKS = {"200M": "F", "1G": "C", "2G": "2000 Mbit/s"}
@@ -75,8 +82,7 @@ class Ablations:
     def losses(self, run: Run, without: str = BASELINE) -> dict[int, float]:
         """Return a run's losses by seed."""
         results = Results(self.folder / f"{without}.jsonl", self.trains)
-        tuning = replace(ALL_RULES, **WITHOUT.get(without, {}))
-        with patch.dict(TUNINGS, {NEWEST: tuning}):
+        with WITHOUT.get(without, nullcontext()):
             scores = {seed: results.score(replace(run, seed=seed)) for seed in self.seeds}
         return {seed: score["loss"] for seed, score in scores.items() if score}
 
@@ -103,9 +109,11 @@ def main() -> None:
     parser = option_parser(__doc__, [])
     parser.add_argument("--rules", nargs="+", choices=WITHOUT, default=list(WITHOUT))
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
-    parser.set_defaults(results=RESULTS.with_name("ablations"))
+    parser.set_defaults(results=STORED)
     options = parser.parse_args()
     if not options.show:
+        if options.results.resolve() == STORED.resolve():
+            parser.error("the stored runs have another baseline; give --results with a new folder")
         options.results.mkdir(exist_ok=True)
     ablations = Ablations(options.results, options.seeds, trains=not options.show)
     print_head("case", "loss", *(rule.replace("_", " ") for rule in options.rules))

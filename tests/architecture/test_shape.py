@@ -17,7 +17,7 @@ import pytest
 
 import gossamer
 from gossamer import methods
-from gossamer.methods import FORMER_METHODS, METHODS
+from gossamer.methods import METHODS
 from harnesses.syntax_trees import statements
 
 PACKAGE = Path(gossamer.__file__).parent
@@ -177,8 +177,7 @@ def test_a_method_file_says_all_that_it_must(name: str) -> None:
     starts = [line for line in (module.__doc__ or "").splitlines() if line[:1].strip()]
     for section in SECTIONS:
         assert any(line.startswith(section) for line in starts), f"{name}: no section {section!r}"
-    known = METHODS | FORMER_METHODS
-    assert any(m.__module__ == module.__name__ for m in known.values()), f"{name}: no row"
+    assert any(m.__module__ == module.__name__ for m in METHODS.values()), f"{name}: no row"
 
 
 def test_methods_are_registered_under_their_own_names() -> None:

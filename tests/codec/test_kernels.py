@@ -26,7 +26,6 @@ from gossamer.comm.syncers.vectors.answers import (
 )
 from gossamer.comm.syncers.vectors.block_merge import EncodedMean
 from gossamer.errors import EncodingError, InvariantViolated, PayloadCorrupt
-from gossamer.merging.former_outer_step import FormerRule
 from gossamer.merging.outer_step import (
     WHOLE_RUN,
     FixedRule,
@@ -62,7 +61,6 @@ RARE = OuterValues(0.7, 0.9)
 OUTER_RULES = [
     FixedRule,
     lambda values: IntervalRule(0.9, rate=values.outer_learning_rate),
-    lambda values: FormerRule(run_steps=1000, rare=RARE, rate=values.outer_learning_rate),
 ]
 UNENCODABLE = [math.nan, math.inf, -math.inf, 2.0**127]
 

@@ -1,5 +1,6 @@
 """Two workers average in one phase, with the bits of two."""
 
+from contextlib import AbstractContextManager
 from itertools import pairwise
 from typing import Any
 from unittest.mock import patch
@@ -12,7 +13,6 @@ from gossamer.comm import segments
 from gossamer.comm.coding import Encoding
 from gossamer.comm.collectives import all_reduce_mean, average_survivors
 from gossamer.comm.context import Round
-from gossamer.comm.rules import Rules
 from gossamer.errors import CollectiveFailed
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.network.links import Network
@@ -52,12 +52,19 @@ def averaged(
     return torch.stack([results[0][0], results[1][0]]), round(results[0][1] / LATENCY_S)
 
 
+def two_phases() -> AbstractContextManager[object]:
+    """Return a context in which two workers average as three do."""
+    never = property(lambda _: False, lambda *_: None)
+    return patch.object(segments.Pipeline, "has_one_phase", never, create=True)
+
+
 @pytest.mark.parametrize("average", AVERAGES)
 def test_it_takes_one_latency_for_the_values_and_one_to_agree(average: str) -> None:
     one, latencies = averaged(average)
-    two, former = averaged(average, rules=Rules(pairs_in_one_phase=False))
+    with two_phases():
+        two, latencies_of_two = averaged(average)
     assert one.numpy().tobytes() == two.numpy().tobytes() == 2 * MEAN.numpy().tobytes()
-    assert latencies == 2 < former
+    assert latencies == 2 < latencies_of_two
 
 
 @pytest.mark.parametrize("average", AVERAGES[:2])
@@ -93,36 +100,36 @@ def test_the_link_rests_no_more_than_in_two_phases(numel: int, bandwidth: str) -
     async def work(ctx: WorkerContext, round_: Round) -> list[float]:
         ctx._copies = False  # of payloads to the replica's device
         times = [ctx.now()]
-        for kind, rules in (("one", Rules()), ("two", Rules(pairs_in_one_phase=False))):
-            ctx.rules = rules
-            await all_reduce_mean(ctx, round_.tag(kind), (0, 1), torch.empty(numel, device="meta"))
-            times.append(ctx.now())
-            await average_survivors(ctx, round_, f"{kind} more", torch.empty(numel, device="meta"))
-            times.append(ctx.now())
+        await all_reduce_mean(ctx, round_.tag("x"), (0, 1), torch.empty(numel, device="meta"))
+        times.append(ctx.now())
+        await average_survivors(ctx, round_, "y", torch.empty(numel, device="meta"))
+        times.append(ctx.now())
         return [end - start for start, end in pairwise(times)]
 
     network = Network(bandwidth=bandwidth, latency=f"{LATENCY_S}s")
-    taken = run_workers(2, work, network=network).results[0]
-    assert taken[0] < taken[2]
-    assert taken[1] < taken[3] + LATENCY_S  # its last list follows the last byte
+    one = run_workers(2, work, network=network).results[0]
+    with two_phases():
+        two = run_workers(2, work, network=network).results[0]
+    assert one[0] < two[0]
+    assert one[1] < two[1] + LATENCY_S  # its last list follows the last byte
 
 
 def test_three_workers_get_the_same_bits_from_fewer_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(segments, "SEGMENT_VALUES_MAX", 1024)
-    monkeypatch.setattr(segments, "PLAIN_VALUES_MAX", 2048)
     values = torch.randn(3, 20_000, generator=torch.Generator().manual_seed(0))
 
-    async def work(ctx: WorkerContext, round_: Round) -> list[tuple[bytes, int]]:
-        results = []
-        for kind, rules in (("long", Rules()), ("short", Rules(long_plain_segments=False))):
-            ctx.rules, mine = rules, values[ctx.worker].clone()
-            with patch.object(ctx, "dispatch", wraps=ctx.dispatch) as dispatch:
-                await all_reduce_mean(ctx, round_.tag(kind), (0, 1, 2), mine)
-            results.append((mine.numpy().tobytes(), dispatch.call_count))
-        return results
+    async def work(ctx: WorkerContext, round_: Round) -> tuple[bytes, int]:
+        mine = values[ctx.worker].clone()
+        with patch.object(ctx, "dispatch", wraps=ctx.dispatch) as dispatch:
+            await all_reduce_mean(ctx, round_.tag("x"), (0, 1, 2), mine)
+        return mine.numpy().tobytes(), dispatch.call_count
 
-    (mean, messages), (former_mean, former_messages) = run_workers(3, work).results[0]
-    assert mean == former_mean
-    assert messages < 0.6 * former_messages
+    def with_segments(values_max: int) -> tuple[bytes, int]:
+        monkeypatch.setattr(segments, "PLAIN_VALUES_MAX", values_max)
+        return run_workers(3, work).results[0]
+
+    (mean, messages), (short_mean, short_messages) = map(with_segments, (2048, 1024))
+    assert mean == short_mean
+    assert messages < 0.6 * short_messages

@@ -122,5 +122,5 @@ def test_outer_values_are_named_only_where_the_preset_has_any() -> None:
     method = build_method(RECOMMENDED, {})
     assert outer_note(method, 4, 40) is None
     assert outer_note(method, 4, 5000) is None
-    stored = build_method(RECOMMENDED, {"began_with": "0.9.0"})
-    assert "outer_momentum = 0.9" in outer_note(stored, 4, 5000)
+    by_rounds = build_method(RECOMMENDED, {"merge_every": "round"})
+    assert "outer_momentum = 0.9" in outer_note(by_rounds, 4, 5000)

@@ -20,7 +20,6 @@ from gossamer.utils.checkpoint_folders import complete
 from harnesses.command_line import folder, gossamer
 from harnesses.machines import Machines
 from harnesses.polling import wait_for, wait_until
-from harnesses.tiers import scheduled
 
 __all__ = ["folder", "gossamer"]
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
@@ -312,44 +311,3 @@ def test_sites_come_and_go_with_the_syncers_that_they_have_by_default(
     assert gossamer("export", "out", "--out=model").code == 0
     for tensor in load_file("model/model.safetensors").values():  # each step has added 1 or more
         assert tensor.min() > 0.8 * 30 * (rounds - 1)  # the other site may lack the last one
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("release", scheduled("0.9.0"))
-def test_a_spread_syncer_with_a_fixed_share_outlasts_its_worker_and_moves_to_another_machine(
-    gossamer: Any, machines: Machines, release: str
-) -> None:
-    Path("train.py").write_text(RISING)
-    # Merges that a busy machine made rarer than every 15 steps would get momentum.
-    method = f"--method=recommended:merge_every=auto,inner_steps=15,began_with={release}"
-    run = (method, "--workers=2", "--rounds=999", "--out=run")
-    gossamer("prepare", *run, "--spread-syncers", "--coordinator", machines.address)
-    other, words = "run/site-1.json", ("--", sys.executable, "train.py")
-    machines.start(COORDINATOR)
-    machines.start(SITE, "--out=a", *words)
-    machines.start(other, "--out=b", *words)
-
-    def await_merges(out: str, more: int) -> None:
-        journal = Path(out, "syncer-001/metrics.jsonl")
-        wait_until(journal.exists, running=[machines.processes[other]])
-        count = more + journal.read_text().count('"merged"')
-        wait_for(journal, lambda text: text.count('"merged"') >= count, machines.processes[other])
-
-    machines.await_line(COORDINATOR, "its syncer included")
-    gossamer("drain", other, "1")
-    machines.await_line(other, "its syncer stays")
-    await_merges("b", 2)
-    machines.processes[other].terminate()
-    assert "--only-syncer" in machines.end(other, 130)
-    machines.start(other, "--out=empty", "--only-syncer")
-    await_merges("empty", 3)
-    gossamer("stop", COORDINATOR)
-    assert "not merged" not in machines.end(SITE, 130) + machines.end(other, 130)
-    assert machines.end(COORDINATOR, 130).count("Expected to send") == 1
-
-    rounds = max(complete(Path("a/worker-000")))
-    assert Path("a/syncer-000/metrics.jsonl").read_text().count('"merged"') <= 2 * rounds
-    assert len(Path("a/worker-000/tape.jsonl").read_text().splitlines()) < 20 + 4 * rounds
-    assert gossamer("export", "a", "--out=model").code == 0
-    for tensor in load_file("model/model.safetensors").values():  # each step has added 1
-        assert tensor.tolist() == pytest.approx([15 * rounds] * 8, rel=0.2)

@@ -9,8 +9,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 
 import gossamer as gm
-from gossamer.migrations.releases import NEWEST
-from gossamer.migrations.tuning import TUNINGS, Tuning
+from gossamer.merging.relearning import Relearning
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.optimizers import learning_rate_at
 from gossamer.training.safe_rates import safe_rate
@@ -92,8 +91,7 @@ def change_of(model: nn.Module) -> Tensor:
 
 def test_the_example_ends_near_the_simulator(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without momentum on one side, the losses are 4 % apart."""
-    as_example = Tuning(detects_relearning=False)
-    monkeypatch.setitem(TUNINGS, NEWEST, as_example)
+    monkeypatch.setattr(Relearning, "share", 0.0)  # which the example does not detect
     product = simulated()
     example = by_example()
     assert held_out_loss(example) == pytest.approx(held_out_loss(product), rel=0.02)

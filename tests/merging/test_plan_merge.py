@@ -1,9 +1,7 @@
-"""A merge's plan, the record that switches its rules, and the setting of its momentum."""
+"""A merge's plan, and the setting of its momentum."""
 
 import re
-from dataclasses import asdict, fields
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -14,7 +12,6 @@ from gossamer.errors import ConfigError
 from gossamer.merging.outer_step import Coefficients, IntervalRule, MergeKind, Occasion
 from gossamer.merging.plan import MergeFacts, MergePlan, plan_merge
 from gossamer.merging.rounding import Rounding
-from gossamer.migrations.tuning import Tuning, tuning_of
 from gossamer.recipe.loading import parse_method
 from gossamer.tasks.toy import TinyMLP
 from harnesses.decoupled_runs import QUIET, run
@@ -25,9 +22,8 @@ LAST = Occasion(MergeKind.LAST, 13), MergeFacts(may_be_partial=True, share=0.25)
 AFTER_OUTAGE = Occasion(MergeKind.OVERDUE, 600), MergeFacts(is_precise=True)
 
 
-def planned(merge: tuple[Occasion, MergeFacts], **switches: Any) -> MergePlan:
-    tuning = Tuning(**switches)
-    return plan_merge(*merge, IntervalRule(0.5, lowers_inner_rate=True).tuned(tuning, 4), tuning)
+def planned(merge: tuple[Occasion, MergeFacts]) -> MergePlan:
+    return plan_merge(*merge, IntervalRule(0.5, lowers_inner_rate=True).through_syncer(4))
 
 
 def test_a_slice_gets_nesterovs_step_for_the_steps_of_a_sweep() -> None:
@@ -35,52 +31,20 @@ def test_a_slice_gets_nesterovs_step_for_the_steps_of_a_sweep() -> None:
     assert step.coefficients == pytest.approx((1, 0.5, 0.5 / (13 * 16), 13 * 16))
 
 
-@pytest.mark.parametrize(("release", "limit"), [("0.9.0", 1), ("0.10.0", 1 / 0.7), ("0.11.0", 1)])
-def test_only_runs_of_0_10_0_extrapolate(release, limit: float) -> None:
-    plan = planned(PARTIAL, **asdict(tuning_of(release)))
-    assert plan.extrapolation_max == pytest.approx(limit)
-
-
-@pytest.mark.parametrize(
-    ("release", "batch_divisor", "momentum"),
-    [("0.10.0", 1, 0.8), ("0.11.0", 1, 0), ("0.11.0", 2, 0.8)],
-)
-def test_new_runs_have_momentum_only_with_a_divided_batch(release, batch_divisor, momentum) -> None:
-    rule = IntervalRule(0.8).tuned(tuning_of(release), batch_divisor)
+@pytest.mark.parametrize(("batch_divisor", "momentum"), [(1, 0), (2, 0.8)])
+def test_merges_have_momentum_only_with_a_divided_batch(batch_divisor, momentum) -> None:
+    rule = IntervalRule(0.8).through_syncer(batch_divisor)
     assert rule.outer_values(40).outer_momentum == momentum
 
 
-@pytest.mark.parametrize(
-    ("switch", "merge", "decision", "on", "off"),
-    [
-        ("has_momentum", PARTIAL, lambda plan: plan.step.coefficients.uses_momentum, True, False),
-        ("unshortens", LAST, lambda plan: plan.rounding, Rounding.UNSHORTENED, Rounding.USUAL),
-        ("scales_last_merge", LAST, lambda plan: plan.share, 0.25, 1),
-        ("favours_one_replica", AFTER_OUTAGE, lambda plan: plan.may_be_apart, True, False),
-        (
-            "has_precise_merges",
-            AFTER_OUTAGE,
-            lambda plan: plan.rounding,
-            Rounding.PRECISE,
-            Rounding.USUAL,
-        ),
-    ],
-)
-def test_the_record_switches_a_rule_off(switch, merge, decision, on, off) -> None:
-    assert decision(planned(merge)) == on
-    assert decision(planned(merge, **{switch: False})) == off
+def test_a_last_merge_has_its_sites_share_and_is_not_shortened() -> None:
+    plan = planned(LAST)
+    assert (plan.share, plan.rounding, plan.may_be_apart) == (0.25, Rounding.UNSHORTENED, False)
 
 
-def test_the_record_switches_the_lower_rate_off() -> None:
-    rule = IntervalRule(0.5, lowers_inner_rate=True)
-    assert rule.tuned(Tuning(), 4).inner_share(13) == 0.7
-    assert rule.tuned(Tuning(lowers_rate=False), 4).inner_share(13) == 1
-
-
-def test_each_field_of_the_record_is_read() -> None:
-    source = "".join(path.read_text() for path in PACKAGE.rglob("*.py"))
-    read = set(re.findall(r"tuning(?:_of\([\w.]*\))?\.(\w+)", source))
-    assert {field.name for field in fields(Tuning)} - read == set()
+def test_a_merge_after_a_long_outage_is_precise_and_may_favour_one_replica() -> None:
+    plan = planned(AFTER_OUTAGE)
+    assert (plan.share, plan.rounding, plan.may_be_apart) == (1, Rounding.PRECISE, True)
 
 
 def test_the_default_method_asks_for_no_release() -> None:
@@ -135,7 +99,6 @@ def test_merge_momentum_changes_only_the_momentum(monkeypatch: pytest.MonkeyPatc
     [
         ({"inner_steps": 4}, "give outer_momentum instead"),
         ({"outer_momentum": 0.5, "merge_every": "auto"}, "give outer_momentum instead"),
-        ({"began_with": "0.8.0"}, "keeps its outer step"),
     ],
 )
 def test_a_merge_momentum_that_would_be_ignored_is_refused(settings, advice: str) -> None:

@@ -14,8 +14,6 @@ from gossamer.comm.shown import PeerView
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
-from gossamer.methods.gasloc_first import BlockingGASLoC
-from gossamer.migrations.round_time import LENGTHENING, RoundTime, exchange_seconds
 from gossamer.mixing.topologies import parse_topology
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
@@ -275,66 +273,7 @@ def test_steps_by_speed_is_the_ratio_of_speeds_rounded_down() -> None:
     assert steps_by_speed(30, 1, {0: Row(0, 0.1), 1: Row(0, 0.1 * 3)}) == 10
 
 
-def test_steps_by_time_let_an_exchange_end_with_the_others() -> None:
-    # a round: 50 * 0.1 + 1 = 6; over worker 1's link an exchange takes 4 of them
-    rows = {0: Row(3, 0.1, 1.0), 1: Row(3, 0.1, 4.0), 2: Row(3, 0.2, 1.0), 3: Row(3, 0.1, 9.0)}
-    time = RoundTime(50, budget=1.0)
-    assert time.seconds(rows) == time.seconds({**rows, 4: Row(3, 0.2)}) == 6
-    assert time.seconds({4: Row(3, 0.01), 5: Row(3, 0.02)}) == 0.5
-
-    def steps(worker: int, peers: list[int]) -> int:
-        return time.steps(worker, rows, peers, round_index=4)
-
-    assert steps(0, [2]) == 50
-    assert steps(0, [1]) == steps(1, [0]) == 20
-    assert (steps(2, [0]), steps(2, [0, 1])) == (25, 10)
-    assert steps(3, [0]) == 1  # its link alone takes longer
-    assert steps(0, [7]) == 50 and steps(7, [0]) == 50
-    # who rests in this round does not count
-    rows[1] = rows[1]._replace(next_mix=5)
-    assert (steps(0, [1]), steps(1, [0])) == (50, 50)
-    # with equal links it is the ratio of speeds, even if they take longer than training
-    for exchange_s in (1.0, 20.0):
-        equal = {w: row._replace(exchange_s=exchange_s, next_mix=0.0) for w, row in rows.items()}
-        for budget in (1.0, 1.5):
-            assert [RoundTime(50, budget).steps(w, equal, [0], 4) for w in range(4)] == [
-                steps_by_speed(50, w, equal) for w in range(4)
-            ]
-
-
 # Table of section 4.2: (peers, bandwidth of the slow worker's link) -> its steps, of 30.
-PUBLISHED_STEPS = {
-    ("random_pairs", 0.1): 15,
-    ("random_ring", 0.1): 1,
-    ("random_pairs", 0.2): 30,
-    ("random_ring", 0.2): 15,
-}
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize(("topology", "share"), PUBLISHED_STEPS)
-def test_with_blocking_links_it_has_the_published_steps(topology: str, share: float) -> None:
-    """Worker 7 has a share of the others' 1 Gbit/s, over which the model takes three steps' time.
-
-    Compared is the mean over all workers: those that it meets do as many steps, all others 30.
-    """
-    result = run(
-        BlockingGASLoC(inner_steps=30, topology=topology, local_steps="by_time"),
-        rounds=12,
-        numerics="none",
-        timing=Timing(step_time=1.0, parameters=93.75e6, payload_dtype="fp32"),
-        network=Network(
-            bandwidth="1Gbit/s", workers=[{"worker": 7, "bandwidth": f"{share}Gbit/s"}]
-        ),
-    )
-    rounds = [event for event in result.history if event["kind"] == "round"]
-    num_peers = 1 if topology == "random_pairs" else 2
-    mine = PUBLISHED_STEPS[topology, share]
-    expected = ((1 + num_peers) * mine + (7 - num_peers) * 30) / 8
-    assert [event["local_steps"] for event in rounds[-6:]] == [expected] * 6
-    # The paper's time of a round: its steps, and an exchange with one peer after the other.
-    published_s = num_peers * 3 / share + mine
-    assert rounds[-1]["time_s"] - rounds[-2]["time_s"] == pytest.approx(published_s)
 
 
 @pytest.mark.parametrize("local_steps", ["equal", "by_link", "by_time"])
@@ -352,15 +291,6 @@ def test_vectors_are_mixed_beside_the_network(
     monkeypatch.setattr(WorkerContext, "compute", noted)
     run(GASLoC(inner_steps=2, local_steps=local_steps), workers=2, rounds=1)
     assert PeerView in beside and mix_accepted_ in beside
-
-
-def test_who_does_not_fit_into_a_round_rests_so_that_rounds_lengthen_by_half() -> None:
-    rows = {0: Row(3, 0.1, 1.0), 1: Row(3, 0.1, 5.9), 2: Row(3, 0.1, 6.0), 3: Row(3, 0.1, 26.0)}
-    time = RoundTime(50, budget=1.0)
-    assert [time.rounds_to_rest(w, rows, [0]) for w in range(5)] == [0, 0, 0, 6, 0]
-    assert time.rounds_to_rest(3, rows, []) == time.rounds_to_rest(3, rows, [3, 8]) == 0
-    # each 7 rounds of 6 s last 0.1 + 26 - 6 s longer: 48 % of 42 s
-    assert (0.1 + 26 - 6) / (7 * 6) <= LENGTHENING < (0.1 + 26 - 6) / (6 * 6)
 
 
 def test_news_keeps_what_is_newest() -> None:
@@ -390,10 +320,3 @@ def test_news_spreads_from_peer_to_peer_and_old_news_does_not() -> None:
     results = run_workers(3, work).results
     assert results[0] == results[1] == [5.0, 0.5, 9.0, 0.25, NOTHING, 0.0]
     assert results[2] == [NOTHING, 0.0, 3.0, 0.75, 7.0, 0.5]
-
-
-def test_an_exchange_tells_of_the_slower_of_two_links() -> None:
-    assert exchange_seconds(0.0, 0.0, 40.0) == 40.0  # nothing is known: it may have been either
-    assert exchange_seconds(40.0, 0.0, 4.0) == 4.0  # so it was the former peer's
-    assert exchange_seconds(4.0, 40.0, 40.0) == 4.0
-    assert exchange_seconds(4.0, 4.0, 12.0) == 8.0  # the peer has done better: ours has slowed

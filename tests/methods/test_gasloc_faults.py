@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from gossamer.errors import RunFailed
 from gossamer.measure.settings import Measure
 from gossamer.methods import AcceleratedGASLoC, GASLoC, Method, build_method
-from gossamer.methods.gasloc_first import with_blocking_links
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage, Partition, SlowPhase
@@ -350,49 +349,6 @@ def test_batches_and_the_learning_rate_go_by_rounds() -> None:
     slow = [step for worker, step in task.asked if worker == 1]
     assert slow == [*range(8), *range(8, 12), *range(16, 20), *range(24, 28)]
     assert [step for worker, step in task.asked if worker == 0] == list(range(32))
-
-
-def mean_round_s(rule: str, bandwidth: str, rounds: int = 40) -> tuple[float, SimulationResult]:
-    """50 s of training, 4 s of an exchange, except over worker 6's link."""
-    network = Network(bandwidth="1MB/s", workers=[{"worker": 6, "bandwidth": bandwidth}])
-    method = with_blocking_links(gasloc(inner_steps=50, local_steps=rule))  # as up to 0.3.0
-    result = run(method, network=network, rounds=rounds, task=TinyMLP(), numerics="none")
-    times = per_round(result, "time_s")
-    return (times[-1] - times[9]) / (rounds - 10), result
-
-
-def test_blocking_equal_links_change_nothing() -> None:
-    seconds, result = mean_round_s("by_time", "1MB/s", rounds=15)
-    assert seconds == pytest.approx(54, abs=0.01)
-    assert per_round(result, "local_steps") == [50] * 15
-
-
-@pytest.mark.extended
-def test_blocking_a_slow_link_holds_nobody_up() -> None:
-    """Over the slow link an exchange takes 40 s; rounds take 1.5 times 50 s, and not 90 s."""
-    # More than 90 s, as those who are ahead send to worker 6 before it has what it waits for.
-    assert 90 <= mean_round_s("equal", "0.1MB/s")[0] == mean_round_s("by_speed", "0.1MB/s")[0] < 100
-    seconds, result = mean_round_s("by_time", "0.1MB/s")
-    assert seconds == pytest.approx(75, abs=1.0)
-    # who meets worker 6, and itself, train for 75 - 40 = 35 s
-    assert per_round(result, "local_steps")[-1] == pytest.approx((6 * 50 + 2 * 35) / 8, abs=0.3)
-    assert "rests" not in result.summary["records"]
-
-
-def test_blocking_a_worker_whose_link_is_slower_than_a_round_mixes_in_some_rounds_only() -> None:
-    """400 s over its link: so rarely that rounds are a quarter longer than 75 s on average."""
-    assert mean_round_s("equal", "0.01MB/s", rounds=20)[0] > 400
-    seconds, result = mean_round_s("by_time", "0.01MB/s", rounds=62)
-    assert seconds == pytest.approx(75 * 1.25, abs=1.0)
-    sent = [0] * 62
-    for entry in result.ledger.entries():
-        if entry.kind == "mix" and entry.sender == 6:
-            sent[entry.round_index] += entry.num_messages
-    mixing = [r for r, count in enumerate(sent) if count]
-    assert len({*np.diff(mixing)[1:]}) == 1
-    assert result.summary["records"]["rests"]["count"] == 2 * (62 - len(mixing))
-    assert per_round(result, "reached")[-1] == 8  # it is heard of all the time
-    assert np.median(per_round(result, "local_steps")) == 50
 
 
 def test_a_worker_whose_values_stop_being_finite_is_lost_alone() -> None:

@@ -188,28 +188,3 @@ def test_sites_move_as_far_as_one_machine(workers: int, settings: dict[str, Any]
     rounds = 240 // settings.get("inner_steps", H)
     found = moved(Slope(), {"workers": workers, "rounds": rounds, "tokens": steps}, settings)
     assert 0.9 < float(found[10:].mean()) / steps < 1.05
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(("release", "least", "most"), [("0.7.0", 0.8, 1.0), ("0.6.0", 1.0, 1.2)])
-def test_a_stored_runs_trend_has_what_the_factor_leaves(release, least, most) -> None:
-    training = {"workers": 4, "rounds": 6, "tokens": 720, "learning_rate": 3.4 * RATE}  # factor 3
-    found = moved(Slope(), training, {"began_with": release})
-    assert least < float(found[10:].mean()) / (3.4 * 720) < most
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    ("release", "last_rate", "least", "most"),
-    [("0.7.0", 1.0, 1.35, 1.55), ("0.7.0", 0.1, 1.0, 1.15), (None, 1.0, 0.95, 1.01)],
-)
-def test_only_a_stored_run_has_a_trend_which_falls_with_the_rate(
-    release, last_rate, least, most, monkeypatch
-) -> None:
-    def rate_at(step: int, *_: object) -> float:
-        return RATE * (1 if step < 10 else last_rate)
-
-    monkeypatch.setattr("gossamer.training.engine.learning_rate_at", rate_at)
-    found = moved(Slope(), {"workers": 2, "rounds": 5}, {"began_with": release})
-    # The mean of 1 + r t / n is 1 + r / 2, and the trend has to build up first.
-    assert least < float(found[10:].mean()) / (10 + 140 * last_rate) < most

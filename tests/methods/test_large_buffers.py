@@ -98,9 +98,3 @@ def test_a_fast_link_carries_all_chunks_in_each_round() -> None:
     ):  # the first two boundaries name the changes and measure the link
         assert task.averaged_at[chunk][-3:] == [3 * H + 2, 4 * H + 2, 5 * H + 2]
     assert not any("buffers" in line for line in warnings.said)
-
-
-def test_a_run_of_an_earlier_release_sends_its_chunks_unasked() -> None:
-    task, result, _ = trained(FAST, rounds=3, began_with="0.10.0")
-    assert len(task.averaged_at[0]) == 2
-    assert "buffer_pull" not in result.summary["bytes_by_kind"]

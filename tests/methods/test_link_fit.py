@@ -81,10 +81,9 @@ def test_fast_links_give_the_bits_of_the_methods_own_rounds(name: str) -> None:
     assert torch.equal(fitted.parameters, fixed.parameters)
 
 
-@pytest.mark.parametrize(("release", "has_slices"), [(None, True), ("0.9.0", False)])
-def test_slices_replace_exchanges_that_would_double_the_time(release, has_slices, notices) -> None:
-    run(preset(began_with=release), "8Gbit/s", rounds=2, task=PureNoise(10**6), numerics="none")
-    assert bool(notices.texts("slice_averages")) == has_slices
+def test_slices_replace_exchanges_that_would_double_the_time(notices) -> None:
+    run(preset(), "8Gbit/s", rounds=2, task=PureNoise(10**6), numerics="none")
+    assert notices.texts("slice_averages")
 
 
 def test_plain_averages_of_slices_lose_no_step() -> None:

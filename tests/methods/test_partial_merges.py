@@ -80,11 +80,6 @@ def test_a_fast_link_is_dense_once_it_is_measured(pulls: list[Pull]) -> None:
     assert not any(pull.partial for pull in pulls[4:])
 
 
-def test_a_stored_run_of_an_earlier_release_stays_dense(pulls: list[Pull]) -> None:
-    run(gm.DecoupledDiLoCo(**SETTINGS, began_with="0.8.0"), rounds=1, numerics="none")
-    assert not pulls
-
-
 def test_sites_that_end_a_few_steps_apart_share_one_last_merge(pulls: list[Pull]) -> None:
     timing = gm.Timing(step_time=1.0, parameters=10**9, ranks=8, speeds=(1, 0.85))
     result = run(timing=timing, rounds=2, numerics="none")
@@ -99,14 +94,11 @@ def test_the_wait_for_the_last_merge_does_not_count_as_an_interval(pulls: list[P
     assert mean(result, EFFECTIVE_STEPS) <= longest + 1
 
 
-@pytest.mark.parametrize(
-    ("megabits", "release", "is_precise"),
-    [(1000, "0.11.0", False), (1000, "0.10.0", True), (4000, "0.11.0", True)],
-)
+@pytest.mark.parametrize(("megabits", "is_precise"), [(1000, False), (4000, True)])
 def test_the_sites_wait_only_briefly_for_a_precise_last_merge(
-    megabits: int, release: str, is_precise: bool
+    megabits: int, is_precise: bool
 ) -> None:
-    method = gm.DecoupledDiLoCo(**SETTINGS, began_with=release)
+    method = gm.DecoupledDiLoCo(**SETTINGS)
     result = run(method, f"{megabits}Mbit/s", rounds=2, numerics="none")
     int8_s = 8 * 10**9 / (megabits * 10**6)
     assert (mean(result, "last_merge_s") > int8_s) == is_precise

@@ -12,7 +12,6 @@ from gossamer.comm.syncers.learners.default_learner import DefaultLearner
 from gossamer.comm.syncers.learners.link_estimates import observed_interval
 from gossamer.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
 from gossamer.methods.auto_outer import resolve_outer
-from gossamer.migrations.tuning import tuning_of
 from gossamer.outer.rule import OuterValues
 from gossamer.outer.zero_pages import lazy_zeros_like
 from gossamer.tasks.toy import TinyMLP
@@ -21,7 +20,7 @@ from gossamer.training.step_factor import Scaling
 from harnesses.decoupled_runs import run
 
 DIVIDED = IntervalRule(0.5, lowers_inner_rate=True)
-EARLY = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=True).tuned(tuning_of(), 4)
+EARLY = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=True).through_syncer(4)
 PLAIN = OuterValues(1.0, 0.0)
 LARGE = gm.Timing(step_time=1.0, parameters=8 * 10**9, ranks=8)
 
@@ -60,7 +59,7 @@ def test_a_merge_takes_the_step_of_pytorchs_sgd(rule, steps, rate, momentum) -> 
 
 
 def test_steps_that_are_not_scaled_get_no_earlier_momentum_for_a_divided_batch() -> None:
-    rule = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=False).tuned(tuning_of(), 4)
+    rule = IntervalRule.of_run(4, 300, share_of_long_run=0, is_divided=False).through_syncer(4)
     assert rule.outer_values(12) == PLAIN
     assert rule.outer_values(24) != PLAIN
 
@@ -146,21 +145,18 @@ def test_plain_averages_leave_the_momentum_without_memory() -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("link", "batch", "release", "share"),
+    ("link", "batch", "share"),
     [
-        ("50Mbit/s", "keep", None, 0.92),  # 1 - 0.6 (1 - 2 / (2^0.2 4^0.5))
-        ("1Tbit/s", "keep", None, 1),
-        ("50Mbit/s", "grow", None, 1),
-        ("50Mbit/s", "keep", "0.8.0", 1),
+        ("50Mbit/s", "keep", 0.92),  # 1 - 0.6 (1 - 2 / (2^0.2 4^0.5))
+        ("1Tbit/s", "keep", 1),
+        ("50Mbit/s", "grow", 1),
     ],
 )
-def test_a_slow_link_lowers_the_rate_of_a_divided_batch(
-    link, batch, release, share, monkeypatch
-) -> None:
+def test_a_slow_link_lowers_the_rate_of_a_divided_batch(link, batch, share, monkeypatch) -> None:
     rates, rate_of = [], Engine.learning_rate
     monkeypatch.setattr(Engine, "learning_rate", lambda *a: rates.append(rate_of(*a)) or rates[-1])
     run(
-        gm.build_method("recommended", {"began_with": release, "fragments": 2}),
+        gm.build_method("recommended", {"fragments": 2}),
         workers=2,
         rounds=4,
         training=gm.Training(global_batch=batch, learning_rate=0.01, schedule="constant"),
@@ -187,14 +183,8 @@ def test_merges_of_ten_steps_get_momentum_only_with_a_quarter_of_the_batch(
 
 @pytest.mark.extended
 def test_a_last_merge_on_a_slow_link_takes_about_as_long_as_a_usual_one() -> None:
-    def waited_s(release: str | None) -> float:
-        settings = {"began_with": release, "syncers_at": "sites", "fragments": 12}
-        given = {"network": gm.Network(bandwidth="200Mbit/s"), "timing": LARGE, "numerics": "none"}
-        method = gm.build_method("recommended", settings)
-        result = gm.simulate(
-            method=method, task=TinyMLP(num_hidden=2048), workers=2, rounds=5, **given
-        )
-        return result.summary["time_s"] - 5 * 30
-
+    given = {"network": gm.Network(bandwidth="200Mbit/s"), "timing": LARGE, "numerics": "none"}
+    method = gm.build_method("recommended", {"syncers_at": "sites", "fragments": 12})
+    result = gm.simulate(method=method, task=TinyMLP(num_hidden=2048), workers=2, rounds=5, **given)
     usual_s = 8e9 * 1.65 / 200e6
-    assert waited_s(None) < 1.5 * usual_s < waited_s("0.8.0")
+    assert result.summary["time_s"] - 5 * 30 < 1.5 * usual_s

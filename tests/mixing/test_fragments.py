@@ -164,7 +164,7 @@ def test_only_the_default_splits_tensors() -> None:
         return [fragment.numel for fragment in build_method("recommended", changes).cut(layout)]
 
     assert sizes() == pytest.approx([2**19] * 2, rel=0.01)
-    for changes in ({"former_rules": True}, {"merge": "rda"}, {"due_steps": 2, "fragments": 2}):
+    for changes in ({"merge": "rda"}, {"due_steps": 2, "fragments": 2}):
         assert sizes(**changes) == [2**20, 20]
     assert len(build_method("recommended", {}).standing_for(layout, 8e9).cut(layout)) == 24
 

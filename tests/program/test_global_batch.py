@@ -358,7 +358,6 @@ def test_the_default_keeps_the_programs_steps_in_rounds_of_as_many_examples(tmp_
     [
         {"global_batch": "grow"},
         {"method": gm.DiLoCo(inner_steps=3)},
-        {"method": DIVIDING.model_copy(update={"began_with": "0.7.0"})},
         {"steps": 3},
         {"rounds": 1},
     ],
@@ -371,14 +370,6 @@ def test_the_batch_stays_whole_where_dividing_it_was_not_asked_for(tmp_path, giv
 def test_given_rounds_leave_the_batch_of_a_loop_over_epochs_whole(tmp_path):
     steps = together(tmp_path, own_loop, [Site(2), Site(2)], rounds=1)
     assert {len(step.examples) for step in steps} == {2 * MICRO}
-
-
-@pytest.mark.extended
-def test_a_stored_run_keeps_its_whole_batch_without_the_coordinators_store(tmp_path):
-    former = DIVIDING.model_copy(update={"began_with": "0.7.0"})
-    together(tmp_path, own_loop, [Site(2, fails_at=4), Site(2, fails_at=4)], method=former)
-    later = together(tmp_path, own_loop, [Site(2), Site(2)])
-    assert {(len(step.batches), step.number >= 3) for step in later} == {(2, True)}
 
 
 class Stream(IterableDataset):
@@ -513,8 +504,7 @@ def test_a_loop_that_contradicts_its_answer_is_refused(tmp_path):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("release", "move"), [("0.9.0", 6 / 4), ("0.8.0", 1 / math.sqrt(2))])
-def test_a_new_run_clips_by_the_whole_batch_and_keeps_a_low_rate_of_sgd(tmp_path, release, move):
+def test_a_run_clips_by_the_whole_batch_and_keeps_a_low_rate_of_sgd(tmp_path):
     def clipping(site, out):
         run = site.run
         optimizer = torch.optim.SGD(site.parameters(), 0.01)
@@ -528,9 +518,8 @@ def test_a_new_run_clips_by_the_whole_batch_and_keeps_a_low_rate_of_sgd(tmp_path
             site.steps = [before - site.weight.item()]
             run.step(1.0 + run.worker)
 
-    method = DIVIDING.model_copy(update={"began_with": release})
-    moves = together(tmp_path, clipping, [Site(2), Site(2)], method=method, global_batch="keep")
-    assert moves == pytest.approx([0.01 * move] * 2, rel=1e-3)
+    moves = together(tmp_path, clipping, [Site(2), Site(2)], method=DIVIDING, global_batch="keep")
+    assert moves == pytest.approx([0.01 * 6 / 4] * 2, rel=1e-3)
 
 
 class TokenSite(Site):

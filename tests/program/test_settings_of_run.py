@@ -31,7 +31,7 @@ from gossamer.commands.syncer import _job_of_run, _wait_for_settings
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.membership.protocol import RunSettings, decode, encode
-from gossamer.methods import FORMER_METHODS, METHODS, PRESETS
+from gossamer.methods import METHODS, PRESETS
 from gossamer.migrations.releases import NEWEST
 from gossamer.utils.signals import signals_call
 from harnesses.joining import PATIENCE_S, serving
@@ -93,7 +93,6 @@ def trained(settings: CoordinatorSettings, **given: Any) -> tuple[Any, list[floa
     "method",
     [
         *METHODS,
-        *FORMER_METHODS,
         *PRESETS,
         "diloco:outer=auto,codec=int8,update_guard=false",
         "gasloc:local_steps=by_time,overlaps_slow_links=false,topology=erdos_renyi",

@@ -132,8 +132,6 @@ def test_a_model_that_does_not_fit_into_a_syncer_is_refused() -> None:
     check_room(method, layout, 3, 2, need + 10**6)
     with pytest.raises(ConfigError, match=r"^syncer 3 needs at least 95.* for 7.*70.*d diloco:"):
         check_room(method, layout, 3, 2, need - 1)
-    resumed = method.model_copy(update={"former_rules": True})  # on a machine that had enough
-    check_room(resumed, layout, 3, 2, (2 * 7 + 4 + 2) * 4 * size + 2**29 + 641 * 10**6)
 
 
 @pytest.mark.extended

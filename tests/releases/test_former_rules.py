@@ -32,14 +32,14 @@ def test_the_recipes_and_checkpoints_of_earlier_releases_have_former_rules(tmp_p
         assert former_defaults_in(saved_method(run / "checkpoints"))["began_with"] == "0.6.0"
 
 
-def test_a_run_of_0_7_0_keeps_its_release_and_its_whole_batch(tmp_path: Path) -> None:
+def test_a_run_of_0_7_0_keeps_its_release(tmp_path: Path) -> None:
     run = STORED / "6e5ac9aa/train-default"
     assert "Format 3." in (run / "config.toml").read_text().splitlines()[0]
     (tmp_path / "again.toml").write_text(dump_recipe(load_recipe(run / "config.toml")))
     assert load_recipe(tmp_path / "again.toml").method.release == "0.7.0"
     preset = build_method("recommended", {})
     resumed = with_former_defaults(preset, saved_method(run / "checkpoints"))
-    assert (resumed.release, resumed.divides_batch, preset.divides_batch) == ("0.7.0", False, True)
+    assert resumed.release == "0.7.0"
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_another_method_with_scaling_is_stored_with_its_release_only_since_0_8_0
     stored = method.identity()
     assert stored.pop("began_with") == "0.11.0"
     resumed = with_former_defaults(method, stored)
-    assert resumed.identity() == stored and not resumed.divides_batch
+    assert resumed.identity() == stored
     assert "began_with" not in build_method("diloco", {}).identity()
 
 
@@ -96,15 +96,6 @@ def test_a_coordinator_that_names_the_preset_keeps_int8(
     changed = stored | {"method": stored["method"] | {"former_rules": False}}
     with pytest.raises(ConfigError, match=r"began_with was '0.6.0' and is now '0.7.0'"):
         check_changes(stored, changed, has_syncers=True, is_finished=False)
-
-
-def test_a_long_run_of_0_9_0_keeps_its_momentum_without_its_store(tmp_path: Path) -> None:
-    new, old = (
-        coordinator_of(*_coordinated(None, text, 2, 5000, []), store=tmp_path / "new.sqlite")
-        for text in ("recommended", "recommended:began_with=0.9.0")
-    )
-    assert (new.outer, old.outer) == ((1.0, 0.0), (0.7, 0.9))
-    assert new.with_former_defaults(old.configuration).configuration == old.configuration
 
 
 def test_a_launched_program_has_its_rules_before_any_worker_joins(tmp_path: Path) -> None:

@@ -8,8 +8,7 @@ import gossamer as gm
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
 from gossamer.methods import AcceleratedGASLoC, GASLoC
-from gossamer.methods.gasloc_first import FirstGASLoC
-from gossamer.recipe.loading import Recipe, dump_recipe, load_recipe, variant, with_changes
+from gossamer.recipe.loading import Recipe, load_recipe, variant, with_changes
 from gossamer.tasks.toy import TinyMLP
 
 REAL = '[task]\nname = "least_squares"\n[method]\nname = "diloco"\n[run]\nworld = "cluster"\n'
@@ -80,17 +79,6 @@ def test_settings_of_the_first_gasloc_lead_to_the_accelerated_one(
     (line,) = caplog.messages
     assert "gasloc_accelerated" in line
     assert type(GASLoC(outer_momentum=0.5)) is type(variant(base, "gasloc").method) is GASLoC
-
-
-@pytest.mark.parametrize(("key", "value"), [("form", "B"), ("local_steps", "by_speed")])
-def test_other_variants_of_the_first_gasloc_have_a_method_of_their_own(
-    tmp_path: Path, key: str, value: str
-) -> None:
-    old = REAL.replace('"diloco"', '"gasloc"\neta = 0.6')
-    recipe = load(tmp_path, old, f"method.{key}={value}")
-    expected = FirstGASLoC(**dict(THEN), **{key: value})
-    assert recipe.method == GASLoC(eta=0.6, **{key: value}) == expected
-    assert load(tmp_path, dump_recipe(recipe)).method == expected
 
 
 @pytest.mark.parametrize("name", ["gasloc", "gasloc_accelerated"])

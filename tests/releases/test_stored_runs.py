@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -22,19 +23,12 @@ from gossamer.cluster.program_fingerprint import changes_since, of_command, reco
 from gossamer.cluster.storage.abandoned import newest_record
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.folder_settings import settings_in
-from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.learners.paper_learner import PaperLearner
 from gossamer.deployment import coordinator_of, job_of
-from gossamer.methods import DecoupledDiLoCo
 from gossamer.recipe.loading import load_recipe
-from gossamer.replay import stepwise_learners
 from gossamer.replay.tapes import read_tapes
 from gossamer.report.followed import stored_history
-from gossamer.runtime.context import WorkerContext
-from gossamer.sim.run_state import RunState
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
-from harnesses.compiled_kernels import using_kernels
 from harnesses.notices import Notices
 from harnesses.ports import reserve_address
 
@@ -55,46 +49,28 @@ def expected(release: str, name: str) -> torch.Tensor:
 
 def stored(pattern: str) -> list[tuple[str, str]]:
     """Return the release and the name of each stored run that matches."""
-    return sorted((run.parent.name, run.name) for run in STORED.glob(pattern))
+    return sorted((run.parent.name, run.name) for run in STORED.glob(f"{pattern}/"))
 
 
-SIMULATIONS = set(stored("*/train-*"))
+OF_REMOVED_METHOD = set(stored("dc24eb6f/train-gasloc-b*"))
+SIMULATIONS = set(stored("*/train-*")) - OF_REMOVED_METHOD
 PAUSED = ("dc24eb6f", "train-decoupled")  # its later checkpoints changed the run; today's do not
 
 
 @pytest.mark.standard
 @pytest.mark.parametrize(("release", "name"), sorted(SIMULATIONS - {PAUSED}))
-def test_a_simulation_goes_on(
-    release: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    today = None
-    if ("decoupled" in name or "default" in name) and release not in SINCE_0_6:
-        # Today's learner goes on from the state too, but only the release's ends with its bits.
-        today = copy(release, name, tmp_path / "today")
-        assert cli.run(["train", "--resume", str(today), "--set", "train.rounds=5"]) == 0
-        # Its syncer sent no updates to learners that were done, which now share the link.
-        monkeypatch.setattr(RunState, "listeners", lambda _: ())
-        learner = {True: stepwise_learners._SmallLearner, False: PaperLearner}
-        monkeypatch.setattr(
-            DecoupledDiLoCo,
-            "_stepwise_learner",
-            lambda _, __, rule: learner[rule.due_steps is None],
-        )
-        monkeypatch.setattr(
-            WorkerContext, "rules", Rules(trains_in_turns=False, ends_with_merge=False)
-        )
+def test_a_simulation_goes_on(release: str, name: str, tmp_path: Path) -> None:
     run = copy(release, name, tmp_path)
     assert cli.run(["train", "--resume", str(run), "--set", "train.rounds=5"]) == 0
     parameters = load_file(run / "workers.safetensors")["parameters"]
-    torch.testing.assert_close(parameters, expected(release, name))
+    then = expected(release, name)
+    if release != "d4bc2208" and re.search("decoupled|default|by-time", name):  # with other rules
+        before = load_file(STORED / release / name / "workers.safetensors")["parameters"]
+        assert parameters.dist(then) < 0.7 * before.dist(then)
+    else:
+        torch.testing.assert_close(parameters, then)
     events = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
     assert [event["round"] for event in events if event["kind"] == "round"] == [1, 2, 3, 4, 5]
-    if today is not None:
-        folders = today, run, STORED / release / name
-        now, then, before = (json.loads((at / "summary.json").read_text()) for at in folders)
-        assert now["samples"] == then["samples"] and now["eval_loss"] < max(
-            before["eval_loss"], 1.1 * then["eval_loss"]
-        )
 
 
 @pytest.mark.extended
@@ -123,7 +99,7 @@ def test_a_simulation_with_syncers_goes_on_from_the_pause_of_its_checkpoint(tmp_
 @pytest.mark.standard
 @each_release
 def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
-    runs = [str(copy(release, run.name, tmp_path)) for run in (STORED / release).glob("*-*")]
+    runs = [str(copy(release, run.name, tmp_path)) for run in (STORED / release).glob("*-*/")]
     assert cli.run(["report", *runs]) == 0
 
 
@@ -149,10 +125,6 @@ def test_a_launched_run_with_codecs_in_both_directions_goes_on(tmp_path: Path) -
     assert cli.run(["launch", "--resume", str(run), "--rounds", "7", *correction]) == 0
     settings = WorkerCheckpoints(run / "worker-000").about(7)["settings"]
     assert settings["method"]["codec_differences"]
-    out = tmp_path / "out"
-    cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the last bits
-    replayed, ended = (load_file(folder / "workers.safetensors") for folder in (out, run))
-    torch.testing.assert_close(replayed, ended)
 
 
 @pytest.mark.extended
@@ -208,10 +180,6 @@ def test_a_launched_run_changes_what_it_is_told_and_keeps_its_rule(tmp_path: Pat
     assert event["round"] == 3
     assert set(event["changes"]) == {"method.inner_steps", "train.learning_rate", "train.rounds"}
     assert {part.process["version"] for part in read_tapes(run)} == {1, 2}
-    out = tmp_path / "out"
-    cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the processor
-    replayed, ended = (load_file(folder / "workers.safetensors") for folder in (out, run))
-    torch.testing.assert_close(replayed, ended)
 
 
 @each_release
@@ -339,10 +307,10 @@ def test_the_default_method_goes_on_with_a_prepared_loader(
 @pytest.mark.parametrize(("workers", "inner_steps"), [(2, 4), (1, 2), (3, 50)])
 @since_0_5
 @pytest.mark.matrix
-def test_a_launched_run_of_the_default_method_goes_on_and_replays_whole(
+def test_a_launched_run_of_the_default_method_goes_on(
     release: str, workers: int, inner_steps: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run, out = copy(release, "launch-default", tmp_path), tmp_path / "out"
+    run = copy(release, "launch-default", tmp_path)
     monkeypatch.chdir(STORED.parent)  # where the workers find the task
     merges = SyncerCheckpoints(run / "syncer-000").numbers()[-1]
     done = WorkerCheckpoints(run / "worker-000").numbers()[-1]
@@ -352,9 +320,6 @@ def test_a_launched_run_of_the_default_method_goes_on_and_replays_whole(
     for worker in range(workers):
         last = WorkerCheckpoints(run / f"worker-00{worker}").about(5)
         assert last["steps_completed"] == 4 * done + inner_steps * (5 - done)
-    cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the last bits
-    replayed, ended = (load_file(folder / "workers.safetensors") for folder in (out, run))
-    torch.testing.assert_close(replayed, ended)
 
 
 @pytest.mark.standard("d4bc2208")
@@ -406,24 +371,6 @@ def test_a_releases_version_of_each_checkpoint_is_among_the_stored(
     assert {json.loads(file.read_text())["schema_version"] for file in files} == {version}
 
 
-@pytest.mark.extended
-@pytest.mark.slow
-@since_0_5
-def test_compiled_kernels_replay_a_tape_of_the_default_method_to_the_same_bits(
-    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    run = copy(release, "launch-default", tmp_path)
-    monkeypatch.chdir(STORED.parent)
-    replayed = []
-    for is_used in (False, True):
-        out = tmp_path / f"out-{is_used}"
-        with using_kernels(is_used):
-            cli.run(["replay", str(run), "--out", str(out)])
-        replayed.append(load_file(out / "workers.safetensors"))
-    assert replayed[0]
-    torch.testing.assert_close(*replayed, rtol=0, atol=0)
-
-
 @pytest.mark.parametrize(
     ("name", "files"),
     [("stopped", "worker-*/round-000001/worker.safetensors"), ("train-default", "best.*")],
@@ -447,44 +394,42 @@ def test_a_revocation_list_is_read() -> None:
     assert read_editions(STORED / "4d306f81", listed["authority"]).keys() == {"worker-1"}
 
 
-TAPED = [("b94ab781", "launch-gossip"), *stored("4d306f81/launch-*"), *stored("6e1ad2e7/launch-*")]
-TAPED += [run for release in ("b150a6f6", *SINCE_0_6) for run in stored(f"{release}/launch-*")]
+WRITERS = {
+    "b94ab781": "0.2.0",
+    "4d306f81": "0.3.0",
+    "6e1ad2e7": "0.4.0",
+    "b150a6f6": "0.5.0",
+    "c930f9e8": "0.6.0",
+    "6e5ac9aa": "0.7.0",
+    "b6c101ea": "0.8.0",
+    "1e1035d4": "0.9.0",
+    "a3add8f8": "0.10.0",
+    "d4bc2208": "0.11.0",
+}
 
 
 @pytest.mark.standard
-@pytest.mark.parametrize(("release", "name"), TAPED)
-def test_a_tape_is_replayed(
-    release: str, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(("release", "name"), [r for c in WRITERS for r in stored(f"{c}/launch-*")])
+def test_a_tape_lists_its_events_and_names_its_release(
+    release: str, name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The last bits depend on the processor: the parameters are compared up to rounding."""
-    run, out = copy(release, name, tmp_path), tmp_path / "out"
-    code = cli.run(["replay", str(run), "--json", "--out", str(out)])
+    assert cli.run(["replay", str(STORED / release / name)]) == 0
     printed = capsys.readouterr()
-    summary = json.JSONDecoder().raw_decode(printed.out)[0]
-    assert [worker["rounds"] for worker in summary["workers"]] == [3, 3]
-    replayed, stored = (load_file(folder / "workers.safetensors") for folder in (out, run))
-    torch.testing.assert_close(replayed, stored)
-    assert (code == 0) == summary["equal"]
-    assert "training on cpu (PyTorch finds no GPU)" in printed.err
+    assert all(f"worker {worker} " in printed.out for worker in range(2))
+    assert f"replay it with gossamer {WRITERS[release]}" in " ".join(printed.err.split())
 
 
 @pytest.mark.standard
 @pytest.mark.parametrize("release", [release for release, _ in stored("*/partial")])
-@pytest.mark.parametrize("name", ["train-partial", "launch-partial"])
-def test_partial_merges_are_resumed_and_replayed(release: str, name: str, tmp_path: Path) -> None:
-    run = copy(release, f"partial/{name}", tmp_path)
-    ended = load_file(run / "workers.safetensors")["parameters"]
-    if name == "train-partial":
-        out = run
-        (run / "summary.json").unlink()
-        (run / "workers.safetensors").unlink()
-        assert cli.run(["train", "--resume", str(run)]) == 0
-    else:
-        out = tmp_path / "out"
-        cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the last bits
-    # The last bits of factors depend on the processor, and may change a value's rounding.
-    parameters = load_file(out / "workers.safetensors")["parameters"]
-    assert torch.dist(parameters, ended) < 0.002 * ended.norm()
+def test_partial_merges_are_resumed(release: str, tmp_path: Path) -> None:
+    run = copy(release, "partial/train-partial", tmp_path)
+    ended = json.loads((run / "summary.json").read_text())
+    (run / "summary.json").unlink()
+    (run / "workers.safetensors").unlink()
+    assert cli.run(["train", "--resume", str(run)]) == 0
+    summary = json.loads((run / "summary.json").read_text())
+    assert summary["samples"] == ended["samples"]
+    assert summary["eval_loss"] < 1.05 * ended["eval_loss"]
 
 
 @pytest.mark.parametrize("release", [release for release, _ in stored("*/cache")])

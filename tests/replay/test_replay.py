@@ -2,7 +2,7 @@
 
 import itertools
 import json
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,6 +12,7 @@ import torch
 from taped import Taped, tape_simulations
 from torch import Tensor
 
+import gossamer
 from gossamer import cli
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage import tape
@@ -21,7 +22,6 @@ from gossamer.errors import ConfigError, RunFailed
 from gossamer.membership.spec import SharedSettings
 from gossamer.methods import METHODS, LocalSGD, build_method
 from gossamer.methods.auto_outer import resolve_outer
-from gossamer.migrations.tapes import rules_of
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import Prepared
 from gossamer.replay.conductor import Replay, ReplayedWorker
@@ -179,32 +179,11 @@ def test_a_replay_sends_the_same_slices_over_a_slow_link(run: Path) -> None:
 def test_a_replay_takes_the_means_of_segments_when_the_run_did(
     is_early: bool, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Tapes of earlier releases do not say when, and took them late."""
     monkeypatch.setattr("gossamer.comm.segments.SEGMENT_VALUES_MIN", 4)
     job = job_of("diloco")
     with monkeypatch.context() as patch:
         patch.setattr(WorkerContext, "rules", Rules(takes_means_early=is_early))
         parameters = simulated(job)
-    for path in run.glob(f"*/{tape.TAPE}"):
-        path.write_text(path.read_text().replace('"takes_means_early":false,', ""))
-    assert torch.equal(stacked(replayed(run, job)), parameters)
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("by_blocks", [False, True])
-def test_a_replay_clips_long_gradients_as_the_run_did(
-    by_blocks: bool, run: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Tapes of earlier releases do not say how, and took the norm at once."""
-    monkeypatch.setattr("gossamer.utils.tensors.NORM_AT_ONCE_MAX", 4)
-    monkeypatch.setattr("gossamer.utils.tensors._NORM_BLOCK", 3)
-    job = job_of("diloco", clip_norm=0.01)
-    with monkeypatch.context() as patch:
-        patch.setattr("gossamer.training.engine.Engine.norms_by_blocks", by_blocks)
-        patch.setattr(WorkerContext, "rules", Rules(norms_by_blocks=by_blocks))
-        parameters = simulated(job)
-    for path in run.glob(f"*/{tape.TAPE}"):
-        path.write_text(path.read_text().replace(',"norms_by_blocks":false', ""))
     assert torch.equal(stacked(replayed(run, job)), parameters)
 
 
@@ -236,30 +215,16 @@ def test_large_models_of_releases_that_merged_in_the_event_loop(name: str, run: 
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("estimates", [True, False])
-def test_a_run_by_tokens_with_a_long_silence_of_its_syncer(
-    estimates: bool, run: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Learners of earlier releases did not estimate the count, and their tapes have no flag."""
+def test_a_run_by_tokens_with_a_long_silence_of_its_syncer(run: Path) -> None:
     tokens = WORKERS * ROUNDS * INNER_STEPS * 2 * TinyMLP().units_per_batch
     job = replace(
         job_of("decoupled_diloco", tokens=tokens), settings=SharedSettings(seed=3, deadline_s=0.5)
     )
     away = Faults(crashes=[CrashAt(worker=WORKERS, start=0.4, return_after=1.2)])
-    with monkeypatch.context() as release:
-        release.setattr(WorkerContext, "rules", Rules(estimates_tokens=estimates))
-        parameters = simulated(job, away)
-    if not estimates:
-        for path in run.glob(f"*/{tape.TAPE}"):
-            assert ',"estimates_tokens":false' in path.read_text()
-            path.write_text(path.read_text().replace(',"estimates_tokens":false', ""))
+    parameters = simulated(job, away)
     outcomes = replayed(run, job)
     assert all(outcome.has_finished and outcome.differs_at is None for outcome in outcomes)
     assert torch.equal(stacked(outcomes), parameters)
-
-
-def test_every_rule_has_a_value_for_tapes_that_do_not_name_it() -> None:
-    assert rules_of({}).keys() == asdict(Rules()).keys()
 
 
 def test_a_replay_ends_after_any_round(run: Path) -> None:
@@ -427,6 +392,25 @@ def test_of_loops_of_the_users_own_the_course_is_told(
     assert "only the events are shown" in told.err
     assert cli.run(["replay", str(tmp_path), "--until", "2"]) == 2
     assert "loops of their own" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("count", "advice"),
+    [(-1, "replay it with gossamer 0.99.0"), (1, "none can replay the other")],
+    ids=["whole", "resumed"],
+)
+def test_of_another_releases_run_the_course_is_told(
+    count: int, advice: str, run: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    simulated(job_of("diloco"), Faults(crashes=[CRASH]))
+    for path in run.glob(f"*/{tape.TAPE}"):
+        path.write_text(path.read_text().replace(f'"{gossamer.__version__}"', '"0.99.0"', count))
+    assert cli.run(["replay", str(run)]) == 0
+    told = capsys.readouterr()
+    assert "fault 1: worker 1 is killed in round 2, back after " in told.out
+    assert advice in " ".join(told.err.split())
+    assert cli.run(["replay", str(run), "--until", "2"]) == 2
+    assert advice in " ".join(capsys.readouterr().err.split())
 
 
 def test_a_tape_goes_on_after_a_torn_line(run: Path) -> None:

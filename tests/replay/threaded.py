@@ -1,7 +1,4 @@
-"""Simulated runs that compute as the processes of large models do: beside the loop, for a while.
-
-Release 0.3.0 runs this file too, with its own `taped.py`; see `store_threaded_tapes.py`.
-"""
+"""Simulated runs that compute as the processes of large models do: beside the loop, for a while."""
 
 import asyncio
 import random

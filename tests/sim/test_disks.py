@@ -94,9 +94,9 @@ def test_a_worker_and_its_syncer_take_turns_on_their_one_disk() -> None:
         assert (worker.until_ns, syncer.until_ns) == (to_ns(4 + 16), to_ns(4 + 16 + 8))
 
 
-def default(*crashes: CrashAt, disk: str, release: str | None = None, **more: Any) -> Any:
+def default(*crashes: CrashAt, disk: str, **more: Any) -> Any:
     """Run three sites with a syncer each; a worker's checkpoint has 16 GB."""
-    settings = {"fragments": 3, "syncers": 3, "syncers_at": "sites", "began_with": release}
+    settings = {"fragments": 3, "syncers": 3, "syncers_at": "sites"}
     return simulate(
         method=gm.build_method("recommended", settings),
         task=TinyMLP(16, 16, 8),
@@ -123,9 +123,6 @@ def test_a_site_returns_when_its_one_disk_has_read_the_moments_and_the_syncers_s
     fetching_s = 2 * WEIGHTS_GB / 0.125  # this disk is too slow for a log; updates share the link
     assert 260 + least_s <= back_s(result) <= 260 + least_s + fetching_s
     assert total(result, LOG_BYTES) / 3 / result.summary["time_s"] < 0.1 * 0.2 * GB
-
-    former = default(*reboot, disk="200MB/s", release="0.10.0")
-    assert not total(former, CHECKPOINT_BYTES) and back_s(former) < 260 + least_s
 
 
 @pytest.mark.extended

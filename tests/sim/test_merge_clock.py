@@ -144,8 +144,8 @@ def test_the_site_with_the_fewest_ranks_sets_the_planned_interval() -> None:
     assert planned_interval(step_s, ranks=8, cores=8, other_ranks=1) == pytest.approx(steps)
 
 
-@pytest.mark.parametrize("settings", [{"began_with": "0.7.0"}, {"due_steps": 2, "fragments": 4}])
-def test_stored_runs_and_the_papers_rule_keep_their_clock(settings: dict[str, Any]) -> None:
+def test_the_papers_rule_charges_no_time_for_merges() -> None:
+    settings = {"due_steps": 2, "fragments": 4}
     few, many = (simulated(0.25, 8, cores, rounds=2, **settings)[0] for cores in (1, 8))
     assert few["time_s"] == many["time_s"]
     assert few["train_time_s"] == pytest.approx(2 * H * 0.25)

@@ -112,7 +112,6 @@ def test_lora_and_qlora_have_the_same_cap(is_packed):
     model = nn.Module()
     model.tokens = nn.Embedding.from_pretrained(torch.full((10, 10), 0.011))
     model.base, model.up = matrix(100, 0.02, is_trained=False), matrix(1, 0.0)
-    assert safe_rate(model, caps_adapters=False) == 1e-3
     if is_packed:
         model.base = matrix(50, 7, is_trained=False, dtype=torch.uint8)
         model.base.quant_state = SimpleNamespace(shape=(100, 10))
@@ -155,7 +154,6 @@ def test_workers_that_divide_tokens_have_the_speedup_of_the_fastest(
     ("settings", "last"),
     [
         ({}, 0.2),
-        ({"former_rules": True}, 0.1),
         ({"merge_every": "round"}, 0.1),
         ({"merge_every": "round", "step_factor": "always"}, 0.2),
     ],

@@ -57,25 +57,23 @@ class RareClass:
         return nn.functional.binary_cross_entropy_with_logits(logits, labels)
 
 
-def worker_of_four(*, estimates=True, optimizer="sgd", **given):
+def worker_of_four(*, optimizer="sgd", **given):
     training = Training(
         workers=4, batch_size=8, global_batch="keep", optimizer=optimizer, schedule="constant",
         warmup_steps=0, weight_decay=0, device="cpu", **given,
     )  # fmt: skip
     engine = Engine(RareClass(), training, seed=0, total_steps=200, real=True)
     _, (replica,) = engine.new_replicas(1)
-    replica.scaling_rule = ScalingRule(is_on=True, estimates_whole_batch=estimates)
+    replica.scaling_rule = ScalingRule(is_on=True)
     return engine, replica
 
 
 # By its own norm, the rare part's gradient is 0.2, against three of the probability's size.
-@pytest.mark.parametrize(("estimates", "probability"), [(True, 1 / 8), (False, 0.2 / 3)])
-def test_a_recipe_that_clips_learns_a_rare_class(estimates, probability):
-    engine, replica = worker_of_four(
-        estimates=estimates, learning_rate=0.1, momentum=0.9, clip_norm=0.2
-    )
+def test_a_recipe_that_clips_learns_a_rare_class():
+    """Clipping each part of the batch on its own would give 0.2 / 3."""
+    engine, replica = worker_of_four(learning_rate=0.1, momentum=0.9, clip_norm=0.2)
     engine.train(replica, 200)
-    assert float(replica.parameters.sigmoid()) == pytest.approx(probability, abs=0.005)
+    assert float(replica.parameters.sigmoid()) == pytest.approx(1 / 8, abs=0.005)
 
 
 # The first part has a loss of ln 2 and a gradient of 1/2.

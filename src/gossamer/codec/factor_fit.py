@@ -56,17 +56,6 @@ def refined_terms(matrix: Tensor, rank: int) -> Terms:
     return Terms(scales * unit, left, right)
 
 
-def single_terms(matrix: Tensor, rank: int) -> Terms:
-    """Return one term for each direction, as in runs that began before 0.10.0."""
-    start = matrix.unfold(1, rank, rank).sum(1)
-    guess = _orthonormal_rows(start) @ matrix
-    guess /= _largest(guess)
-    left = _levels(_orthonormal_rows(matrix @ guess.T))
-    fitted = _inverse_gram(left) @ (left @ matrix)
-    right = _levels(fitted)
-    return Terms(_best_scales(fitted, right), left, right)
-
-
 def masked_terms(matrix: Tensor, rank: int, free: Tensor) -> Terms:
     """Return `refined_terms` whose sum will be added only where `free` is 1, and not where it is 0.
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from gossamer.codec.factor_fit import masked_terms, refined_terms, single_terms
+from gossamer.codec.factor_fit import masked_terms, refined_terms
 from gossamer.codec.factors import Factors, decode_factors, encode_factors
 from gossamer.codec.masks import NOTHING, Flags, Mask
 from gossamer.codec.partial import DENSE, TileCodec
@@ -61,12 +61,8 @@ class TilePayload:
         left = factors.left * self._zeros_at(self._mask.rows)
         return Factors(left, factors.right * self._zeros_at(self._mask.columns))
 
-    def encode(self, values: Tensor, free: Tensor | None = None, *, refines: bool = True) -> None:
-        """Write the encoding of all of the tile's fp32 values to `body`. Raises `EncodingError`.
-
-        Args:
-            refines: see `Tuning.refines_factors`.
-        """
+    def encode(self, values: Tensor, free: Tensor | None = None) -> None:
+        """Write the encoding of all of the tile's fp32 values to `body`. Raises `EncodingError`."""
         codec = self.codec
         rest = values[codec.dense]
         if codec.rank:
@@ -74,10 +70,8 @@ class TilePayload:
             if free is not None:
                 terms = masked_terms(matrix, codec.rank, free.view_as(matrix))
                 free = free[codec.dense]
-            elif refines:
-                terms = refined_terms(self._cleared_lines(matrix), codec.rank)
             else:
-                terms = single_terms(matrix, codec.rank)
+                terms = refined_terms(self._cleared_lines(matrix), codec.rank)
             factors = encode_factors(terms, self.body[: codec.factor_bytes])
             self.factors = self._without_masked_lines(factors)  # saves their decoding
             rest = rest - _product(self.factors, codec.dense, free, torch.empty_like(rest))

@@ -91,7 +91,6 @@ class Encoding:
         keeps_error: a learner leaves the rounding error of an answer in its weights.
         keeps_error_down: a syncer adds the rounding error of an update to its next outer step.
         has_partial_merges: slow links get the payloads of `gossamer.codec.partial`.
-        refines_factors: see `Tuning`; such factors take other times.
     """
 
     codec: str = PLAIN
@@ -105,7 +104,6 @@ class Encoding:
     keeps_error: bool = False
     keeps_error_down: bool = False
     has_partial_merges: bool = False
-    refines_factors: bool = True
 
     @property
     def is_exact(self) -> bool:

@@ -438,7 +438,7 @@ async def _average_segments(
                 fallen = [worker for worker in workers if worker not in survivors]
                 for later in pipeline.flights[index + 1 :]:
                     later.give_up(workers if len(survivors) == 1 else fallen)
-                if fallen and ctx.rules.keeps_survivors_together:
+                if fallen:
                     pipeline.recall(index)
                 workers = survivors
                 if len(workers) == 1:
@@ -522,14 +522,13 @@ async def _agree_on_survivors(
     Args:
         late: peers that have let a deadline pass, and whose lists are not waited for.
     """
-    together = ctx.rules.keeps_survivors_together
     peers = [worker for worker in workers if worker != ctx.worker and worker in allowed]
     missed = Missed()
     reports = await _exchange_lists(
-        ctx, tag, workers, peers, contributions, missed=missed, unawaited=late if together else ()
+        ctx, tag, workers, peers, contributions, missed=missed, unawaited=late
     )
     lists = {worker: received for worker, received in reports.items() if sum(received) > 1}
-    listed = [*lists, *(missed.gone if together and len(lists) > 1 else ())]
+    listed = [*lists, *(missed.gone if len(lists) > 1 else ())]
     agreed = map(all, zip(*lists.values(), strict=True))
     return tuple(worker for worker in compress(workers, agreed) if worker in listed)
 

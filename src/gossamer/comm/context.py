@@ -211,7 +211,7 @@ class Context(Outlet, Protocol):
 
     @property
     def rules(self) -> Rules:
-        """Return the rules of this release and runtime; in a replay, those of the taped run."""
+        """Return the facts about this runtime; in a replay, those of the taped run."""
 
     @property
     def takes_means_early(self) -> bool:

@@ -21,7 +21,7 @@ from gossamer.comm.syncers.messages import (
     read,
     send,
 )
-from gossamer.comm.syncers.updates.recovery import CATCHING_UP, GlobalWeights, is_short
+from gossamer.comm.syncers.updates.recovery import CATCHING_UP, GlobalWeights
 from gossamer.comm.transfers import WeightTransfer, announced
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
 from gossamer.mixing.fragments import Fragment
@@ -74,13 +74,8 @@ class Fetcher:
             while True:
                 # From all peers at once, as each one's link also carries its merges.
                 async with self.ctx.task_group() as tasks:
-                    passes = [
+                    for peer, parts in by_peer.items():
                         tasks.start(self._update_all(weights, parts, peer, transfer))
-                        for peer, parts in by_peer.items()
-                    ]
-                is_near = all(were_short.result() for were_short in passes)
-                if is_near and not self.ctx.rules.eases_catch_up:
-                    return
                 previous_bytes = num_bytes
                 num_bytes = await self.missed_bytes(weights, fragments, peers)
                 if not 0 < num_bytes < _GAINING * previous_bytes:
@@ -91,8 +86,6 @@ class Fetcher:
         self, weights: GlobalWeights, fragments: Sequence[Fragment], peers: Sequence[int]
     ) -> int:
         """Return the bytes that the first pass of `catch_up` would fetch now."""
-        if not self.ctx.rules.logs_updates:
-            return sum(map(weights.num_bytes, fragments))
         async with self.ctx.task_group() as tasks:
             sizes = [tasks.start(self._size(weights, f, peers[f.index])) for f in fragments]
         return sum(size.result() for size in sizes)
@@ -104,16 +97,13 @@ class Fetcher:
 
     async def _update_all(
         self, weights: GlobalWeights, parts: Sequence[Fragment], peer: int, transfer: WeightTransfer
-    ) -> bool:
-        """Fetch a peer's fragments one after the other; return whether all replies were short."""
-        were_short = True
+    ) -> None:
+        """Fetch a peer's fragments one after the other."""
         for index, part in enumerate(parts):
-            received_bytes, was_short = await self._update(weights, part, peer)
+            received_bytes = await self._update(weights, part, peer)
             transfer.advance(received_bytes)
-            were_short &= was_short
-            if received_bytes >= weights.num_bytes(part) and self.ctx.rules.eases_catch_up:
+            if received_bytes >= weights.num_bytes(part):
                 await self._keep_up(weights, parts[:index], peer)
-        return were_short
 
     async def _keep_up(self, weights: GlobalWeights, parts: Sequence[Fragment], peer: int) -> None:
         """Fetch the updates that have come during a snapshot, before the peer has to drop them."""
@@ -121,8 +111,8 @@ class Fetcher:
             if 0 < await self._size(weights, part, peer) < weights.num_bytes(part):
                 await self._update(weights, part, peer)
 
-    async def _update(self, weights: GlobalWeights, part: Fragment, peer: int) -> tuple[int, bool]:
-        """Fetch one fragment; return the reply's bytes, and whether it `is_short`."""
+    async def _update(self, weights: GlobalWeights, part: Fragment, peer: int) -> int:
+        """Fetch one fragment, and return the reply's bytes."""
         for attempts_left in reversed(range(_ATTEMPTS_MAX)):
             held = await weights.held(part) if attempts_left else ()
             request = Fetch(step=0, part=part.index, min_version=0, held=held)
@@ -132,7 +122,7 @@ class Fetcher:
             values = await weights.weights_in(part, reply)
             if values is not None:
                 await self.ctx.compute(weights.put, part, values, reply.version)
-                return reply.payload.nbytes, is_short(reply.replay)
+                return reply.payload.nbytes
         raise PayloadCorrupt(f"peer {peer} has sent no weights that fit this model")
 
     async def metadata(

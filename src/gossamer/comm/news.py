@@ -33,7 +33,7 @@ class Row(NamedTuple):
         round_index: the round in which it measured this; `NOTHING` where nothing is known.
         step_s: seconds of an inner step, averaged over its last rounds.
         exchange_s: seconds in which its link exchanges a vector; 0 where not known.
-        next_mix: the first round in which it mixes again; only for `migrations.round_time`.
+        next_mix: always 0; it keeps the width that rows have in checkpoints and messages.
     """
 
     round_index: float

@@ -33,7 +33,7 @@ _STALE_ROUNDS_MAX = 4
 async def prepare_differences(ctx: Context, round_: Round, state: MethodState) -> None:
     """Before a round: give the state the origin that its codec needs, or free what it does not."""
     encoding = ctx.encoding
-    if not (encoding.has_points and ctx.rules.encodes_differences):
+    if not encoding.has_points:
         state.codec_origin = None
         state.residuals.pop(_LAST_MEAN, None)
     elif encoding.needs_origin and state.codec_origin is None:
@@ -53,7 +53,7 @@ async def average_points(
     as after a join, the parameters are sent exactly.
     """
     mean = new_like(point)
-    if not (ctx.encoding.has_points and ctx.rules.encodes_differences):
+    if not ctx.encoding.has_points:
         await average_survivors(ctx, round_, kind, point, out=mean)
         return mean
     if _LAST_MEAN not in state.residuals:

@@ -43,21 +43,20 @@ async def group_js_distance(ctx: Context, round_: Round, group: Sequence[int]) -
     """
     if len(group) < 2:
         return 0.0
-    is_bounded = ctx.rules.bounds_predictions
-    mine = await ctx.predict(POSITIONS_MAX if is_bounded else None)
+    mine = await ctx.predict(POSITIONS_MAX)
     if bool(torch.isnan(mine).any()):  # infinitely unlikely classes are fine, NaN is divergence
         raise non_finite(ctx, "prediction")
     peers = [worker for worker in group if worker != ctx.worker]
-    is_sampled = is_bounded and mine.numel() > POSITIONS_MAX * SAMPLE_WIDTH
+    is_sampled = mine.numel() > POSITIONS_MAX * SAMPLE_WIDTH
     compare = _sampled_distances if is_sampled else _exact_distances
     distances = await compare(ctx, round_.tag(_KIND), mine, peers)
     own = sum(distances) / max(len(distances), 1)
-    if is_bounded and len(distances) < len(peers):
+    if len(distances) < len(peers):
         own = 2.0 * len(group)  # "unknown": lifts the mean above 1, as averages refuse infinity
     agreed = torch.tensor([own], dtype=torch.float64, device=mine.device)
     heard = await average_survivors(ctx, round_, "trigger", agreed, group=group, traffic=CONTROL)
     distance = float(agreed.item())
-    return math.inf if is_bounded and (distance > 1 or len(heard) < len(group)) else distance
+    return math.inf if distance > 1 or len(heard) < len(group) else distance
 
 
 async def _exact_distances(ctx: Context, tag: Tag, mine: Tensor, peers: list[int]) -> list[float]:

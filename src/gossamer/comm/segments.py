@@ -140,13 +140,11 @@ class Pipeline:
         is_plain = not (vector.pieces or ctx.norm_ratio_max)
         self.has_one_phase = (
             len(workers) == 2
-            and ctx.rules.pairs_in_one_phase
             and is_plain
             and not tag.attempt
             and len(set(_weights_in(ctx, tag, traffic, workers))) == 1
         )
         numel = vector.values.numel()
-        is_plain &= ctx.rules.long_plain_segments
         if self.has_one_phase:
             count = num_pair_segments(numel)
         else:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from gossamer import __version__
 from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOption, print_json
 from gossamer.commands.processes import load_cluster_recipe, require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
@@ -68,6 +69,8 @@ def replay(
     With --set the run is repeated with another setting, such as a learning rate, and with the same
     events. With --without it is simulated with the remaining failures.
 
+    Only the release that has recorded a run can replay it. Any other lists the run's events.
+
     If the run was started from site files or with --hosts, give its RECIPE, too. The run's own
     settings, such as those given to `gossamer prepare`, replace the recipe's.
 
@@ -87,13 +90,14 @@ def replay(
 
     parts = read_tapes(run)
     taped = TapedRun(parts)
-    if parts[0].process["configuration"].get("task") == {"name": "own"}:
+    if (obstacle := _obstacle(parts)) is not None:
         if recipe or until or changes or without or out:
             raise ConfigError(
-                f"the workers of {str(run)!r} had training loops of their own, which cannot be "
-                f"repeated; leave out the recipe and all options to see the events of the run"
+                f"{str(run)!r} cannot be replayed: {obstacle}. Leave out the recipe and all "
+                f"options to see the events of the run"
             )
         _print_events(taped, json=json)
+        print_note(f"only the events are shown: {obstacle}")
         return
     kept = _recipe_of(run, recipe, parts)
     if without:
@@ -110,6 +114,18 @@ def replay(
         _show(summary)
     if summary["equal"] is False:
         raise RunFailed(_mismatch_message(summary))
+
+
+def _obstacle(parts: Sequence[TapedPart]) -> str | None:
+    """Return why a run cannot be replayed here; None if it can."""
+    if parts[0].process["configuration"].get("task") == {"name": "own"}:
+        return "the workers had training loops of their own, which cannot be repeated"
+    releases = list(dict.fromkeys(part.release for part in parts))
+    if len(releases) > 1:
+        return f"releases {' and '.join(releases)} have recorded it, and none can replay the other"
+    if releases != [__version__]:
+        return f"release {releases[0]} has recorded it, so replay it with gossamer {releases[0]}"
+    return None
 
 
 # ------------------------------------------------------------------------------------- the recipe
@@ -327,10 +343,6 @@ def _print_events(taped: TapedRun, *, json: bool) -> None:
         typer.echo(line)
     for number, fault in enumerate(faults, 1):
         typer.echo(f"fault {number}: {fault}")
-    print_note(
-        "only the events are shown: the workers had training loops of their own, which cannot be "
-        "repeated"
-    )
 
 
 # --------------------------------------------------------------------------------- without a fault

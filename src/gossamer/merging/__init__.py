@@ -18,11 +18,10 @@ each matrix low-rank factors, and rounds one slice of what they miss.
 - `rounding`: C and e in a dense merge; `partial`: a partial merge of one matrix.
 - `relearning`: the detection of models that partial merges suit badly.
 - `last_merge`: the rules of a site's last merge, and of the first after an outage.
-- `former_outer_step`, `former_extrapolation`: rules that only stored runs have.
 
-The switches and constants are fields of `gossamer.migrations.tuning.Tuning`. A site's learning rate
-is in `gossamer.training.step_factor`, and C's bytes are in `gossamer.codec`. The whole algorithm is
-in docs/explanation/default-method.md, and as a plain loop in examples/default_method.py.
+Each constant stands beside its formula. A site's learning rate is in
+`gossamer.training.step_factor`, and C's bytes are in `gossamer.codec`. The whole algorithm is in
+docs/explanation/default-method.md, and as a plain loop in examples/default_method.py.
 
 Nothing here sends, waits, reads a clock or knows of ranks; `gossamer.comm.syncers` does.
 """

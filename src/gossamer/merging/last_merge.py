@@ -8,7 +8,6 @@ have more bits where the links allow it, and otherwise a scale that does not sho
 from collections.abc import Collection, Sequence
 
 from gossamer.merging.rounding import Rounding
-from gossamer.migrations.tuning import Tuning
 
 _LARGE_SHARE = 0.1  # of a run's steps; the rounding error of fewer hardly changes the model
 _SHORT_WAIT_S = 10.0  # less than a run takes to start
@@ -56,16 +55,16 @@ def is_worth_waiting(
     return further_s <= max(_SHORT_WAIT_S, allowed_steps * step_s)
 
 
-def rounding_for(tuning: Tuning, *, is_precise: bool, may_carry_sweep: bool) -> Rounding:
+def rounding_for(*, is_precise: bool, may_carry_sweep: bool) -> Rounding:
     """Return the rounding of a dense answer or update.
 
     Args:
         is_precise: it deserves precision, and is worth waiting for.
         may_carry_sweep: it may be the last, after partial merges whose unsent progress it has.
     """
-    if is_precise and tuning.has_precise_merges:
+    if is_precise:
         return Rounding.PRECISE
-    if may_carry_sweep and tuning.unshortens:
+    if may_carry_sweep:
         return Rounding.UNSHORTENED
     return Rounding.USUAL
 

@@ -19,7 +19,6 @@ from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
-from gossamer.migrations.tuning import Tuning
 from gossamer.outer.fused import fused_add_
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.outer.rule import MOMENTUM_MAX, OuterValues, outer_rule, rate_for_momentum
@@ -32,6 +31,8 @@ WHOLE_RUN = 1_000_000
 """The progress at the end of a run, which is counted in millionths."""
 
 _RARE_STEPS = 30  # the interval for which `outer_rule` chooses the momentum
+_SYNCED_RARE_STEPS = 24  # from which a syncer's merge has the whole momentum: a long run's interval
+_NOISY_RARE_STEPS = 12  # likewise with a small part of a batch, whose steps drift sooner
 _NOISY_DIVISOR = 4  # with half a batch, momentum at 12 steps ends worse than plain averages
 _DIVIDED_MOMENTUM = 0.5  # the most for a divided batch, unless the run is long
 
@@ -51,7 +52,7 @@ class Occasion(NamedTuple):
         kind: a `MergeKind`.
         steps: the most steps of a learner in the merge; in a partial merge, those of a sweep.
         progress: of the run, from 0 to `WHOLE_RUN`.
-        rate_percent: the inner learning rate in percent of its peak; None in runs before 0.7.0.
+        rate_percent: the inner learning rate in percent of its peak; None if it is not reported.
         gain_percent_max: the limit on the step's gain, in percent: the part of the throughput ratio
             that learning-rate scaling leaves. None: no limit.
     """
@@ -98,7 +99,7 @@ class OuterStep:
         coefficients: for all values of a dense merge, and the slices of a partial one.
         clears_momentum: v is out of date, and becomes zero.
         plain_rate: for a partial merge's factors and thin tensors, which get no momentum.
-        nesterov: the same step as `coefficients`, which keeps the bits of stored runs without FMA.
+        nesterov: the same step as `coefficients`, which has DiLoCo's bits, without FMA.
     """
 
     coefficients: Coefficients = field(default_factory=Coefficients)
@@ -130,14 +131,12 @@ class IntervalRule:
         momentum: that of rare merges.
         lowers_inner_rate: the inner steps get the momentum's lower rate, and not the outer step.
         rare_steps: see `rarity`.
-        lowers_rate: false if neither gets it.
         rate: a factor of the whole step; an `outer_learning_rate` beside `merge_every = "auto"`.
     """
 
     momentum: float
     lowers_inner_rate: bool = False
     rare_steps: int = _RARE_STEPS
-    lowers_rate: bool = True
     rate: float = 1.0
 
     @classmethod
@@ -156,15 +155,13 @@ class IntervalRule:
             momentum = min(momentum, round(most, 2))
         return cls(momentum, lowers_inner_rate=is_divided)
 
-    def tuned(self, tuning: Tuning, batch_divisor: int) -> IntervalRule:
+    def through_syncer(self, batch_divisor: int) -> IntervalRule:
         """Return this rule for merges through a syncer, whose updates come soon."""
         is_noisy = self.lowers_inner_rate and batch_divisor >= _NOISY_DIVISOR
-        has_momentum = tuning.has_momentum if batch_divisor > 1 else tuning.has_undivided_momentum
         return replace(
             self,
-            momentum=self.momentum if has_momentum else 0.0,
-            rare_steps=tuning.noisy_rare_steps if is_noisy else tuning.rare_steps,
-            lowers_rate=tuning.lowers_rate,
+            momentum=self.momentum if batch_divisor > 1 else 0.0,
+            rare_steps=_NOISY_RARE_STEPS if is_noisy else _SYNCED_RARE_STEPS,
         )
 
     def step(self, occasion: Occasion) -> OuterStep:
@@ -198,13 +195,13 @@ class IntervalRule:
     def outer_values(self, steps: float) -> OuterValues:
         """Return lr and mu for a merge of so many steps."""
         momentum = rarity(steps, self.rare_steps) * self.momentum
-        if self.lowers_inner_rate or not self.lowers_rate:
+        if self.lowers_inner_rate:
             return OuterValues(1.0, momentum)
         return OuterValues(rate_for_momentum(momentum), momentum)
 
     def inner_share(self, steps: float) -> float:
         """Return the factor of the inner learning rate: 1 - 0.6 mu, and at least 0.7."""
-        if not (self.lowers_inner_rate and self.lowers_rate):
+        if not self.lowers_inner_rate:
             return 1.0
         return rate_for_momentum(self.outer_values(steps).outer_momentum)
 

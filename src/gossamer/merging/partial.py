@@ -25,7 +25,6 @@ from gossamer.codec.masks import NOTHING
 from gossamer.codec.tile_passes import take_sent
 from gossamer.codec.tile_values import TilePayload, add_products
 from gossamer.codec.tiles import TileKind
-from gossamer.merging.former_extrapolation import extrapolation
 from gossamer.merging.outer_step import Coefficients
 from gossamer.merging.plan import MergePlan
 from gossamer.merging.relearning import Overlap
@@ -52,7 +51,7 @@ class MergedTile(NamedTuple):
     overlap: Overlap | None
 
 
-def encode_tile(earlier: TilePayload, base: Runs, change: Tensor, *, refines: bool) -> bytes:
+def encode_tile(earlier: TilePayload, base: Runs, change: Tensor) -> bytes:
     """Write a site's answer C(`change`) to a payload, and return its mask.
 
     Args:
@@ -65,7 +64,7 @@ def encode_tile(earlier: TilePayload, base: Runs, change: Tensor, *, refines: bo
         weights = in_one_piece(base)
         answer = replace(earlier, mask=earlier.codec.mask_for([earlier.mask], weights, change))
         free = answer.free_values(weights)
-    answer.encode(change, free, refines=refines)
+    answer.encode(change, free)
     return answer.mask
 
 
@@ -95,29 +94,22 @@ def merge_tile(
     step, sent = scratch
     step.copy_(state.error)
 
-    rate = outer.plain_rate
-    if codec.rank and plan.extrapolation_max > 1:
-        factors = [answer.factors for answer in answers]
-        rate *= extrapolation(factors, shares, plan.extrapolation_max)
-    free_by_mask = _add_factors(step, answers, [rate * share for share in shares], state.weights)
+    rates = [outer.plain_rate * share for share in shares]
+    free_by_mask = _add_factors(step, answers, rates, state.weights)
 
     mean = _mean_of_slices(answers, shares)
     of_slice = outer.coefficients
     if codec.tile.kind == TileKind.THIN:  # it is in each merge, and so merged frequently
         of_slice = Coefficients(outer.plain_rate)
-    extrapolated = rate - outer.plain_rate
-    of_slice = of_slice._replace(rate=of_slice.rate + extrapolated)
     _add_slice(step, codec.dense, mean, of_slice, state.momentum)
 
-    overlap = None
-    if codec.rank and plan.tuning.detects_relearning:
-        overlap = Overlap.of(state.error[codec.dense], mean)
+    overlap = Overlap.of(state.error[codec.dense], mean) if codec.rank else None
 
     update = TilePayload(codec, body, _common_mask(answers, state))
     if update.mask not in free_by_mask:
         free_by_mask[update.mask] = update.free_values(state.weights)
     free = free_by_mask[update.mask]
-    update.encode(step, free, refines=plan.tuning.refines_factors)
+    update.encode(step, free)
     update.decode(slice(0, len(step)), free, sent)
     take_sent(state.weights, state.error, step, sent)
     return MergedTile(update.mask, overlap)

@@ -3,12 +3,10 @@
 from dataclasses import dataclass, field
 
 from gossamer.codec.partial import PartialFormat
-from gossamer.merging.former_extrapolation import extrapolation_max
 from gossamer.merging.last_merge import rounding_for
-from gossamer.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterRule, OuterStep
+from gossamer.merging.outer_step import MergeKind, Occasion, OuterRule, OuterStep
 from gossamer.merging.relearning import Relearning
 from gossamer.merging.rounding import Rounding
-from gossamer.migrations.tuning import Tuning
 from gossamer.mixing.merge import APART_STEPS, token_weight
 
 
@@ -42,7 +40,6 @@ class MergePlan:
         rounding: that of a dense update.
         share: a factor of the mean.
         may_be_apart: the answers' weights are those of `gossamer.mixing.merge.weights_if_apart`.
-        extrapolation_max: above 1 only in runs of 0.10.0; see `former_extrapolation`.
     """
 
     occasion: Occasion = field(default_factory=Occasion)
@@ -51,38 +48,23 @@ class MergePlan:
     rounding: Rounding = Rounding.USUAL
     share: float = 1.0
     may_be_apart: bool = False
-    extrapolation_max: float = 1.0
-    tuning: Tuning = field(default_factory=Tuning)
 
 
-def plan_merge(occasion: Occasion, facts: MergeFacts, rule: OuterRule, tuning: Tuning) -> MergePlan:
+def plan_merge(occasion: Occasion, facts: MergeFacts, rule: OuterRule) -> MergePlan:
     """Return the plan of a merge whose answers have arrived."""
     if facts.form is not None:
-        return _plan_partial(occasion, facts.form, facts.relearning, rule, tuning)
+        # A slice has the steps of a whole sweep, so it is a rare merge, and gets momentum.
+        occasion = occasion._replace(steps=occasion.steps * facts.form.num_slices)
+        occasion = facts.relearning.limited(occasion)
+        return MergePlan(occasion=occasion, step=rule.step(occasion), form=facts.form)
     may_carry_sweep = facts.may_be_partial and occasion.kind != MergeKind.USUAL
     follows_long_outage = occasion.kind == MergeKind.OVERDUE and occasion.steps > APART_STEPS
     return MergePlan(
         occasion=occasion,
         step=rule.step(occasion),
-        rounding=rounding_for(tuning, is_precise=facts.is_precise, may_carry_sweep=may_carry_sweep),
-        share=facts.share if tuning.scales_last_merge else 1.0,
-        may_be_apart=follows_long_outage and facts.has_shared_data and tuning.favours_one_replica,
-        tuning=tuning,
-    )
-
-
-def _plan_partial(
-    occasion: Occasion, form: PartialFormat, relearning: Relearning, rule: OuterRule, tuning: Tuning
-) -> MergePlan:
-    # A slice has the steps of a whole sweep, so it is a rare merge, and gets momentum.
-    occasion = occasion._replace(steps=occasion.steps * form.num_slices)
-    occasion = relearning.limited(occasion)
-    limit = 1.0
-    if tuning.extrapolates and isinstance(rule, IntervalRule):
-        limit = extrapolation_max(rule, occasion, form.num_slices)
-    step = rule.step(occasion)
-    return MergePlan(
-        occasion=occasion, step=step, form=form, extrapolation_max=limit, tuning=tuning
+        rounding=rounding_for(is_precise=facts.is_precise, may_carry_sweep=may_carry_sweep),
+        share=facts.share,
+        may_be_apart=follows_long_outage and facts.has_shared_data,
     )
 
 

@@ -8,11 +8,19 @@ bytes: up to 70 % for the factors, and the rest for the slice.
 
 from typing import NamedTuple
 
-from gossamer.codec.partial import DENSE, SIZE_MAX, PartialCodec, PartialFormat, format_for
+from gossamer.codec.partial import (
+    DENSE,
+    RANK_MAX,
+    SIZE_MAX,
+    PartialCodec,
+    PartialFormat,
+    format_for,
+)
 from gossamer.codec.tiles import Tile
 from gossamer.merging.interval import target_s
-from gossamer.migrations.tuning import Tuning
 
+FIRST_SIZE = 1 / 16  # of a dense merge, until the links are measured
+SUSTAINED_SHARE = 2 / 3  # of a rate that is measured on a link which syncers share
 _BUSY_SHARE = 0.9  # of the interval, for which a process may compute
 _RANK_LEAST = 8  # for less, the interval grows
 _FIXED_RANKS = 16  # a partial merge's passes over memory take as long as this much more rank
@@ -25,9 +33,7 @@ class Budget(NamedTuple):
     rank: int
 
 
-def budget_for(
-    tuning: Tuning, *, wanted_steps: int, step_s: float, dense_s: float, rank_s: float = 0.0
-) -> Budget:
+def budget_for(*, wanted_steps: int, step_s: float, dense_s: float, rank_s: float = 0.0) -> Budget:
     """Return the limits with which merges keep their target interval.
 
     Args:
@@ -36,22 +42,19 @@ def budget_for(
         rank_s: the slowest process's `time_of_a_rank`; 0 if it is unknown.
     """
     computing_s = rank_s * (_FIXED_RANKS + _RANK_LEAST) / _BUSY_SHARE
-    interval_s = max(target_s(wanted_steps, step_s, tuning), computing_s)
+    interval_s = max(target_s(wanted_steps, step_s), computing_s)
     size = interval_s / max(dense_s, interval_s)
     if not rank_s:
-        return Budget(size, tuning.rank_max)
+        return Budget(size, RANK_MAX)
     rank = round(_BUSY_SHARE * interval_s / rank_s) - _FIXED_RANKS
-    return Budget(size, min(rank, tuning.rank_max))
+    return Budget(size, min(rank, RANK_MAX))
 
 
 def format_within(
-    budget: Budget, tiles: tuple[Tile, ...], tuning: Tuning, *, bytes_least: float
+    budget: Budget, tiles: tuple[Tile, ...], *, bytes_least: float
 ) -> PartialFormat | None:
     """Return the format of a fragment's payloads within a budget; None for dense ones."""
-    dense_bytes = _dense_bytes(tiles)
-    num_bytes = budget.size * dense_bytes
-    if tuning.keeps_budget:
-        num_bytes = int(fitting_size(budget.size) * dense_bytes)
+    num_bytes = int(fitting_size(budget.size) * _dense_bytes(tiles))
     return format_for(tiles, max(bytes_least, num_bytes), budget.rank)
 
 

@@ -17,7 +17,6 @@ from gossamer.methods.diloco import DiLoCo
 from gossamer.methods.factored_gossip import FactoredGossip
 from gossamer.methods.gasloc import GASLoC
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
-from gossamer.methods.gasloc_first import FirstGASLoC
 from gossamer.methods.local_mixvr import LocalMixVR
 from gossamer.methods.local_sgd import LocalSGD
 from gossamer.methods.mu2_sgd import Mu2SGD
@@ -77,9 +76,6 @@ METHODS: dict[str, type[Method]] = {
     )
 }
 
-# Kept for the runs and recipes of earlier releases, and not offered for new ones.
-FORMER_METHODS: dict[str, type[Method]] = {FirstGASLoC.name: FirstGASLoC}
-
 RECOMMENDED = "recommended"
 """The preset for a user who has no reason to choose another method."""
 
@@ -138,8 +134,6 @@ def find_method(name: str) -> tuple[type[Method], dict[str, Any]]:
     base, preset = PRESETS.get(name, (name, {}))
     if base in METHODS:
         return METHODS[base], preset
-    if name in FORMER_METHODS:
-        return FORMER_METHODS[name], {}
     method, _, settings = name.partition(":")
     if "=" in settings and (method in METHODS or method in PRESETS):
         raise ConfigError(f"{name!r}: settings are not possible here; give the name, {method!r}")

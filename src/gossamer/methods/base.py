@@ -18,7 +18,6 @@ from gossamer.comm.syncers.storage.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
 from gossamer.migrations.releases import NEWEST, Release, is_before
-from gossamer.migrations.tuning import Tuning, tuning_of
 from gossamer.mixing.anchored_average import Anchored
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.graphs import MixingGraph, Weights
@@ -217,10 +216,6 @@ class Method(Settings):
         """Return the release whose rules the run follows: the one with which it began."""
         return NEWEST
 
-    @property
-    def _tuning(self) -> Tuning:
-        return tuning_of(self.release)
-
     def began_before(self, release: Release) -> bool:
         """Return whether the run keeps the rules from before a release."""
         return is_before(self.release, release)
@@ -251,7 +246,6 @@ class Method(Settings):
             keeps_error=sends.keeps_error,
             keeps_error_down=sends.keeps_error_down,
             has_partial_merges=self.has_partial_merges,
-            refines_factors=self._tuning.refines_factors,
         )
 
     @property
@@ -498,17 +492,12 @@ class Method(Settings):
     @property
     def scaling_rule(self) -> ScalingRule:
         """Return the learning-rate scaling that the workers apply."""
-        return ScalingRule(
-            is_on=self.scales_steps,
-            always=self.always_scales,
-            caps_adapters=self._tuning.caps_adapters,
-            estimates_whole_batch=self._tuning.estimates_whole_batch,
-        )
+        return ScalingRule(is_on=self.scales_steps, always=self.always_scales)
 
     @property
     def divides_batch(self) -> bool:
         """Return whether `train.global_batch` is "auto" where it is unset, and not "grow"."""
-        return self.scales_steps and self._tuning.divides_batch
+        return self.scales_steps
 
     def with_batch_divisor(self, divisor: int) -> Self:
         """Return the method for sites that take `divisor` steps on one batch of their program."""

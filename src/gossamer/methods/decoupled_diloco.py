@@ -111,7 +111,7 @@ from gossamer.comm.syncers.shards import LEARNERS_MAX
 from gossamer.comm.syncers.storage.share import SyncerShare
 from gossamer.comm.syncers.timing.quorum import SAFETY
 from gossamer.errors import ConfigError
-from gossamer.merging.former_outer_step import FormerRule
+from gossamer.merging.interval import MERGES_PER_RUN
 from gossamer.merging.outer_step import FixedRule, IntervalRule, Occasion, OuterRule
 from gossamer.merging.plan import MergePlan, answer_weight
 from gossamer.methods.auto_outer import OuterMethod
@@ -131,7 +131,7 @@ from gossamer.mixing.fragments import (
 from gossamer.mixing.merge import token_weight
 from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
-from gossamer.outer.rule import OuterValues, outer_rule
+from gossamer.outer.rule import OuterValues
 from gossamer.outer.zero_pages import lazy_copy, lazy_zeros_like
 from gossamer.settings import Scope
 from gossamer.training.layout import ParameterLayout, Slot
@@ -282,7 +282,7 @@ class DecoupledDiLoCo(OuterMethod):
             averages=True,
             keeps_error=self._may_keep_error(self.codec) and self.codec_in_use != "int8",
             keeps_error_down=self._may_keep_error(self.codec_down) and codec_down != "int8",
-            fits_links=self.codec == self.codec_down == "auto" and self._tuning.has_partial_merges,
+            fits_links=self.codec == self.codec_down == "auto",
         )
 
     @property
@@ -335,7 +335,7 @@ class DecoupledDiLoCo(OuterMethod):
     def moves_fragments(self) -> bool:
         are_spread = self.spreads_syncers and self.syncers > 1
         is_default_rule = self._due_steps(self.quorum) is None
-        return are_spread and is_default_rule and self._tuning.moves_fragments
+        return are_spread and is_default_rule
 
     def fixes_workers(self) -> str | None:
         # Copies have a column for each planned learner.
@@ -386,11 +386,6 @@ class DecoupledDiLoCo(OuterMethod):
     def _check_merge_momentum(self, num_workers: int) -> None:
         if self.merge_momentum is None:
             return
-        if not self._tuning.has_interval_rule:
-            raise ConfigError(
-                f"method.merge_momentum: a run that began with release {self.release} keeps its "
-                f"outer step; leave the setting out"
-            )
         has_momentum = self.outer == "fixed" and self.outer_momentum
         if has_momentum or not self._may_merge_often(num_workers):
             raise ConfigError(
@@ -420,8 +415,7 @@ class DecoupledDiLoCo(OuterMethod):
         """True under the default rule with plain averages, which treat each value alone."""
         is_default_rule = has_fragments_by_size(dict(self, fragments=None))
         is_plain = self.merge == "average" and self.fragmentation == "balanced"
-        keeps_fragments = self.former_fragments or not self._tuning.splits_tensors
-        return is_default_rule and is_plain and not keeps_fragments
+        return is_default_rule and is_plain and not self.former_fragments
 
     def _count(self, layout: ParameterLayout, num_values: float) -> int:
         unsplit = most_fragments(layout, scheme=self.fragmentation)
@@ -444,7 +438,6 @@ class DecoupledDiLoCo(OuterMethod):
 
     def _rule(self, ctx: Context) -> MergeRule:
         is_frequent = self.merges_often(ctx.num_workers)
-        limits_outer_step = is_frequent or self.scales_steps
         return MergeRule(
             schedule=Schedule(len(self.cut(ctx.replica.layout)), self.inner_steps),
             due_steps=self._due_steps(ctx.num_workers),
@@ -457,48 +450,36 @@ class DecoupledDiLoCo(OuterMethod):
             moves_fragments=self.moves_fragments,
             has_data_weights=ctx.data_weights is not None,
             tells_speedup=self.scales_steps,
-            tells_rates=limits_outer_step and self._tuning.limits_gain,
+            tells_rates=is_frequent or self.scales_steps,
             is_frequent=is_frequent,
             outer=self._outer_rule(ctx),
-            tuning=self._tuning,
         )
 
     def _outer_rule(self, ctx: Context) -> OuterRule:
         if not self.merges_often(ctx.num_workers):
             return FixedRule(OuterValues(self.outer_learning_rate, self.outer_momentum))
-        tuning = self._tuning
         run_steps = ctx.num_rounds * self.inner_steps
         batch_divisor = max(self.batch_divisor, ctx.batch_divisor)
-        if not tuning.has_interval_rule:
-            return FormerRule(
-                run_steps=run_steps,
-                rare=outer_rule(ctx.num_workers, ctx.num_rounds, self.inner_steps),
-                trend=tuning.trend,
-                batch_divisor=batch_divisor,
-                rate=self.outer_learning_rate,
-            )
         rule = IntervalRule.of_run(
             ctx.num_workers,
             run_steps,
-            share_of_long_run=ctx.num_rounds / tuning.merges_per_run,
+            share_of_long_run=ctx.num_rounds / MERGES_PER_RUN,
             is_divided=batch_divisor > 1 and self.scales_steps,
         )
-        rule = rule.tuned(tuning, batch_divisor)
+        rule = rule.through_syncer(batch_divisor)
         if self.merge_momentum is not None:
             rule = replace(rule, momentum=self.merge_momentum)
         return replace(rule, rate=self.outer_learning_rate)
 
     @property
     def always_scales(self) -> bool:
-        if self.step_factor == "auto" and self._tuning.holds_peak_rate:
+        if self.step_factor == "auto":
             return self.merges_often(self.quorum)
         return super().always_scales
 
     @property
     def divides_batch(self) -> bool:
-        if self.merge_every == "auto":
-            return self._tuning.divides_batch
-        return super().divides_batch
+        return self.merge_every == "auto" or super().divides_batch
 
     def with_batch_divisor(self, divisor: int) -> Self:
         """Lengthen the rounds, so that they and all that counts in them take as long as before."""
@@ -516,9 +497,7 @@ class DecoupledDiLoCo(OuterMethod):
         return self.merge_every == "auto" and self._due_steps(num_workers) is None
 
     def outer_for(self, num_workers: int, num_rounds: int) -> OuterValues:
-        tuning = self._tuning
-        has_dilocos_step = num_rounds >= tuning.merges_per_run and not tuning.has_frequent_long_runs
-        if self._may_merge_often(num_workers) and not has_dilocos_step:
+        if self._may_merge_often(num_workers):
             return OuterValues(1.0, 0.0)  # see `IntervalRule`
         return super().outer_for(num_workers, num_rounds)
 
@@ -544,21 +523,14 @@ class DecoupledDiLoCo(OuterMethod):
             notify_once("merges_averaged", text, severity="info")
         rule = self._rule(ctx)
         given = ctx, state_of(LearnerState, state), rule, self.cut(ctx.replica.layout)
-        stepwise = self._stepwise_learner(ctx, rule)
-        if stepwise is None:
-            await DefaultLearner(*given).run()
-        elif ctx.rules.answers_between_steps:
-            await stepwise(*given, None).run()
-        else:
-            await stepwise(*given, await ctx.compute(ctx.replica.parameters.clone)).run()
-
-    def _stepwise_learner(self, ctx: Context, rule: MergeRule) -> type[PaperLearner] | None:
-        """Return the learner's class under the paper's rule; None under the default rule."""
         if rule.due_steps is None:
-            return None
-        if ctx.rules.works_beside_steps and not rule.in_step:
-            return BackgroundLearner
-        return PaperLearner
+            await DefaultLearner(*given).run()
+            return
+        is_background = ctx.rules.works_beside_steps and not rule.in_step
+        copy = None
+        if not ctx.rules.answers_between_steps:
+            copy = await ctx.compute(ctx.replica.parameters.clone)
+        await (BackgroundLearner if is_background else PaperLearner)(*given, copy).run()
 
     def init_syncer(self, replica: Replica, num_workers: int) -> SyncerState:
         start = replica.parameters

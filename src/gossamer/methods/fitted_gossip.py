@@ -34,10 +34,7 @@ class FittedGossip(OuterMethod):
 
     def own_exchanges(self, num_members: int) -> Exchanges:
         """Return what decides whether the method's own rounds suit the links."""
-        sent = self.sent_vectors(num_members)
-        if self.began_before("0.10.0"):
-            return Exchanges(sent, blocking=0.0, waiting_max=0.5)
-        return Exchanges(sent, self._blocking_vectors(num_members))
+        return Exchanges(self.sent_vectors(num_members), self._blocking_vectors(num_members))
 
     def _link_fit(self, ctx: Context, state: SliceState) -> LinkFit:
         exchanges = self.own_exchanges if self.merge_every == "auto" else None

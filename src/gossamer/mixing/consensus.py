@@ -4,7 +4,6 @@ Without gradients, or with constant ones, a round is linear in two vectors of ea
 
     NesterovGossip      (x, v)          gasloc
     HeavyBallGossip     (x, x_prev)     gasloc_accelerated
-    MixedMomentumGossip (m, m_prev)     gasloc_first, form B
 
 On an eigenvector of the round's Laplacian Lambda with eigenvalue l it multiplies the two by a
 matrix A(l) = constant + l slope [2, 2]. Rates here are mean squares per round: E||disagreement||^2
@@ -48,19 +47,7 @@ class HeavyBallGossip(NamedTuple):
         return constant, np.array([[-self.alpha, 0], [0, 0]])
 
 
-class MixedMomentumGossip(NamedTuple):
-    """`m <- (I - alpha Lambda) (m + gamma (m - m_prev))`: momentum on the points after mixing."""
-
-    alpha: float
-    gamma: float
-
-    def matrices(self) -> tuple[Matrix, Matrix]:
-        """Return constant and slope of A(l), for (m, m_prev)."""
-        ahead = np.array([1 + self.gamma, -self.gamma])
-        return np.array([ahead, [1, 0]]), np.array([-self.alpha * ahead, [0, 0]])
-
-
-Gossip = NesterovGossip | HeavyBallGossip | MixedMomentumGossip
+Gossip = NesterovGossip | HeavyBallGossip
 
 
 def consensus_rate(
@@ -176,19 +163,6 @@ def fastest_gossip(
         root = math.sqrt(high / low)
         gamma = ((root - 1) / (root + 1)) ** 2
     return HeavyBallGossip(2 * (1 + gamma) / (low + high), gamma)
-
-
-def fastest_mixed_momentum(laplacian: Matrix) -> MixedMomentumGossip:
-    """Return alpha = 4 / (3 L + l) and gamma = (s - 2) / (s + 2), where s = sqrt(3 chi + 1).
-
-    The symbols are those of `fastest_gossip`.
-    """
-    positive = _positive_eigenvalues(laplacian)
-    if len(positive) == 0:
-        return MixedMomentumGossip(1.0, 0.0)
-    low, high = float(positive[0]), float(positive[-1])
-    root = math.sqrt(3 * high / low + 1)
-    return MixedMomentumGossip(4 / (3 * high + low), (root - 2) / (root + 2))
 
 
 def _positive_eigenvalues(laplacian: Matrix) -> np.ndarray:

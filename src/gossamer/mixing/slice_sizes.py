@@ -27,18 +27,16 @@ class Exchanges(NamedTuple):
     Args:
         sent: the vectors that a worker sends.
         blocking: those of them that do not travel during the training.
-        waiting_max: the wait at which slices reach a loss as soon, as a share of the training.
     """
 
     sent: float
     blocking: float
-    waiting_max: float = _FURTHER_STEPS
 
 
 def is_too_slow(own: Exchanges, vector_s: float, training_s: float) -> bool:
     """Return whether slices reach a loss sooner, on links that take `vector_s` for a vector."""
     waiting_s = max(own.blocking * vector_s, own.sent * vector_s - training_s)
-    return waiting_s > own.waiting_max * training_s + NOISE_S
+    return waiting_s > _FURTHER_STEPS * training_s + NOISE_S
 
 
 def fitting_share(*, model_s: float, training_s: float, latency_s: float = 0.0) -> float:

@@ -20,7 +20,6 @@ from gossamer.merging.sizes import budget_for, fitting_size, time_of_a_rank
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
-from gossamer.migrations.tuning import tuning_of
 from gossamer.mixing.costs import FRAGMENT_S, MergeCosts, partial_costs, syncer_threads
 from gossamer.plan.question import PlannedSite, Question
 from gossamer.plan.rank_costs import CPU_COPIES_S_PER_PARAMETER
@@ -185,7 +184,6 @@ def _partial_size(question: Question, method: Method, transfer_s: float, step_s:
     is_sharded = all(site.num_gpus > 1 for site in question.sites)
     costs = partial_costs(question.merge_costs(), RANK_MAX, SLICES_MAX, is_sharded=is_sharded)
     size, _ = budget_for(
-        tuning_of(),
         wanted_steps=wanted_interval(question, method, step_s),
         step_s=step_s,
         dense_s=transfer_s,

@@ -87,7 +87,6 @@ class Registration:
             self._declare_program()
             plan = StepPlan(sites=self.planned_sites(), batch_divisor=self._batch_divisor)
         self._warn_of_whole_batch()
-        plan = self._with_first_rules(plan)
         self._begin_counts(plan)
         return position, plan
 
@@ -190,17 +189,9 @@ class Registration:
         is_shared = None if self.declared_data is None else self.declared_data.is_shared
         return plan_of_program(data, self._batch_divisor, is_shared=is_shared)
 
-    def _with_first_rules(self, plan: StepPlan) -> StepPlan:
-        """Return a plan with the rules of the run's first release; called on all ranks."""
-        if plan.batch_divisor == 1:
-            return plan
-        method = with_former_defaults(self.method, self._reservation.settings().former_defaults)
-        is_former = self.began_before("0.9.0") or not method.scaling_rule.estimates_whole_batch
-        return replace(plan, estimates_whole_batch=not is_former)
-
     def _begin_counts(self, plan: StepPlan) -> None:
         """Let `mean_count` go by the whole batch, if the sites divide that."""
-        if plan.batch_divisor > 1 and plan.estimates_whole_batch:
+        if plan.batch_divisor > 1:
             self._inputs.counts = RecentParts(float(plan.batch_divisor))
 
     def warn_of_few_examples(self) -> None:

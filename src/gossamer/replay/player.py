@@ -16,14 +16,10 @@ from gossamer.comm.syncers.serving.syncer import SyncerState
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import Entry
-from gossamer.methods.gasloc_first import with_blocking_links
-from gossamer.migrations.tapes import formerly_rounded
 from gossamer.mixing.anchored_average import Anchored
 from gossamer.replay.messages import MessageStore, PartId, StoreEndpoint
 from gossamer.replay.replayer import TapeReplayer
-from gossamer.replay.stepwise_learners import with_stepwise_learner
 from gossamer.replay.tapes import Reader, TapedPart
-from gossamer.replay.version_1 import Version1Replayer
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import join_tag
 from gossamer.runtime.progress import Progress
@@ -186,8 +182,7 @@ class Player:
         self._sender = PartId(self.peer_id, generation, part.process["life"])
         self._origin = self.peer_id, generation, part.about.get("incarnation", 0)
         self.reader = Reader(part.events())
-        replayer = Version1Replayer if part.is_version_1 else TapeReplayer
-        self.recorder = replayer(
+        self.recorder = TapeReplayer(
             self.reader,
             store,
             self._sender,
@@ -195,16 +190,12 @@ class Player:
             passed=self._note_passed,
         )
         self._store = store
-        placed_job = job.on_host() if part.is_syncer_on_host else job
+        placed_job = job if part.is_worker else job.on_host()
         engine = placed_job.build_engine()
         engine.step_offset = part.about.get("step_offset") or 0
-        engine.norms_by_blocks = part.rules.norms_by_blocks
-        engine.estimates_whole_batch = part.rules.estimates_whole_batch
         _, (self.replica,) = engine.new_replicas(1)
         if self.is_worker:
             self.replica.worker = self.peer_id
-            if not part.rules.compares_buffers:
-                self.replica.buffer_sizes = None
         self._ctx = self._new_context(engine)
         self._ctx.rules = part.rules
         self.state: MethodState | None = None
@@ -288,13 +279,8 @@ class Player:
     async def _start(self) -> None:
         """Load the state that the process started from, and start the method."""
         method = self._job.method
-        if not self.part.rules.overlaps_slow_links:
-            method = with_blocking_links(method)
-        if not self.part.rules.trains_in_turns:
-            method = with_stepwise_learner(method)
         state = await self._first_state()
         self.state = state
-        self._method = method
         self.keep_lent()
         if self.is_worker:
             settle(state, self.replica)
@@ -381,8 +367,6 @@ class Player:
             number = completed
             if (self.peer_id, generation, completed) in kept.given:
                 rounded = self._job.method.rounded_for_joiners
-                if not self.part.rules.encodes_differences:
-                    rounded = rounded | formerly_rounded(self._job.method)
                 donation = pack(self.replica, state, self._job.moments, rounded=rounded)
                 kept.donations[self.peer_id, generation, completed] = ctx, donation
             key = (*self._origin, completed)
@@ -435,7 +419,8 @@ class Player:
         """Return what the final model needs beside `vectors`, if it has finished."""
         if self.state is None or not self.has_finished:
             return None
-        return self._method.anchored(self.state, self.replica.layout, self._job.training.workers)
+        job = self._job
+        return job.method.anchored(self.state, self.replica.layout, job.training.workers)
 
     @property
     def vectors(self) -> Vectors:

@@ -3,8 +3,7 @@
 import json
 from collections import deque
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from itertools import accumulate
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple
@@ -18,7 +17,7 @@ from gossamer.comm.rules import Rules
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, CommError, ConfigError
 from gossamer.membership.protocol import Counter, Index, Role
-from gossamer.migrations.tapes import COMPUTE, rules_of, with_views_moved
+from gossamer.migrations.tapes import release_of_tape
 from gossamer.runtime.interfaces import Key
 
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
@@ -118,30 +117,20 @@ class TapedPart:
         return bool(self.process["role"] == "worker")
 
     @property
-    def is_syncer_on_host(self) -> bool:
-        """Return whether it is a syncer on the CPU; those of earlier releases used the GPU."""
-        return not self.is_worker and self.process["machine"].get("device") == "cpu"
-
-    @property
-    def is_version_1(self) -> bool:
-        """Return whether a release up to 0.3.0 has written it."""
-        return bool(self.process["version"] == 1)
+    def release(self) -> str:
+        """Return the release that has written it, which alone can replay it."""
+        return release_of_tape(self.process, self.about)
 
     @property
     def rules(self) -> Rules:
-        """Return the rules that its process followed."""
-        return Rules(**rules_of(self.about))
+        """Return the facts about its process's runtime."""
+        names = self.about.keys() & {field.name for field in fields(Rules)}
+        return Rules(**{name: self.about[name] for name in names})
 
     @property
     def computes_in_thread(self) -> bool:
-        """Return whether the part's arithmetic ran in a thread.
-
-        Up to 0.2.0 the methods with syncers did theirs at once, however large the model.
-        """
-        if not (self.is_version_1 and self.about["beside"] and self.process["syncers"]):
-            return bool(self.about["beside"])
-        with closing(self.events()) as events:
-            return any(event.key == COMPUTE for event in events)
+        """Return whether the part's arithmetic ran in a thread."""
+        return bool(self.about["beside"])
 
     @property
     def name(self) -> str:
@@ -163,10 +152,6 @@ class TapedPart:
 
     def events(self) -> Generator[TapedEvent]:
         """Yield the part's events."""
-        with closing(self._stored_events()) as events:
-            yield from with_views_moved(events) if self.is_version_1 else events
-
-    def _stored_events(self) -> Generator[TapedEvent]:
         keys: list[Key] = []
         process_ids: dict[int, str] = {}  # by sender of letters
         round_index = 0
@@ -348,6 +333,6 @@ def unlike(parts: Sequence[TapedPart], here: dict[str, Any]) -> list[str]:
         f"{name} is {here[name]} here, and was {there}"
         for part in parts
         for name, there in part.process["machine"].items()
-        if there != here.get(name, there) and not (name == "device" and part.is_syncer_on_host)
+        if there != here.get(name, there) and (name != "device" or part.is_worker)
     }
     return sorted(found)

@@ -219,16 +219,14 @@ def syncer_peak_bytes(
     fragment: float,
     encoded: float,
     num_workers: int,
-    by_bytes: bool = True,
 ) -> float:
     """Return the memory that a syncer's process needs; a copy for checkpoints is optional.
 
     Args:
         state, share, fragment: the bytes of its state, its weights, and their largest fragment.
         encoded: the size of a learner's answer, relative to its fragment.
-        by_bytes: see `open_values_max`.
     """
-    further = 4 * open_values_max(share / 4, num_workers, 4 * encoded, by_bytes=by_bytes)
+    further = 4 * open_values_max(share / 4, num_workers, 4 * encoded)
     answers = num_workers * min(share, fragment + further)
     reused = min(2 * fragment * (1 + (num_workers + 1) * encoded), _REUSED_BYTES_MAX)
     return PROCESS_BYTES + state + _FRAGMENT_COPIES * fragment + answers * encoded + reused

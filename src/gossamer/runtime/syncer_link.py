@@ -27,7 +27,6 @@ from gossamer.comm.transfers import QUIET_S, announced
 from gossamer.errors import PeerLost, TimedOut
 from gossamer.membership.protocol import Entry, View
 from gossamer.methods.base import Method
-from gossamer.migrations.tuning import tuning_of
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.remainder import (
     Loan,
@@ -144,7 +143,7 @@ class SyncerLink:
 
     def _sends_ema(self, ctx: WorkerContext) -> bool:
         """Return whether remainders have the EMA; a large one would cost what the log saves."""
-        if not (self._has_log(ctx) and tuning_of(self.method.release).logs_updates):
+        if not self._has_log(ctx):
             return True
         return _ema_bytes(ctx.replica) <= _SMALL_BYTES / 2
 
@@ -182,7 +181,7 @@ class SyncerLink:
         return state
 
     def _has_log(self, ctx: WorkerContext) -> bool:
-        return ctx.rules.logs_updates and self.method.logs_updates(ctx.num_workers)
+        return self.method.logs_updates(ctx.num_workers)
 
     async def fetch_current(
         self, ctx: WorkerContext, entry: Entry, syncer: int

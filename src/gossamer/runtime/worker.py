@@ -14,7 +14,6 @@ from gossamer.membership.drain import is_drained
 from gossamer.membership.protocol import Entry, Role, View
 from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method
-from gossamer.methods.gasloc_first import waits_for_slow_links, with_blocking_links
 from gossamer.migrations.states import split_residual
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor, join_tag
@@ -133,8 +132,6 @@ class Worker(Participant):
         risk = method.codec_risk()
         if risk and self.peer_id in self._log.planned(state.rounds_completed).workers[:1]:
             self._ctx.warn_once("codec_risk", risk)
-        if waits_for_slow_links(method):
-            method = with_blocking_links(method)
         with self._guarding(self._ctx, state):
             await self._run_as_member(method.run(self._ctx, state))
         if state.rounds_completed < self._ctx.num_rounds:

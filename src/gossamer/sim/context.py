@@ -6,10 +6,9 @@ from dataclasses import replace
 from functools import partial
 
 from gossamer.comm.context import MethodState, Outgoing
-from gossamer.comm.syncers.storage.update_log import RULE_UNTIL_0_10_0, UpdateLog
+from gossamer.comm.syncers.storage.update_log import UpdateLog
 from gossamer.comm.transfers import Observer
 from gossamer.membership.member_log import MemberLog
-from gossamer.migrations.tuning import tuning_of
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.patience import Patience
@@ -53,17 +52,14 @@ def new_context(
         training=run.engine.training,
         data_weights=run.engine.data_weights,
     )
-    tuning = tuning_of(run.method.release)
     ctx.rules = replace(
         ctx.rules,
         ranks=run.timing.ranks or 1,
         size_scale=run.size_scale,
         trains_on_cpu=bool(run.timing.trains_on_cpu),
         plain_bf16=bool(run.timing.plain_bf16),
-        logs_updates=tuning.logs_updates,
-        eases_catch_up=tuning.eases_catch_up,
     )
-    if ctx.rules.logs_updates and run.method.logs_updates(run.num_workers):
+    if run.method.logs_updates(run.num_workers):
         ctx.fetching_workers = run.joiners
         # A learner's log is read only after a crash or a move, and a simulated disk takes memory.
         faults = run.settings.faults
@@ -74,15 +70,12 @@ def new_context(
         ctx.peers_here = lambda: (run.syncer_sites[peer_id],)
     ctx.transfers.observer = _observer(run, peer_id)
     ctx.measured_rate = lambda sender: run.letters.link_rate(sender, peer_id)
-    if tuning.models_merge_time:  # a stored simulation keeps its clock
-        ctx.modelled_work = MergeClock(run, peer_id).spend
+    ctx.modelled_work = MergeClock(run, peer_id).spend
     return ctx
 
 
 def _update_log(run: RunState, peer_id: int) -> UpdateLog:
     store = run.disks[peer_id].updates
-    if not tuning_of(run.method.release).paces_log:
-        return UpdateLog(store, store.memory, RULE_UNTIL_0_10_0)
     log = UpdateLog(store, store.memory)
     if peer_id in run.syncer_sites:
         log.neighbour = lambda: run.disks[run.syncer_sites[peer_id]].updates

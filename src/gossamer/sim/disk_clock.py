@@ -28,7 +28,6 @@ class DiskClock:
         rate: bytes per second.
         size_scale: the size of the model that the run is timed as, over the trained one's.
         progress: returns the process's, which records the bytes.
-        is_charged: false in a run that began before 0.11.0, which keeps its clock.
         beside: the clocks of the site's other processes.
     """
 
@@ -36,7 +35,6 @@ class DiskClock:
     rate: float
     size_scale: float
     progress: Callable[[], Progress]
-    is_charged: bool = True
     beside: list[DiskClock] = field(default_factory=list)
     began_ns: int = 0  # its newest request in the background
     until_ns: int = 0  # when that is done
@@ -54,8 +52,6 @@ class DiskClock:
 
     def _charge(self, record: str, num_bytes: float) -> int:
         """Record the bytes, and return the nanoseconds that they take."""
-        if not self.is_charged:
-            return 0
         self.progress().record(record, num_bytes * self.size_scale)
         return to_ns(num_bytes * self.byte_s)
 

@@ -27,7 +27,6 @@ from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
-from gossamer.migrations.tuning import tuning_of
 from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.advice import MethodAdvice
@@ -137,16 +136,11 @@ class SimulationSettings:
             return 0
         return self.checkpoint_every or 0
 
-    @property
-    def charges_disks(self) -> bool:
-        """True if checkpoints take time; a stored simulation keeps its clock."""
-        return tuning_of(self.method.release).models_disk_time
-
     def save_rounds(self, layout: ParameterLayout) -> SaveRounds:
         """Return the rounds that each worker saves in case it crashes."""
         every = self.own_checkpoint_every
         is_chosen = self.faults.has_crashes and self.checkpoint_every is None
-        if every or not (is_chosen and self.charges_disks):
+        if every or not is_chosen:
             return SaveRounds(every, first=every)
         timing = self.timing
         return SaveRounds.by_cost(
@@ -278,7 +272,6 @@ class RunState:
                 self.timing.disk_bytes_per_s,
                 self.size_scale,
                 partial(self.stats.__getitem__, peer_id),  # a resume replaces them
-                self.settings.charges_disks,
             )
             for peer_id in range(num_peers)
         ]

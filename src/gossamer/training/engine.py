@@ -114,10 +114,6 @@ class Engine:
         trains: False for an engine that only evaluates, and takes no memory for a gradient.
     """
 
-    norms_by_blocks = True
-    """False only to replay a tape from before `norm_of`, whose long gradients were clipped less."""
-    estimates_whole_batch = True
-    """False only to replay a tape from before 0.9.0; see `StepPlan`."""
     data_weights: tuple[float, ...] | None = None
     """After `weigh_sites`, the shares of the workers' data; see `Context.data_weights`."""
     examples: tuple[int | None, ...] = ()
@@ -150,10 +146,7 @@ class Engine:
         self.layout = ParameterLayout.of(self.model)
         may_scale = training.tokens or training.batch_divisor > 1
         has_headroom = real and may_scale and training.optimizer in ("adamw", "muon")
-        self._safe_rates = {
-            caps: safe_rate(self.model, caps_adapters=caps) if has_headroom else 0.0
-            for caps in (False, True)
-        }
+        self._safe_rate = safe_rate(self.model) if has_headroom else 0.0
         if real:
             check_viewable(self.model, self.layout)
             move_model(self.model, self.device)
@@ -529,20 +522,17 @@ class Engine:
             return rounding(self.device)
         return nullcontext()
 
-    def _estimates_whole_batch(self, rule: ScalingRule) -> bool:
-        return self._batch_divisor > 1 and self.estimates_whole_batch and rule.estimates_whole_batch
-
     def _divided_steps(self, replica: Replica) -> DividedSteps | None:
-        if not self._estimates_whole_batch(replica.scaling_rule):
+        if self._batch_divisor <= 1:
             return None
         is_sgd = replica.scaling_rule.is_on and is_of_sgd(self._optimizer_settings)
         return DividedSteps(replica, self._batch_divisor, self.training.clip_norm, is_sgd=is_sgd)
 
-    def _is_adagrad(self, rule: ScalingRule) -> bool:
-        return self._estimates_whole_batch(rule) and is_of_adagrad(self._optimizer_settings)
+    def _is_adagrad(self) -> bool:
+        return self._batch_divisor > 1 and is_of_adagrad(self._optimizer_settings)
 
-    def _noise_limit(self, rule: ScalingRule, noise: GradientNoise) -> float:
-        return noise.limit(self._optimizer_settings) if self._estimates_whole_batch(rule) else 0.0
+    def _noise_limit(self, noise: GradientNoise) -> float:
+        return noise.limit(self._optimizer_settings) if self._batch_divisor > 1 else 0.0
 
     def _step(
         self, replica: Replica, divided: DividedSteps | None = None, loss: Number = 0.0
@@ -550,8 +540,7 @@ class Engine:
         """Clip the gradient, and do one update of the inner optimizer."""
         assert replica.optimizer is not None
         replica.learning_rate = self.learning_rate(replica)
-        measure = norm_of if self.norms_by_blocks else torch.linalg.vector_norm
-        measured = measure(self._gradient)
+        measured = norm_of(self._gradient)
         norm = self._number(measured)
         self._check_finite("gradient", norm, replica)
         limit = self.training.clip_norm
@@ -581,10 +570,10 @@ class Engine:
             replica.outer_gain_max = float("inf")
             return rate
         peak = training.learning_rate
-        safe = self._safe_rates[replica.scaling_rule.caps_adapters]
+        safe = self._safe_rate
         highest = rate if step < training.warmup_steps else peak
-        limit = self._noise_limit(replica.scaling_rule, noise_of(replica))
-        is_adagrad = self._is_adagrad(replica.scaling_rule)
+        limit = self._noise_limit(noise_of(replica))
+        is_adagrad = self._is_adagrad()
         used = scaling.rate(
             rate, highest, peak=peak, safe=safe, noise_limit=limit, is_adagrad=is_adagrad
         )
@@ -614,10 +603,10 @@ class Engine:
             parts.append('train.global_batch = "auto" leaves a recipe\'s batch whole; see "keep"')
         scaling = self._scaling(rule, None)
         if not scaling.is_neutral:
-            safe = self._safe_rates[rule.caps_adapters]
+            safe = self._safe_rate
             peak = self.training.learning_rate
-            limit = self._noise_limit(rule, GradientNoise())
-            is_adagrad = self._is_adagrad(rule)
+            limit = self._noise_limit(GradientNoise())
+            is_adagrad = self._is_adagrad()
             parts.append(
                 scaling.describe(peak=peak, safe=safe, noise_limit=limit, is_adagrad=is_adagrad)
             )

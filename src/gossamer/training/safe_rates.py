@@ -23,7 +23,7 @@ _USUAL_WEIGHT = 0.02
 _SAMPLED = 1 << 16  # values of a matrix
 
 
-def safe_rate(model: nn.Module, *, caps_adapters: bool = True) -> float:
+def safe_rate(model: nn.Module) -> float:
     """Return the rate up to which Adam's may be raised, from a model's weights at the start."""
     embeddings = embeddings_of(model)
     matrices = [
@@ -39,10 +39,7 @@ def safe_rate(model: nn.Module, *, caps_adapters: bool = True) -> float:
     if_all_train = _SAFE_SHARE * _typical_weight(matrices, assumed)
     num_weights = sum(map(_num_weights, matrices))
     gain = min(_ADAPTER_GAIN_MAX, math.sqrt(num_weights / num_trained))
-    rate = if_all_train * gain
-    if caps_adapters:
-        rate = min(rate, max(if_all_train, _ADAPTER_RATE_MAX))
-    return _rounded(rate)
+    return _rounded(min(if_all_train * gain, max(if_all_train, _ADAPTER_RATE_MAX)))
 
 
 def safe_rate_of_tables(model: nn.Module) -> float:

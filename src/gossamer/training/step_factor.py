@@ -32,14 +32,10 @@ class ScalingRule:
 
     Args:
         always: scale also rates without headroom, as they fall.
-        caps_adapters: see `safe_rate`.
-        estimates_whole_batch: see `StepPlan`.
     """
 
     is_on: bool = False
     always: bool = False
-    caps_adapters: bool = True
-    estimates_whole_batch: bool = True
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,8 +24,6 @@ class StepPlan:
         step_ratio: the steps of the program alone for each step of the run.
         counts_examples: False if the two batch sizes are in an unknown unit.
         has_own_data: the program alone would read only its site's data.
-        estimates_whole_batch: with a divided batch, clipping and token counts go by the whole one,
-            and SGD's learning rate by its noise. False in a run that began before 0.9.0.
     """
 
     sites: int = 1
@@ -36,7 +34,6 @@ class StepPlan:
     step_ratio: Fraction = Fraction(1)
     counts_examples: bool = True
     has_own_data: bool = False
-    estimates_whole_batch: bool = True
 
     @classmethod
     def of_recipe(cls, training: Training, steps: int) -> StepPlan:

@@ -10,14 +10,11 @@ from torch import Tensor, nn
 
 from gossamer.codec import decoded, encoded
 from gossamer.codec.payloads import block_codec_of
-from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.serving import syncer
 from gossamer.comm.syncers.vectors.block_merge import merge_by_blocks
 from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo
-from gossamer.migrations.tapes import rules_of
 from gossamer.mixing.merge import mean_of
-from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
 from gossamer.sim.simulate import simulate
 from gossamer.training.settings import Training
@@ -122,14 +119,10 @@ def trained(settings: dict[str, Any]) -> Tensor:
     ],
     ids=str,
 )
-def test_a_run_differs_by_rounding_and_an_old_tape_s_not_at_all(
+def test_a_run_differs_only_by_rounding_from_one_without_blocks(
     settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = partial(trained, settings)
     by_blocks = run()
-    old = Rules(merges_by_blocks=rules_of({})["merges_by_blocks"])
-    monkeypatch.setattr(WorkerContext, "rules", old)
-    replayed = run()
     monkeypatch.setattr(syncer, "has_blocks", lambda _: False)
-    assert torch.equal(replayed, run())
-    assert float((by_blocks - replayed).abs().mean()) < 1e-4
+    assert float((by_blocks - run()).abs().mean()) < 1e-4

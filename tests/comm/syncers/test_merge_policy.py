@@ -6,10 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.messages import LastMergeRequest, Report
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.timing.former_merge_policy import HELD_STEPS_MAX, FormerMergePolicy
 from gossamer.comm.syncers.timing.merge_policy import (
     Action,
     AnswersRead,
@@ -23,7 +21,6 @@ from gossamer.comm.syncers.timing.merge_policy import (
 )
 from gossamer.comm.syncers.timing.reports import Joined, Left
 from gossamer.merging.outer_step import MergeKind
-from gossamer.migrations.tuning import tuning_of
 from gossamer.mixing.schedule import Schedule
 
 H, JITTER = 20, 3
@@ -41,7 +38,7 @@ RULE = MergeRule(
 
 @pytest.fixture
 def policy() -> MergePolicy:
-    policy = MergePolicy(RULE, [100], {}, Rules(), (1, 1))
+    policy = MergePolicy(RULE, [100], {}, (1, 1))
     for learner in range(2):
         policy.handle(Joined(learner))
     return policy
@@ -116,7 +113,7 @@ def test_the_ages_of_a_pull_are_stored_under_their_released_keys(policy: MergePo
     policy.handle(AnswersRead(0, {0: H, 1: H}, []))
     (stored,) = policy.saved()["exchanges"]
     assert [stored[key] for key in ("half_took", "most_took", "last_took", "took")] == [1, 4, 4, 4]
-    restored = MergePolicy(RULE, [100], policy.saved(), Rules(), (1, 1))
+    restored = MergePolicy(RULE, [100], policy.saved(), (1, 1))
     assert restored.saved()["exchanges"] == [stored]
 
 
@@ -131,7 +128,7 @@ def test_a_last_merge_is_pulled_at_once(policy: MergePolicy) -> None:
 
 
 def test_a_last_answer_has_as_much_more_time_as_it_may_be_larger() -> None:
-    policy = MergePolicy(RULE, [100], {}, Rules(), (0.25, 1))
+    policy = MergePolicy(RULE, [100], {}, (0.25, 1))
     policy.handle(LastMergeRequest(step=5, version=0))
     report(policy, step := H)
     while not policy.handle(AnswersSeen(0, [1], arrived=[0])) and step < 20 * H:
@@ -167,9 +164,9 @@ def open_pulls(policy: MergePolicy, steps: range, answer_steps: list[int]) -> in
     return len(policy.open_fragments())
 
 
-def of_24_fragments(size: int, width: float = 1, *, release: str = "0.7.0") -> MergePolicy:
-    rule = replace(RULE, schedule=Schedule(24, H), is_frequent=True, tuning=tuning_of(release))
-    return MergePolicy(rule, [size] * 24, {}, Rules(), (width, width))
+def of_24_fragments(size: int, width: float = 1) -> MergePolicy:
+    rule = replace(RULE, schedule=Schedule(24, H), is_frequent=True)
+    return MergePolicy(rule, [size] * 24, {}, (width, width))
 
 
 def test_fewer_pulls_are_open_while_answers_queue_on_a_link() -> None:
@@ -184,14 +181,10 @@ def test_the_number_of_open_pulls_follows_most_links_and_not_the_slowest() -> No
     assert open_pulls(of_24_fragments(100), range(1, 100), [1, 5]) == 2
 
 
-@pytest.mark.parametrize(
-    ("width", "release", "most"), [(1, "0.7.0", 1 + 8), (4, "0.7.0", 1 + 6), (1, "0.6.0", 1)]
-)
-def test_a_large_models_open_pulls_are_bounded_by_their_bytes(
-    width: float, release: str, most: int
-) -> None:
+@pytest.mark.parametrize(("width", "most"), [(1, 1 + 8), (4, 1 + 6)])
+def test_a_large_models_open_pulls_are_bounded_by_their_bytes(width: float, most: int) -> None:
     """Beyond one fragment: a third of the values, or answers of half the weights' bytes."""
-    policy = of_24_fragments(2**28, width, release=release)
+    policy = of_24_fragments(2**28, width)
     assert open_pulls(policy, range(1, 40), [2, 2]) == most
 
 
@@ -222,75 +215,16 @@ def test_a_postponed_pull_waits_unless_it_is_a_last_one(policy: MergePolicy) -> 
     assert policy.handle(Tick([0]))
 
 
-# ------------------------------------------------------------------------ tapes from before 0.10.0
-
-
-@pytest.fixture
-def former() -> MergePolicy:
-    policy = FormerMergePolicy(RULE, [100], {}, Rules(), (1, 1))
-    for learner in range(2):
-        policy.handle(Joined(learner))
-    return policy
-
-
-REQUEST = Behind(1, 0)
-
-
-@pytest.mark.parametrize(
-    "release",
-    [CaughtUp(1, 0), Left(1), LastMergeRequest(sender=0, step=2, version=0)],
-)
-def test_a_fragment_is_not_pulled_while_its_weights_travel(former: MergePolicy, release) -> None:
-    report(former, 1)
-    former.handle(REQUEST)
-    assert not report(former, 3 * H)
-    former.handle(release)
-    assert report(former, 3 * H + 1)
-
-
-def test_weights_that_take_too_long_hold_up_a_fragment_only_once(former: MergePolicy) -> None:
-    report(former, 1)
-    former.handle(REQUEST)
-    assert not report(former, 451)
-    assert report(former, 452)
-    (close,) = former.handle(AnswersSeen(0, [], arrived=[0]))
-    assert close.missing == {1: Reason.BEHIND}
-    former.handle(AnswersRead(0, {0: 452}, []))
-    former.handle(CaughtUp(1, 0))
-    former.handle(REQUEST)
-    assert report(former, 452 + H)
-
-
-def test_a_learner_that_answers_after_all_is_awaited_and_not_too_slow(former: MergePolicy) -> None:
-    report(former, 1)
-    former.handle(REQUEST)
-    report(former, 452)
-    former.handle(CaughtUp(1, 0))
-    assert former.needs_dense(0)
-    assert not former.handle(AnswersSeen(0, begun=[1], arrived=[0]))
-    former.handle(AnswersRead(0, {0: 452, 1: 5}, []))
-    assert not former.needs_dense(0)
-
-
-def test_weights_that_arrive_in_time_again_end_the_dense_merges(former: MergePolicy) -> None:
-    report(former, step := 1)
-    for travel_steps, is_dense in ((int(HELD_STEPS_MAX) + 1, True), (1, False)):
-        former.handle(REQUEST)
-        report(former, step := step + travel_steps)
-        former.handle(CaughtUp(1, 0))
-        assert former.needs_dense(0) == is_dense
-
-
 @pytest.mark.parametrize(("outdated", "missing"), [([1], [{1: Reason.BEHIND}]), ([], [])])
 def test_an_outdated_answer_does_not_count_as_caught_up(
-    former: MergePolicy, outdated: list[int], missing: list[dict[int, Reason]]
+    policy: MergePolicy, outdated: list[int], missing: list[dict[int, Reason]]
 ) -> None:
-    report(former, H)
-    former.handle(REQUEST)
-    former.handle(AnswersSeen(0, [], arrived=[0, 1]))
-    former.handle(AnswersRead(0, {0: H, 1: H}, [], outdated=outdated))
-    assert report(former, H + int(HELD_STEPS_MAX) + 1)
-    closes = former.handle(AnswersSeen(0, [], arrived=[0]))
+    report(policy, H)
+    policy.handle(Behind(1, 0))
+    policy.handle(AnswersSeen(0, [], arrived=[0, 1]))
+    policy.handle(AnswersRead(0, {0: H, 1: H}, [], outdated=outdated))
+    assert report(policy, 2 * H)
+    closes = policy.handle(AnswersSeen(0, [], arrived=[0]))
     assert [close.missing for close in closes] == missing
 
 

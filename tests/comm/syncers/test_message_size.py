@@ -16,7 +16,6 @@ from gossamer.comm.syncers.vectors.partial_merge import tiles_in
 from gossamer.merging.interval import merge_interval
 from gossamer.methods import build_method
 from gossamer.methods.auto_outer import resolve_outer
-from gossamer.migrations.tuning import tuning_of
 
 NUMEL = 2**20
 PART = SimpleNamespace(index=0, numel=NUMEL, sections=((1024, 1024, 0, NUMEL),))
@@ -29,20 +28,23 @@ class Merge(NamedTuple):
     sweep_steps: float
 
 
-def merge_at(bytes_per_s: float, rounds: int, release: str = "0.10.0", syncers: int = 1) -> Merge:
+def merge_at(bytes_per_s: float, rounds: int, syncers: int = 1) -> Merge:
     """Return what the default method sends for 8B parameters, with steps of a second."""
-    method = resolve_outer(build_method("recommended", {"began_with": release}), 4, rounds)
+    method = resolve_outer(build_method("recommended", {}), 4, rounds)
     wanted = merge_interval(method.inner_steps, rounds, 0.0)
-    rules = Rules(size_scale=SCALE, logs_updates=False)
-    ctx = SimpleNamespace(rules=rules, link_rate=lambda _: bytes_per_s, arrived=tuple)
+    rules = Rules(size_scale=SCALE)
+    ctx = SimpleNamespace(
+        rules=rules, link_rate=lambda _: bytes_per_s, arrived=tuple, fetching=tuple
+    )
     policy = SimpleNamespace(
         reporting=lambda: [0],
+        catch_up=SimpleNamespace(learners=set),
         needs_dense=lambda _: False,
         wanted_interval=lambda: wanted,
         fastest_step_s=lambda: 1.0,
     )
     saved = {"sizes": {"has_merged": True}}
-    sizes = MessageSizes(ctx, NUMEL, saved, tuning_of(release), model_numel=syncers * NUMEL)
+    sizes = MessageSizes(ctx, NUMEL, saved, model_numel=syncers * NUMEL)
     pull = sizes.sized(Pull(step=1, version=0, delay_max=0), PART, policy)
     num_bytes = codec_of(method.codec_in_use).num_bytes(NUMEL)
     num_slices = 1
@@ -74,10 +76,3 @@ def test_a_longer_run_has_no_fewer_merges_and_no_smaller_ones(bytes_per_s: float
 
 def test_syncers_that_share_links_leave_room_on_them() -> None:
     assert merge_at(3e7, 10, syncers=4).num_bytes == merge_at(2e7, 10).num_bytes
-    assert merge_at(3e7, 10, "0.9.0", syncers=4) == merge_at(3e7, 10, "0.9.0")
-
-
-def test_a_run_of_an_earlier_release_keeps_its_sizes() -> None:
-    ternary_bytes = SCALE * NUMEL * 1.65 / 8
-    assert merge_at(ternary_bytes / 17, 10, "0.9.0").steps == pytest.approx(17, rel=0.01)
-    assert merge_at(1e7, 1000, "0.9.0").num_bytes == pytest.approx(NUMEL / 2, rel=0.01)

@@ -6,7 +6,6 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.codec.factors import Factors
 from gossamer.codec.partial import PartialCodec, PartialFormat, with_masks
 from gossamer.codec.tiles import tiles_of
 from gossamer.comm.checks import checksum_of_runs
@@ -21,11 +20,9 @@ from gossamer.comm.syncers.vectors.partial_merge import (
 )
 from gossamer.comm.syncers.vectors.tile_ranks import owners_of
 from gossamer.errors import PayloadCorrupt
-from gossamer.merging.former_extrapolation import extrapolation
-from gossamer.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
+from gossamer.merging.outer_step import IntervalRule, Occasion, OuterState
 from gossamer.merging.plan import MergeFacts, plan_merge
 from gossamer.merging.sizes import budget_for
-from gossamer.migrations.tuning import Tuning
 from gossamer.mixing.fragments import Fragment, equal_fragments
 from gossamer.sharding import LocalShard, Placement, ShardGroup, gathered
 from gossamer.training.layout import ParameterLayout, gather, views_of
@@ -49,7 +46,6 @@ class Syncer:
     weights: Tensor
     momentum: float
     occasion: Occasion = RARE
-    extrapolates: bool = True
 
     def __post_init__(self) -> None:
         self._outer = OuterState(self.weights, torch.zeros_like(self.weights))
@@ -59,7 +55,7 @@ class Syncer:
     ) -> Tensor:
         facts = MergeFacts(form=checked_codec(part, answers[0]).form)
         rule = IntervalRule(self.momentum, lowers_inner_rate=True)
-        plan = plan_merge(self.occasion, facts, rule, Tuning(extrapolates=self.extrapolates))
+        plan = plan_merge(self.occasion, facts, rule)
         update, _ = merge_answers(part, answers, shares, plan, self._outer, error)
         return update
 
@@ -211,9 +207,7 @@ def test_values_that_have_changed_once_need_no_mask() -> None:
     for unchanged, has_mask in ([7, 8], True), ([8, 9], True), ([7, 9], False), ([8], False):
         weights = anchor + CHANCE.flatten().index_fill(0, torch.tensor(unchanged), 0)
         answer = encode_answer(anchor, SQUARE, weights, FORM, residuals)
-        former = encode_answer(anchor, SQUARE, weights, FORM, None)
-        assert len(former) == plain_bytes(FORM)
-        assert (len(answer) > len(former)) == has_mask
+        assert (len(answer) > plain_bytes(FORM)) == has_mask
 
 
 def test_a_mask_shrinks_with_its_payload_when_the_link_slows_down() -> None:
@@ -226,17 +220,16 @@ def test_a_mask_shrinks_with_its_payload_when_the_link_slows_down() -> None:
 
 @pytest.mark.parametrize("masks", [[b"abc"], [b"abcde" + bytes([255] * 9)], [b"", b"abcde"]])
 def test_a_damaged_mask_is_refused(masks: list[bytes]) -> None:
-    payload = encode_answer(START.flatten(), SQUARE, CHANCE.flatten(), FORM, None)
+    payload = encode_answer(START.flatten(), SQUARE, START.flatten() + 1, FORM, {})
     with pytest.raises(PayloadCorrupt, match="mask"):
         checked_codec(SQUARE, with_masks(payload, masks))
 
 
-@pytest.mark.parametrize(("ranks", "refines"), [(2, True), (5, True), (3, False)])
-def test_a_sites_ranks_get_the_bits_of_one_process(ranks: int, refines: bool) -> None:
+@pytest.mark.parametrize("ranks", [2, 3, 5])
+def test_a_sites_ranks_get_the_bits_of_one_process(ranks: int) -> None:
     def merge(anchor: Tensor, weights: Tensor) -> list[object]:
-        residuals = {} if refines else None
         own = gather(weights, PART.slices)
-        answer = encode_answer(anchor, PART, own, FORM, residuals, refines=refines)
+        answer = encode_answer(anchor, PART, own, FORM, {})
         update = encode_answer(weights, PART, gather(anchor, PART.slices), FORM, {})
         merged, checksum = merged_weights(anchor, PART, update)
         change = advance_anchor(anchor, PART, merged, answer)
@@ -310,62 +303,16 @@ def test_owners_share_the_work_and_keep_the_tiles_that_they_hold(ranks: int) -> 
     assert owners([(4096, 4096)]) == [int((tile + 0.5) * ranks / 8) for tile in range(8)]
 
 
-@pytest.mark.parametrize(
-    ("rows", "occasion", "extrapolates", "multiple"),
-    [
-        ((0, 0, 0, 0), Occasion(steps=100), True, 1),
-        (
-            (0, 0, 1, 2),
-            Occasion(steps=100),
-            True,
-            4 / 3,
-        ),  # the mean's square is 6/16 of an answer's
-        ((0, 1, 2, 3), Occasion(steps=100), True, 1 / 0.7),
-        ((0, 1, 2, 3), Occasion(steps=100, gain_percent_max=220), True, 1.2),  # momentum has 2
-        ((0, 1, 2, 3), Occasion(steps=0), True, 1),
-        ((0, 1, 2, 3), Occasion(MergeKind.OVERDUE, steps=100), True, 1),
-        ((0, 1, 2, 3), Occasion(steps=100), False, 1),
-    ],
-)
-def test_the_mean_of_answers_that_disagree_is_lengthened(
-    rows: tuple[int, ...], occasion: Occasion, extrapolates: bool, multiple: float
-) -> None:
-    assert_lengthened(rows, occasion, multiple, extrapolates=extrapolates)
-
-
-@pytest.mark.parametrize(("num_slices", "multiple"), [(2, 1), (5, 1.214), (8, 1 / 0.7)])
-def test_the_lengthening_fades_towards_a_dense_merge(num_slices: int, multiple: float) -> None:
-    assert_lengthened((0, 1, 2, 3), Occasion(steps=100), multiple, num_slices=num_slices)
-
-
-def test_the_lengthening_weighs_each_answer_by_its_share() -> None:
-    lengths = 1, 1, 1, 3
-    shares = [0.3, 0.3, 0.3, 0.1]
-    answers = [
-        Factors(length * torch.eye(4)[[row]], torch.ones(1, 5))
-        for row, length in enumerate(lengths)
-    ]
-    # The answers are orthogonal: the mean of their squares is 1.8, and their mean's square 0.36.
-    assert extrapolation(answers, shares, limit=10) == pytest.approx(1.8 / (2 * 0.36))
-
-
-def assert_lengthened(
-    rows: tuple[int, ...],
-    occasion: Occasion,
-    multiple: float,
-    *,
-    extrapolates: bool = True,
-    num_slices: int = 16,
-) -> None:
+def test_the_factors_of_answers_that_disagree_are_averaged() -> None:
     changes = torch.zeros(4, SIDE, SIDE)
-    changes[range(4), rows] = 1
+    changes[range(4), range(4)] = 1
     anchor = torch.zeros(SQUARE.numel)
-    form = PartialFormat(1, num_slices, 1)
+    form = PartialFormat(1, 16, 1)
     answers = [encode_answer(anchor, SQUARE, change.flatten(), form, {}) for change in changes]
-    outer = Syncer(anchor, 0.5, occasion, extrapolates)
+    outer = Syncer(anchor, 0.5)
     error = torch.zeros(SQUARE.numel)
     outer.merge(SQUARE, answers, [0.25] * 4, error)
-    expected = multiple * changes.mean(0).flatten()
+    expected = changes.mean(0).flatten()
     torch.testing.assert_close(outer.weights - error, expected, rtol=0.01, atol=1e-6)
 
 
@@ -435,4 +382,4 @@ def test_a_damaged_payload_changes_no_weights(damage) -> None:
 )
 def test_the_link_sets_the_size_and_the_cpu_the_rank(changed, size: float, rank: int) -> None:
     usual = {"wanted_steps": 3, "step_s": 1, "dense_s": 120, "rank_s": 0}
-    assert budget_for(Tuning(), **usual | changed) == pytest.approx((size, rank))
+    assert budget_for(**usual | changed) == pytest.approx((size, rank))

@@ -37,7 +37,6 @@ def test_a_remote_learner_is_asked_only_for_merges_that_the_neighbour_lacks(
         weights.versions[0] = received.version
 
     ctx = SimpleNamespace(
-        rules=SimpleNamespace(logs_updates=True),
         connected=lambda: [NEIGHBOUR, REMOTE],
         local_peers=lambda: [NEIGHBOUR],
         link_rate=lambda _: 1,

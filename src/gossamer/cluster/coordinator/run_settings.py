@@ -10,12 +10,10 @@ from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import RunSettings
-from gossamer.methods import FORMER_METHODS, METHODS
+from gossamer.methods import METHODS
 from gossamer.methods.base import Method
 from gossamer.migrations.releases import NEWEST, Release
 from gossamer.runtime.default_syncers import may_spread, with_spares, with_spread_syncers
-
-_BUILT_IN = METHODS | FORMER_METHODS
 
 
 def settings_to_share(
@@ -30,7 +28,7 @@ def settings_to_share(
     name = stored.pop("name", "")
     values = stored if given is None else given.model_dump(mode="json")
     # A user's class may have the name of a built-in one.
-    is_built_in = given is None or type(given) is _BUILT_IN.get(name)
+    is_built_in = given is None or type(given) is METHODS.get(name)
     moves_fragments = settings.method is not None and settings.method.moves_fragments
     return RunSettings(
         has_recipe=configuration.get("task") != USER_TASK,
@@ -83,7 +81,7 @@ def method_of(settings: RunSettings, *, option: str) -> Method:
     Args:
         option: the flag by which the user gives a method, for the message.
     """
-    kind = _BUILT_IN.get(settings.method_name)
+    kind = METHODS.get(settings.method_name)
     if kind is None or settings.method is None:
         raise ConfigError(
             f"the run's method {settings.method_name!r} is not a built-in one, and code is never "

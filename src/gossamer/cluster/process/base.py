@@ -75,7 +75,6 @@ from gossamer.membership.settings import FIRST_STEP_S
 from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.membership.views import Notes
 from gossamer.methods.auto_outer import is_auto
-from gossamer.methods.gasloc_first import waits_for_slow_links
 from gossamer.notices import Channel, NoticeRecord, notify
 from gossamer.outer.rule import OuterValues
 from gossamer.runtime.compiling import prepare_kernels
@@ -994,7 +993,6 @@ class Process(Participant):
             takes_means_early=True,
             trains_on_cpu=self.progress.trains_on_cpu,
             ranks=self._num_ranks(),
-            overlaps_slow_links=not waits_for_slow_links(job.method),
         )
         ctx.needed_ahead = self._transport.bytes_ahead
         ctx.measured_stall_s = self._transport.stall_s

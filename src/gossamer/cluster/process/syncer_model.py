@@ -17,7 +17,6 @@ from gossamer.errors import ConfigError
 from gossamer.merging.rounding import precise_codec
 from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method
-from gossamer.migrations.tuning import tuning_of
 from gossamer.runtime.memory import PROCESS_BYTES, syncer_peak_bytes
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
@@ -83,7 +82,6 @@ def _needed_bytes(
         fragment=fragment,
         encoded=codec.num_bytes(largest) / fragment if codec and fragment else 1.0,
         num_workers=num_workers,
-        by_bytes=tuning_of(method.release).bounds_pulls_by_bytes,
     )
 
 

@@ -22,7 +22,7 @@ the same keys.
 
 Calls of `Context.compute` are no events: they lie within a turn (`gossamer.cluster.storage.turns`).
 If the method reads the clock after one, "now" has the microseconds since the turn began. Each part
-has its own version, so the tape of a resumed run may begin with parts of an earlier release.
+names its release, as a resumed run may have another one. Only that release can replay it.
 """
 
 import asyncio
@@ -35,6 +35,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from gossamer import __version__
 from gossamer.cluster.storage.turns import Request, Turns
 from gossamer.comm.syncers.letters import Letter
 from gossamer.comm.tags import Tag
@@ -69,7 +70,12 @@ class Tape:
         is_replayable: bool = True,
     ) -> None:
         self.path = path
-        self._about = {"version": TAPE_VERSION, "time_s": time.time(), **about}
+        self._about = {
+            "version": TAPE_VERSION,
+            "release": __version__,
+            "time_s": time.time(),
+            **about,
+        }
         self._file: int | None = None
         self._has_failed = False
         self._lines: list[str] = []  # not written yet

@@ -28,10 +28,8 @@ def costs_with(codec: str, num_values: float) -> MergeCosts:
     return COMPILED if is_compiled else NOT_COMPILED
 
 
-def whole_merge_s(ctx: LetterContext, encode_s: float, form: PartialFormat) -> float:
+def whole_merge_s(encode_s: float, form: PartialFormat) -> float:
     """Return a learner's time for a partial answer and its update, from that for the answer."""
-    if not ctx.encoding.refines_factors:  # such a run keeps its estimate
-        return 2 * encode_s
     encoding = factor_products(MergeWork.ENCODE, form.rank)
     applying = factor_products(MergeWork.APPLY, form.rank)
     return encode_s * (1 + applying / encoding)
@@ -42,9 +40,7 @@ async def spend_on(
 ) -> None:
     """Let the simulated time of some work pass, on a payload of this format or a dense one."""
     if form is not None:
-        # A simulation without refined factors resumes with the times that it had.
-        is_sharded = ctx.rules.ranks > 1 and ctx.encoding.refines_factors
-        products = factor_products(work, form.rank, is_sharded=is_sharded)
+        products = factor_products(work, form.rank, is_sharded=ctx.rules.ranks > 1)
         await ctx.spend(MergeWork.FACTORS, num_values * products)
         num_values //= form.num_slices
     await ctx.spend(work, num_values)

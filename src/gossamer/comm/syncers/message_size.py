@@ -24,10 +24,16 @@ from gossamer.comm.syncers.letters import LetterContext
 from gossamer.comm.syncers.messages import Capacity, Pull, read_all
 from gossamer.comm.syncers.timing.merge_policy import MergePolicy, Postpone
 from gossamer.comm.syncers.vectors.partial_merge import tiles_in
-from gossamer.merging.interval import target_s
+from gossamer.merging.interval import TARGET_STEPS, target_s
 from gossamer.merging.relearning import Overlap, Relearning
-from gossamer.merging.sizes import budget_for, format_within, size_of, time_of_a_rank
-from gossamer.migrations.tuning import Tuning
+from gossamer.merging.sizes import (
+    FIRST_SIZE,
+    SUSTAINED_SHARE,
+    budget_for,
+    format_within,
+    size_of,
+    time_of_a_rank,
+)
 from gossamer.mixing.fragments import Fragment
 from gossamer.utils.throughput import MEASURED_BYTES_LEAST
 
@@ -83,20 +89,13 @@ class MessageSizes:
 
     Attributes:
         dense_next: the fragments whose next pull must be dense.
-        relearning: stays at zero unless the run detects it.
+        relearning: what the partial merges so far have shown of it.
     """
 
     def __init__(
-        self,
-        ctx: LetterContext,
-        numel: int,
-        saved: Mapping[str, Any],
-        tuning: Tuning,
-        *,
-        model_numel: int,
+        self, ctx: LetterContext, numel: int, saved: Mapping[str, Any], *, model_numel: int
     ) -> None:
         self._ctx = ctx
-        self._tuning = tuning
         self._model_numel = model_numel
         self._numel = numel
         self.dense_next = set[int]()
@@ -114,10 +113,7 @@ class MessageSizes:
 
     def saved(self) -> dict[str, Any]:
         """Return the state for a checkpoint."""
-        saved = {"sizes": asdict(self._measured)}
-        if self._tuning.detects_relearning:
-            saved["relearning"] = asdict(self.relearning)
-        return saved
+        return {"sizes": asdict(self._measured), "relearning": asdict(self.relearning)}
 
     def _dense_s(self, learners: Sequence[int]) -> float:
         """Return the time of a dense merge on the slowest of these links; 0 if none is measured."""
@@ -126,7 +122,7 @@ class MessageSizes:
         num_bytes = DENSE.num_bytes(self._numel) * self._ctx.rules.size_scale
         measured_s = max((num_bytes / rate for rate in rates if rate), default=0.0)
         shares_links = self._numel < self._model_numel
-        return measured_s / self._tuning.sustained_share if shares_links else measured_s
+        return measured_s / SUSTAINED_SHARE if shares_links else measured_s
 
     def _lagging_dense_s(self, policy: MergePolicy, step: int) -> float:
         """Return `_dense_s` for the learners that are away or behind, and note the others'."""
@@ -161,16 +157,14 @@ class MessageSizes:
         measured = self._measured
         key = str(part.index)
         dense_s = self._dense_s(policy.reporting())
-        lagging_s = 0.0
-        if self._ctx.rules.logs_updates:
-            lagging_s = self._lagging_dense_s(policy, pull.step)
+        lagging_s = self._lagging_dense_s(policy, pull.step)
         form = None
         if not (policy.needs_dense(part.index) or part.index in self.dense_next):
             form = self._fitting(part, policy, max(dense_s, lagging_s))
         self.dense_next.discard(part.index)
         measured.can_shrink = True
         if lagging_s:  # no answer comes over that link, which would set the pace
-            usual_s = target_s(policy.wanted_interval(), policy.fastest_step_s(), self._tuning)
+            usual_s = target_s(policy.wanted_interval(), policy.fastest_step_s())
             needed_s = size_of(tiles_in(part), form) * lagging_s
             longest_s = _PACED_INTERVALS_MAX * usual_s
             measured.can_shrink = needed_s <= longest_s
@@ -180,7 +174,7 @@ class MessageSizes:
             form = form._replace(slice_index=index)
             measured.swept[key] = (index + 1) / form.num_slices
             # After a slow dense merge, learners would else hold back their answers for long.
-            pull = replace(pull, delay_max=min(pull.delay_max, self._tuning.target_steps // 4))
+            pull = replace(pull, delay_max=min(pull.delay_max, TARGET_STEPS // 4))
         measured.formats[key] = list(form or ())
         text = "pull of fragment %d, step %d: %s, as a dense merge takes %.1f s"
         _log.debug(text, part.index, pull.step, form or "dense", dense_s)
@@ -193,18 +187,17 @@ class MessageSizes:
 
     def _fitting(self, part: Fragment, policy: MergePolicy, dense_s: float) -> PartialFormat | None:
         budget = budget_for(
-            self._tuning,
             wanted_steps=policy.wanted_interval(),
             step_s=policy.fastest_step_s(),
             dense_s=dense_s,
             rank_s=median_low(self._measured.rank_s),
         )
         if not self._measured.has_merged:
-            budget = budget._replace(size=self._tuning.first_size)
+            budget = budget._replace(size=FIRST_SIZE)
         if self.relearning.is_lasting:
             budget = budget._replace(rank=1)
         least = _BYTES_LEAST / self._ctx.rules.size_scale
-        return format_within(budget, tiles_in(part), self._tuning, bytes_least=least)
+        return format_within(budget, tiles_in(part), bytes_least=least)
 
     def note_overlaps(self, part: Fragment, overlaps: Sequence[Overlap]) -> None:
         """Note how far the answers of a partial merge have repeated the syncer's error."""

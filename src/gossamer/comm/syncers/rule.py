@@ -1,9 +1,8 @@
 """Learners and syncers must follow the same schedule of merges, so they share these settings."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from gossamer.merging.outer_step import FixedRule, IntervalRule, OuterRule
-from gossamer.migrations.tuning import Tuning
 from gossamer.mixing.schedule import Schedule
 from gossamer.outer.rule import OuterValues
 
@@ -27,7 +26,6 @@ class MergeRule:
         tells_speedup: pulls carry `Replica.speedup`, for learning-rate scaling.
         tells_rates: reports carry the limits that the inner learning rate sets on the outer step.
         has_data_weights: each learner has a fixed share in a merge, however slow it is.
-        tuning: that of the release with which the run began.
     """
 
     schedule: Schedule
@@ -43,7 +41,6 @@ class MergeRule:
     tells_speedup: bool = False
     tells_rates: bool = False
     has_data_weights: bool = False
-    tuning: Tuning = field(default_factory=Tuning)
 
     @property
     def by_interval(self) -> IntervalRule | None:

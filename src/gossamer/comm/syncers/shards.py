@@ -169,15 +169,10 @@ class ByFragment:
             return given
         return await self._ctx.compute(subtract_from_, self._state.point, part.slices, given)
 
-    def is_outdated(self, part: Fragment, answers: Sequence[Answer], cycle: int) -> bool:
-        """Return whether this syncer has lost a fragment, or a learner has a newer version of it.
-
-        Args:
-            cycle: steps between two merges of it. Up to 0.4.0 a single lost merge was made again.
-        """
+    def is_outdated(self, part: Fragment, answers: Sequence[Answer]) -> bool:
+        """Return whether this syncer has lost a fragment, or a learner has a newer version."""
         version = int(self._state.versions[part.index])
-        tolerated = 0 if self._ctx.rules.restores_any_merge else cycle
-        return version == LOST or _latest_received(answers) > version + tolerated
+        return version == LOST or _latest_received(answers) > version
 
     def awaits_copy(self, part: Fragment) -> bool:
         """Return whether to wait one more merge interval for another syncer's copy of a fragment.
@@ -194,10 +189,9 @@ class ByFragment:
             scatter(state.point, part.slices, received.payload)
             clear(state.momentum, part.slices)
             state.versions[part.index] = version
-            if self._ctx.rules.restores_any_merge:
-                # Any learner may be in that merge, so none is merged until it has received it.
-                state.merged_in[part.index] = version
-                state.merged_tokens[part.index] = 0
+            # Any learner may be in that merge, so none is merged until it has received it.
+            state.merged_in[part.index] = version
+            state.merged_tokens[part.index] = 0
 
     def agree(self, part: Fragment, delta: Tensor) -> Tensor:
         """Return the merged pseudo-gradient `delta` as other syncers will decode it.
@@ -304,16 +298,14 @@ class ByLearner(ByFragment):
         that version; see `is_outdated` if no syncer has it.
         """
         p = part.index
-        restores = self._ctx.rules.restores_any_merge
         copies = _copy_versions(answers)
         latest = max([_latest_received(answers), *copies])
-        may_seek = restores or latest > self._sought.get(p, 0)
-        if latest > self.version(part) and may_seek:
+        if latest > self.version(part):
             self._sought[p] = latest
-            if not (restores and self._is_copy_coming(part)):
+            if not self._is_copy_coming(part):
                 self._ask(part, self._others())
             return []
-        if restores and p in self._restored:
+        if p in self._restored:
             self._restored.remove(p)
             if copies:  # which are older: a merge now would discard the other sites' work
                 return []
@@ -327,18 +319,18 @@ class ByLearner(ByFragment):
                 given.append(replace(answer, steps=0, tokens=0))
         return given
 
-    def is_outdated(self, part: Fragment, answers: Sequence[Answer], cycle: int) -> bool:
+    def is_outdated(self, part: Fragment, answers: Sequence[Answer]) -> bool:
         """Return whether a fragment must be restored from a learner, as all syncers are behind.
 
         Another syncer's copy is preferred, as it includes the outer momentum.
         """
         latest = _latest_received(answers)
         copies = _copy_versions(answers)
-        if self._ctx.rules.restores_any_merge and latest > max([self.version(part), *copies]):
+        if latest > max([self.version(part), *copies]):
             has_asked = copies or latest <= self._sought.get(part.index, 0) or not self._others()
             if has_asked and not self._is_copy_coming(part):
                 return True
-        return super().is_outdated(part, (), cycle)
+        return super().is_outdated(part, ())
 
     def _is_copy_coming(self, part: Fragment) -> bool:
         keys = (*self._ctx.arriving(), *self._ctx.arrived())

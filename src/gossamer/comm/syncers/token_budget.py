@@ -135,7 +135,7 @@ class SharedRounds:
         before = _Reported(*self._told)
         tokens = before.tokens + tokens
         steps = before.steps + num_steps
-        self._told[:] = before._replace(tokens=tokens, steps=steps)[: len(self._told)]
+        self._told[:] = before._replace(tokens=tokens, steps=steps)
         for syncer in ctx.syncers:
             send(ctx, syncer, TokensTrained(step=steps, tokens=tokens))
             if total := read(ctx, TokensTotal, syncer):
@@ -151,19 +151,16 @@ class SharedRounds:
         self._update_schedule()
 
     def _record_total(self) -> None:
-        if self._ctx.rules.estimates_tokens:
-            reported = _Reported(*self._told)
-            self._told[:] = reported._replace(
-                tokens_at_total=reported.tokens,
-                steps_at_total=reported.steps,
-                total_at_ms=round(self._ctx.now() * 1000),
-            )
+        reported = _Reported(*self._told)
+        self._told[:] = reported._replace(
+            tokens_at_total=reported.tokens,
+            steps_at_total=reported.steps,
+            total_at_ms=round(self._ctx.now() * 1000),
+        )
 
     def _estimate(self) -> int:
         """Return all learners' total tokens as last received, extrapolated if that is long ago."""
         ctx = self._ctx
-        if not ctx.rules.estimates_tokens:
-            return self.trained
         reported = _Reported(*self._told)
         is_long = (
             reported.steps - reported.steps_at_total >= _ROUNDS_WITHOUT_TOTAL * self._inner_steps
@@ -213,9 +210,7 @@ class Tally:
         self._told = sum(trained.values()) if ctx.continues else 0
         self._at_least = 0
         # Counts from a checkpoint, which may be old, until their learners report.
-        self._stale: set[str] = set()
-        if ctx.rules.restores_any_merge and not ctx.continues:
-            self._stale = set(trained)
+        self._stale = set() if ctx.continues else set(trained)
 
     def raise_to(self, total: int) -> None:
         """Set a lower bound on the token total, from a learner, after the syncer lost its state."""
@@ -226,8 +221,7 @@ class Tally:
         ctx = self._ctx
         trained = self._trained
         connected = {str(learner): learner for learner in ctx.connected()}  # JSON has no numbers
-        if ctx.rules.logs_updates:
-            self._read_departed(connected.values())
+        self._read_departed(connected.values())
         for name in [name for name in trained if name != _LEFT and name not in connected]:
             self._close(name)
         reporters = []

@@ -68,7 +68,7 @@ class LoopScaling:
         self._knows_safe = False
         self._num_scaled_steps = 0
         self._clipping: LoopClipping | None = None
-        self._is_divided = plan.batch_divisor > 1 and plan.estimates_whole_batch
+        self._is_divided = plan.batch_divisor > 1
         if self._is_divided:
             trained = (parameter for parameter in model.parameters() if parameter.requires_grad)
             self._steps.measure_noise(site, sum(parameter.numel() for parameter in trained))

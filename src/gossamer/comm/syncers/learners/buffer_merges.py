@@ -33,32 +33,24 @@ from gossamer.utils.tensors import is_finite
 
 _SENT = "buffers."  # in `residuals`: a chunk as it was sent
 _CHUNK_VALUES = 1 << 15  # merges wait behind a chunk, on its way there and back
-_UNASKED_CHUNK_VALUES = 1 << 16  # in a run without pulls
 _CHUNKS_MAX = 64
 _ROUNDS_AWAITED = 4  # after which an answer counts as lost
 _KEPT_RATIO = 3  # steps to train before sending again, for each step that an answer has overwritten
 
 
 class LearnerBuffers:
-    """Sends a learner's model buffers to the syncer, and receives their mean over learners.
+    """Sends a learner's model buffers to the syncer, and receives their mean over learners."""
 
-    Args:
-        awaits_pulls: see `Tuning.pulls_buffers`.
-    """
-
-    def __init__(
-        self, ctx: LetterContext, state: LearnerState, round_steps: int, *, awaits_pulls: bool
-    ) -> None:
+    def __init__(self, ctx: LetterContext, state: LearnerState, round_steps: int) -> None:
         self._round_steps = round_steps
         self._ctx = ctx
         self._state = state
-        self._chunk_values = _CHUNK_VALUES if awaits_pulls else _UNASKED_CHUNK_VALUES
         self._chunks: list[Tensor] = []
         self._needs_pull: list[bool] = []
         for vector in (ctx.replica.buffers, ctx.replica.counters):
-            chunks = _chunks_of([vector], self._chunk_values)
+            chunks = _chunks_of([vector])
             self._chunks += chunks
-            self._needs_pull += [awaits_pulls and vector.nbytes > CONTROL_BYTES_MAX] * len(chunks)
+            self._needs_pull += [vector.nbytes > CONTROL_BYTES_MAX] * len(chunks)
         if not ctx.continues:
             state.buffers_sent = {}
             for index in range(len(self._chunks)):
@@ -119,7 +111,7 @@ class LearnerBuffers:
         ctx = self._ctx
         state = self._state
         write = await ctx.compute(BufferWrite.blank, ctx.replica.buffers, ctx.replica.counters)
-        targets = _chunks_of(write, self._chunk_values)
+        targets = _chunks_of(write)
         for mean in read_all(ctx, MergedBuffers):
             index = mean.part
             known = state.buffers_sent.get(str(mean.part))
@@ -133,12 +125,12 @@ class LearnerBuffers:
         return write
 
 
-def _chunks_of(vectors: Sequence[Tensor], values_min: int) -> list[Tensor]:
+def _chunks_of(vectors: Sequence[Tensor]) -> list[Tensor]:
     return [
         chunk
         for vector in vectors
         if vector.numel() and not vector.is_meta
-        for chunk in torch.split(vector, max(values_min, -(-len(vector) // _CHUNKS_MAX)))
+        for chunk in torch.split(vector, max(_CHUNK_VALUES, -(-len(vector) // _CHUNKS_MAX)))
     ]
 
 

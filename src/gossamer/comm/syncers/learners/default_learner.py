@@ -71,7 +71,7 @@ from gossamer.merging.rounding import codec_of_payload
 from gossamer.merging.sizes import budget_for, time_of_a_rank
 from gossamer.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
 from gossamer.mixing.anchored_average import kept_age_max
-from gossamer.mixing.costs import NOT_COMPILED, MergeCost, MergeWork, merge_cost_s
+from gossamer.mixing.costs import MergeCost, MergeWork, merge_cost_s
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
@@ -108,11 +108,10 @@ class DefaultLearner(Learner):
         self._last_transfer_s = 0.0
         self._postponed_until = [0] * len(fragments)  # the `state.step` of each one's next answer
         self._may_be_partial = may_be_partial(ctx, fragments)
-        self._asks_for_updates = ctx.rules.logs_updates and sends_steps(ctx) and not rule.beside
+        self._asks_for_updates = sends_steps(ctx) and not rule.beside
         self._steps_here = 0  # steps since this learner object was created
         self._has_work = asyncio.Event()
-        awaits_pulls = rule.tuning.pulls_buffers
-        self._buffers = LearnerBuffers(ctx, state, rule.schedule.period, awaits_pulls=awaits_pulls)
+        self._buffers = LearnerBuffers(ctx, state, rule.schedule.period)
         self._has_buffers = False  # merged buffers have arrived, and are not applied yet
         self._cost = self._unmeasured_cost()
         # Only a program's data order can give a learner more work after an outage.
@@ -126,8 +125,6 @@ class DefaultLearner(Learner):
         rules = self.ctx.rules
         size = self.state.anchor.numel() * rules.size_scale
         costs = costs_with(self.ctx.encoding.codec, size)
-        if not self.rule.tuning.models_merge_time:  # as in its tapes
-            costs = NOT_COMPILED
         estimate_s = merge_cost_s(
             size,
             len(self.fragments),
@@ -303,7 +300,7 @@ class DefaultLearner(Learner):
         self._show_speedup()
         self._show_inner_share()
         due = [pull for pull, steps in self._answerable_pulls() if steps <= 0]
-        due.sort(key=lambda pull: str(pull.part))  # the order in recorded runs, for replays
+        due.sort(key=lambda pull: str(pull.part))  # another order would change seeded results
         answers = [self._begin_answer(self.records[pull.part], pull) for pull in due]
         if not (limit or writes or due):
             return
@@ -401,7 +398,7 @@ class DefaultLearner(Learner):
         if not self.rule.is_frequent:
             return period
         cost_steps = self._cost.seconds / self._step_s
-        return merge_interval(period, self.ctx.num_rounds, cost_steps, self.rule.tuning)
+        return merge_interval(period, self.ctx.num_rounds, cost_steps)
 
     def _report(self) -> None:
         ctx = self.ctx
@@ -466,9 +463,8 @@ class DefaultLearner(Learner):
             await self._receive_updates(
                 partial(self._decode, is_training=is_training), waits=self._is_idle
             )
-        if self.ctx.rules.logs_updates or not self._has_updates:
-            for syncer in self.ctx.syncers:
-                await self._answer_restore(syncer)
+        for syncer in self.ctx.syncers:
+            await self._answer_restore(syncer)
         self._take_pulls()
 
     # ---------------------------------------------------------------------------------------- pulls
@@ -522,9 +518,7 @@ class DefaultLearner(Learner):
         self.state.dense_ms = pull.dense_ms
         self.state.partial = list(pull.partial)
         dense_s = pull.dense_ms / 1000 if pull.partial else 0.0
-        budget = budget_for(
-            self.rule.tuning, wanted_steps=self._interval, step_s=self._step_s, dense_s=dense_s
-        )
+        budget = budget_for(wanted_steps=self._interval, step_s=self._step_s, dense_s=dense_s)
         self.ctx.record(LINK_SHORTFALL, 1 / budget.size)
         if pull.partial and pull.version and self.ctx.worker == 0:
             text = (
@@ -577,8 +571,7 @@ class DefaultLearner(Learner):
         record.enter(State.COPYING)
         if self.rule.moves_fragments:
             self.state.last_syncers[str(record.index)] = pull.sender
-        if self.ctx.rules.eases_catch_up:
-            record.answered_pull_step = pull.step
+        record.answered_pull_step = pull.step
         work = record.sent = self._work_in_answer(pull)
         self.state.residuals.pop(f"{SENT}{record.index}", None)
         message = self._new_answer(record.index, pull.step)
@@ -624,11 +617,8 @@ class DefaultLearner(Learner):
         began_s = self.ctx.stopwatch_s() if form else 0.0
         await spend_on(self.ctx, MergeWork.ENCODE, part.numel, form)
         if form is not None:
-            tuning = self.rule.tuning
-            residuals = self.state.residuals if tuning.has_masks else None
-            encode = partial(partial_merge.encode_answer, refines=tuning.refines_factors)
-            given = draft.anchor, part, draft.weights, form, residuals
-            payload = await self.ctx.compute(encode, *given)
+            given = draft.anchor, part, draft.weights, form, self.state.residuals
+            payload = await self.ctx.compute(partial_merge.encode_answer, *given)
             sent = payload
         elif self.ctx.encoding.keeps_error:
             payload = await self.ctx.compute(draft.payload, self._codec_for(answer))
@@ -654,7 +644,7 @@ class DefaultLearner(Learner):
         ctx = self.ctx
         rank_s = 0.0
         if pull.form is not None:
-            merge_s = whole_merge_s(ctx, ctx.stopwatch_s() - began_s, pull.form)
+            merge_s = whole_merge_s(ctx.stopwatch_s() - began_s, pull.form)
             share = self.fragments[pull.part].numel / self.state.anchor.numel()
             rank_s = time_of_a_rank(merge_s / share, pull.form.rank)
         rate = ctx.link_rate(pull.sender)
@@ -679,11 +669,9 @@ class DefaultLearner(Learner):
             steps, usual_steps=usual, wanted_steps=self._interval, run_steps=ctx.num_rounds * period
         )
         # On a full link, an overdue merge with more bits would make the next one overdue too.
-        weighs_wait = self.rule.tuning.limits_last_wait if is_last else ctx.rules.eases_catch_up
-        if is_precise and weighs_wait:
+        if is_precise:
             is_precise = self._is_worth_waiting(steps, is_last=is_last)
         rounding = rounding_for(
-            self.rule.tuning,
             is_precise=is_precise and answer.message.tokens > 0,
             may_carry_sweep=is_last and self._may_be_partial,
         )
@@ -692,7 +680,7 @@ class DefaultLearner(Learner):
     def _is_worth_waiting(self, steps: int, *, is_last: bool) -> bool:
         """Return whether more bits for a merge of so many steps would add little time."""
         measured_s = self.state.dense_ms / 1000
-        is_measured = is_last and measured_s > 0 and self.rule.tuning.measures_last_wait
+        is_measured = is_last and measured_s > 0
         estimated_s = self._last_transfer_s if self._is_idle else self._transfer_s
         usual_width, precise_width = self.ctx.encoding.answer_widths()
         return is_worth_waiting(
@@ -723,7 +711,7 @@ class DefaultLearner(Learner):
 
     def _send_receipt(self, syncer: int, record: FragmentRecord) -> None:
         receipt = WeightsReceipt(step=self.state.step, part=record.index)
-        if record.update and self.ctx.rules.logs_updates:
+        if record.update:
             receipt = replace(receipt, version=record.update.version)
         send(self.ctx, syncer, receipt)
 
@@ -744,11 +732,9 @@ class DefaultLearner(Learner):
         steps = int(state.steps[p])
         sent = state.residuals.pop(f"{SENT}{p}", None)
         work = record.sent
-        drops_stale = self.ctx.rules.drops_stale_steps
-        num_rounds = self.ctx.num_rounds if drops_stale else math.inf
-        age_max = kept_age_max(self.rule.schedule.period, num_rounds)
+        age_max = kept_age_max(self.rule.schedule.period, self.ctx.num_rounds)
         # A learner that was paused right after its answer finds that answer merged long ago.
-        is_stale = drops_stale and update.version - update.merged_in > age_max
+        is_stale = update.version - update.merged_in > age_max
         includes_answer = sent is not None and work is not None and 0 < merged == work.tokens
         if is_stale or not includes_answer:
             # The steps are kept for the next merge. After a restart the update may have some of
@@ -773,7 +759,7 @@ class DefaultLearner(Learner):
         """Return how many of the unmerged steps repeat the progress that an update has."""
         state = self.state
         p = update.part
-        is_recovered = isinstance(update, ExactUpdate) and self.ctx.rules.logs_updates
+        is_recovered = isinstance(update, ExactUpdate)
         steps = int(state.steps[p])
         if state.partial and (is_recovered or isinstance(update, StepUpdate)):
             steps = state.new_steps(p)  # partial updates lack the others' held steps too

@@ -230,7 +230,7 @@ class Learner(ABC):
             state.held_steps = {}
             state.pulled.fill_(-1)
             state.asked.fill_(-1)
-            if rule.in_step and not ctx.rules.awaits_earlier_merges:
+            if rule.in_step:
                 state.heard.fill_(state.step)  # those updates may have left before it connected
             state.settled_s = []
         if not state.settled_s:
@@ -366,8 +366,7 @@ class Learner(ABC):
         record = self.records[p]
         record.answered_at = state.step
         # The steps of a syncer that is back from an old checkpoint begin there.
-        is_earlier = step < record.first_pull_step and self.ctx.rules.restores_any_merge
-        if record.first_pull_step < 0 or is_earlier:
+        if record.first_pull_step < 0 or step < record.first_pull_step:
             record.first_pull_step = step
         steps, tokens, _ = self._unmerged_work(p)
         return Answer(step=step, part=p, version=int(state.versions[p]), steps=steps, tokens=tokens)

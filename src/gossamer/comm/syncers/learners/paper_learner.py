@@ -133,7 +133,7 @@ class PaperLearner(Learner):
         ctx = self.ctx
         if sends_steps(ctx):
             return super()._arrived(syncers)
-        # One look is cheaper than a poll for each fragment, but is not on older tapes.
+        # With a large model, one look is cheaper than a poll for each fragment.
         came = {p for *_, p in ctx.arrived()} if ctx.rules.works_beside_steps else None
         return [(s, Update.kind, p) for p, s in enumerate(syncers) if came is None or p in came]
 
@@ -143,9 +143,8 @@ class PaperLearner(Learner):
         state = self.state
         p = part.index
         # A syncer that is back from an old checkpoint repeats steps that nobody waits for.
-        is_monotonic = self.rule.in_step and ctx.rules.restores_any_merge
         record = self.records[p]
-        least_step = record.update_step if is_monotonic else 0
+        least_step = record.update_step if self.rule.in_step else 0
         record.update_step = max(update.step, least_step)
         record.answered_at = -1
         if update.version <= int(state.versions[p]):
@@ -190,7 +189,7 @@ class PaperLearner(Learner):
         while p is not None and self.records[p].update_step < step and ctx.now() < until_s:
             before = seen
             seen = await ctx.mail(seen, min(pause_s, until_s - ctx.now()))
-            if seen == before and ctx.rules.syncers_catch_up:
+            if seen == before:
                 # A syncer that has restarted waits for this report, and no next one will come.
                 self._send_report(Report(step=state.step, step_ns=self._step_ns()))
             await self.receive()

@@ -17,7 +17,6 @@ from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.serving.buffer_pulls import BufferPulls
 from gossamer.comm.syncers.serving.overlap import OverlappedPulls
 from gossamer.comm.syncers.serving.syncer import Averaging, SyncerFragments, SyncerState
-from gossamer.comm.syncers.timing.former_merge_policy import FormerMergePolicy
 from gossamer.comm.syncers.timing.merge_policy import MergePolicy
 from gossamer.comm.syncers.timing.reports import Pulled
 from gossamer.comm.syncers.updates.downlink import KEPT_ERROR, sends_steps
@@ -53,12 +52,9 @@ class DefaultSyncer(SyncerFragments):
         self._sizes = None
         if may_be_partial(ctx, fragments):
             numel = sum(part.numel for part in fragments)
-            self._sizes = MessageSizes(
-                ctx, self._own_numel(), saved, rule.tuning, model_numel=numel
-            )
+            self._sizes = MessageSizes(ctx, self._own_numel(), saved, model_numel=numel)
         sizes = [round(part.numel * ctx.rules.size_scale) for part in fragments]
-        kind = MergePolicy if ctx.rules.logs_updates else FormerMergePolicy
-        policy = kind(rule, sizes, saved, ctx.rules, ctx.encoding.answer_widths())
+        policy = MergePolicy(rule, sizes, saved, ctx.encoding.answer_widths())
         self._pulls = OverlappedPulls(
             ctx, policy, self._reports, self.shards, fragments, self._sizes, self._repeat_versions
         )
@@ -100,7 +96,7 @@ class DefaultSyncer(SyncerFragments):
             has_shared_data=self._ctx.data_weights is None,
             relearning=self._sizes.relearning if self._sizes else Relearning(),
         )
-        return plan_merge(pulled.occasion, facts, self._rule.outer, self._rule.tuning)
+        return plan_merge(pulled.occasion, facts, self._rule.outer)
 
     def merge(
         self,
@@ -188,7 +184,7 @@ class DefaultSyncer(SyncerFragments):
         Return None if they differ, or if the learners do not use error feedback.
         """
         codec = block_codec_of(self._codec)
-        if codec is None or not self._ctx.encoding.keeps_error:  # else match earlier releases
+        if codec is None or not self._ctx.encoding.keeps_error:
             return None
         are_encoded = all(payload.nbytes == codec.num_bytes(part.numel) for payload in payloads)
         return codec if are_encoded and self._goes_by_blocks(part) else None
@@ -208,17 +204,16 @@ class DefaultSyncer(SyncerFragments):
             self._pulls.follow_weights(replies)
         if self._tally is not None:
             self._tally.update()
-        if self._ctx.rules.trains_in_turns:
-            arrived = self._ctx.arrived()
-            self._buffer_pulls.serve(arrived, self._pulls.policy.reporting)
-            await merge_buffers(self._ctx, arrived, self._pulls.policy.reporting)
+        arrived = self._ctx.arrived()
+        self._buffer_pulls.serve(arrived, self._pulls.policy.reporting)
+        await merge_buffers(self._ctx, arrived, self._pulls.policy.reporting)
 
     def _post(self, learner: int, p: int, payload: Tensor | None, step: int) -> None:
         policy = self._pulls.policy
         if not self._rule.beside:
             if policy.skips(learner, p):
                 return
-            if self._ctx.rules.logs_updates and policy.catch_up.lacks(learner, p):
+            if policy.catch_up.lacks(learner, p):
                 payload = None
         super()._post(learner, p, payload, step)
 
@@ -238,7 +233,7 @@ class DefaultSyncer(SyncerFragments):
 
         The merge should wait for it, or all its steps of the outage would be too old afterwards.
         """
-        if not (is_restored and self._ctx.rules.logs_updates):
+        if not is_restored:
             return False
         if not any(self._is_behind(answer, pulled.part) for answer in pulled.answers):
             return False

@@ -80,19 +80,16 @@ class OverlappedPulls:
 
     def follow_weights(self, replies: Sequence[SentReply]) -> None:
         """Tell the policy who has caught up, and who is behind, as these new replies show."""
-        logs_updates = self.ctx.rules.logs_updates
         for receipt in read_all(self.ctx, WeightsReceipt):
             if receipt.part >= len(self.fragments):
                 continue
-            is_newest = receipt.version == self.shards.version(self.fragments[receipt.part])
-            if is_newest or not logs_updates:
+            if receipt.version == self.shards.version(self.fragments[receipt.part]):
                 self.policy.handle(merge_policy.CaughtUp(receipt.sender, receipt.part))
         for learner, p, is_short in replies:
             # Merges wait for the last few updates, or a learner would never draw level.
             event = merge_policy.CaughtUp if is_short else merge_policy.Behind
             self.policy.handle(event(learner, p))
-        if logs_updates:
-            self.policy.catch_up.keep_only(self._own_fragments())
+        self.policy.catch_up.keep_only(self._own_fragments())
 
     def _own_fragments(self) -> _LazySet:
         fragments = self.fragments
@@ -108,7 +105,7 @@ class OverlappedPulls:
                 assert isinstance(repeat, merge_policy.RepeatVersions)
                 self.repeat_versions(repeat.learner)
         in_charge = self._own_fragments()
-        for last in read_all(ctx, LastMergeRequest) if ctx.rules.ends_with_merge else ():
+        for last in read_all(ctx, LastMergeRequest):
             # A learner with an older version asks again when its update has come.
             if last.part in in_charge and last.version >= shards.version(fragments[last.part]):
                 policy.handle(last)
@@ -119,7 +116,7 @@ class OverlappedPulls:
     def _has_joiner(self) -> bool:
         """Return whether a learner fetches updates, and smaller messages cannot make room."""
         can_shrink = self.sizes is not None and self.sizes.can_shrink
-        return self.ctx.rules.eases_catch_up and not can_shrink and bool(self.ctx.fetching())
+        return not can_shrink and bool(self.ctx.fetching())
 
     def _open(self, action: OpenPull) -> None:
         part = self.fragments[action.fragment]
@@ -144,7 +141,7 @@ class OverlappedPulls:
         If it merged on, all others would have to fetch those updates, and lose their own steps.
         """
         ctx = self.ctx
-        if not (ctx.rules.logs_updates and self.policy.is_outnumbered(p, senders)):
+        if not self.policy.is_outnumbered(p, senders):
             return False
         return senders == set(ctx.local_peers()).intersection(ctx.connected())
 
@@ -159,13 +156,11 @@ class OverlappedPulls:
         def has_answered(learner: int) -> bool:
             key = shards.answer_key(learner, part)
             # A late answer to an earlier pull has the same key.
-            return key in arrived and (not ctx.rules.paces_pulls or ctx.newest_step(key) >= step)
+            return key in arrived and ctx.newest_step(key) >= step
 
         seen = merge_policy.AnswersSeen(
-            p, begun, _LazySet(has_answered), _LazySet(shards.is_beside)
+            p, begun, _LazySet(has_answered), _LazySet(shards.is_beside), ctx.stall_s
         )
-        if ctx.rules.awaits_busy_links:
-            seen = seen._replace(stall_s=ctx.stall_s)
         for close in self.policy.handle(seen):
             assert isinstance(close, ClosePull)
             level = logging.INFO if close.missing else logging.DEBUG
@@ -183,6 +178,5 @@ class OverlappedPulls:
             read = merge_policy.AnswersRead(p, steps, begun, form is not None, outdated)
             (occasion,) = self.policy.handle(read)
             assert isinstance(occasion, Occasion)
-            occasion = occasion if ctx.rules.ends_with_merge else Occasion()
             return Pulled(part, close.step, close.learners, answers, occasion, form)
         return None

@@ -41,8 +41,7 @@ class PaperSyncer(SyncerFragments):
     async def _repeats_update(self, pulled: Pulled, *, is_restored: bool) -> bool:
         """Do so if this merge is done: another would take the step of one that learners await."""
         version = int(self._state.versions[pulled.part.index])
-        catches_up = self._rule.in_step and self._ctx.rules.syncers_catch_up
-        if not catches_up or version < pulled.step:
+        if not self._rule.in_step or version < pulled.step:
             return False
         self._state.step = max(pulled.step, version - self._rule.schedule.period)
         await self._send_update(pulled.part, version)

@@ -167,7 +167,7 @@ class SyncerFragments(ABC):
         """
         state = self._state
         part = pulled.part
-        is_outdated = self.shards.is_outdated(part, pulled.answers, self._rule.schedule.period)
+        is_outdated = self.shards.is_outdated(part, pulled.answers)
         if is_outdated and not await self._restore(part, pulled.answers):
             state.step = pulled.step
             return False
@@ -198,8 +198,7 @@ class SyncerFragments(ABC):
         if self._tally is not None:
             self._tally.raise_to(received.total_tokens)
         # In place of a learner that has gone, one with older values may have answered.
-        is_newest = self.shards.version(part) >= max(answer.version for answer in answers)
-        return is_newest or not self._ctx.rules.restores_any_merge
+        return self.shards.version(part) >= max(answer.version for answer in answers)
 
     async def _put_restored(self, part: Fragment, received: RestoredWeights) -> None:
         def put() -> None:
@@ -207,8 +206,7 @@ class SyncerFragments(ABC):
                 self._ctx.pending_weights.discard(part.index)
             self.shards.restore(part, received)
 
-        if self._ctx.rules.restores_any_merge:
-            make_room(self._state, self.shards.learners())
+        make_room(self._state, self.shards.learners())
         await self._ctx.compute(put)
 
     async def outer_gradients(self, pulled: Pulled) -> list[Answer]:
@@ -221,7 +219,7 @@ class SyncerFragments(ABC):
         return answer.version < int(self._state.versions[part.index])
 
     def _goes_by_blocks(self, part: Fragment) -> bool:
-        return self._ctx.rules.merges_by_blocks and has_blocks(self._state.point[: part.numel])
+        return has_blocks(self._state.point[: part.numel])
 
     def _subtracts_in_merge(self, part: Fragment) -> bool:
         """Return whether answers are raw weights, turned into pseudo-gradients block by block."""

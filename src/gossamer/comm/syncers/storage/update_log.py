@@ -57,7 +57,6 @@ class LogRule(NamedTuple):
 
 
 RULE = LogRule()
-RULE_UNTIL_0_10_0 = LogRule(math.inf, math.inf, due_copies=0.5, chain_copies=1.0)
 
 
 def written_bytes_per_s(

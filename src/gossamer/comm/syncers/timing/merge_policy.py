@@ -31,7 +31,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.messages import LastMergeRequest, Report
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.timing.catch_up import CatchUp
@@ -65,18 +64,13 @@ _STORED_KEYS = {  # of the fields of `_Exchange` that a checkpoint has under ano
 }
 
 
-def open_values_max(
-    num_values: float, num_learners: int, width: float, *, by_bytes: bool = True
-) -> float:
+def open_values_max(num_values: float, num_learners: int, width: float) -> float:
     """Return how many parameters a syncer may request at once, besides one fragment's.
 
     The limit bounds the memory of the outstanding requests (pulls). The syncer holds all answers,
     of `width` bytes for each value, in at most half the memory of its weights. Each learner holds
-    a copy in fp32. Without `Tuning.bounds_pulls_by_bytes`, a run keeps the bound for which its
-    machines and links were chosen.
+    a copy in fp32.
     """
-    if not by_bytes:
-        return _SMALL_BYTES / 4 / num_learners
     at_syncer = max(_SMALL_BYTES, 4 * num_values / 2) / (num_learners * width)
     return min(at_syncer, max(_SMALL_BYTES / 4, OPEN_SHARE * num_values))
 
@@ -290,17 +284,13 @@ class MergePolicy:
         widths: the bytes for each value in a usual answer, and in a precise one.
     """
 
-    _catch_up_type = CatchUp
-
     def __init__(
         self,
         rule: MergeRule,
         sizes: Sequence[int],
         saved: Mapping[str, Any],
-        rules: Rules,
         widths: tuple[float, float],
     ) -> None:
-        self._rules = rules
         self._usual_width, self._precise_width = widths
         self._window: float = saved.get("window", max(_WINDOW_LEAST, OPEN_SHARE * len(sizes)))
         self._rule = rule
@@ -318,7 +308,7 @@ class MergePolicy:
         self._gap_ended: int = saved.get("gap_ended", 0)  # end of the last gap in all reports
         self._cut_until: dict[int, int] = dict(saved.get("cut_until", ()))  # by learner
         self._due: list[int] = list(saved.get("due", ()))  # fragments, the longest due first
-        self.catch_up = self._catch_up_type(len(sizes), saved.get("catch_up", {}))
+        self.catch_up = CatchUp(len(sizes), saved.get("catch_up", {}))
         self._is_requested = False  # a last merge has fallen due since the last `Tick`
         exchanges = saved.get("exchanges", [{}] * len(sizes))
         self._exchanges = [_Exchange.from_saved(exchange) for exchange in exchanges]
@@ -436,7 +426,7 @@ class MergePolicy:
     def _was_cut_off(self, report: Report) -> bool:
         """Return whether a learner has trained on unheard, so that other messages were lost too."""
         learner = report.sender
-        if learner not in self._reached or not self._rules.logs_updates:
+        if learner not in self._reached:
             return False
         unreported_s = (report.step - self._steps[learner] - 1) * self._step_s[learner]
         is_late = self._now - self._reached[learner] > _JITTER_STEPS + self._jitter(learner)
@@ -579,10 +569,7 @@ class MergePolicy:
         open_sizes = [self._sizes[p] for p in pulled]
         sizes = [*open_sizes, self._sizes[fragment]]
         total = sum(size for p, size in enumerate(self._sizes) if p in fragments)
-        by_bytes = self._rule.tuning.bounds_pulls_by_bytes and self._rules.paces_pulls
-        values_max = open_values_max(
-            total, len(self._reached), self._precise_width, by_bytes=by_bytes
-        )
+        values_max = open_values_max(total, len(self._reached), self._precise_width)
         if sum(sizes) - max(sizes) > values_max:
             return False
         if not self._rule.is_frequent:
@@ -591,7 +578,7 @@ class MergePolicy:
         # Answers that begin together also end together, which would leave the link idle.
         opened_now = sum(step == self._now for step in pulled.values())
         has_opened_half = 2 * opened_now >= self._window
-        if self._rules.paces_pulls and (is_window_full or has_opened_half):
+        if is_window_full or has_opened_half:
             return False
         # Answers should go up while updates go down. Fragments that are always due would else
         # travel together, in one direction at a time, and the small would crowd out the large.
@@ -729,9 +716,7 @@ class MergePolicy:
         is_last = exchange.is_last and not read.is_partial  # which was open before the request
         exchange.is_last = exchange.is_last and not is_last
         # Answers from before a pause get no momentum: the learners have already moved that far.
-        paused = 0
-        if self._rules.averages_after_pause:
-            paused = self._gap_ended - (exchange.pulled or 0)
+        paused = self._gap_ended - (exchange.pulled or 0)
         is_overdue = max(steps, paused) > overdue_steps
         exchange.was_special = is_overdue or is_last
         kind = MergeKind.LAST if is_last else MergeKind.USUAL

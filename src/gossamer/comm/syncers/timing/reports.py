@@ -260,10 +260,9 @@ class Reports:
 
         Return a list of the replies in time. If that learner is lost, another is asked.
         """
-        if self._ctx.rules.syncers_catch_up:
-            # Fragments are pulled at one step and close in any order, but only newer steps count.
-            self._restore_step = max(request.step, self._restore_step + 1)
-            request = replace(request, step=self._restore_step)
+        # Fragments are pulled at one step and close in any order, but only newer steps count.
+        self._restore_step = max(request.step, self._restore_step + 1)
+        request = replace(request, step=self._restore_step)
         return await self._ask((learner,), request, answer)
 
     async def pull[M: Message](

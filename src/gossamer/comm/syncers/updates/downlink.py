@@ -89,7 +89,7 @@ class _Receiving(Protocol):
 
 def sends_steps(ctx: LetterContext) -> bool:
     """Return whether syncers send encoded changes of the weights, rather than the weights."""
-    return ctx.encoding.has_points and ctx.rules.encodes_differences
+    return ctx.encoding.has_points
 
 
 def _checksum(values: Tensor) -> int:
@@ -372,15 +372,14 @@ class StepReceiver:
         """Return a reply to `ask` with the weights that it stands for; None if it is unusable."""
         if reply is None:
             return None
-        is_news = reply.version > int(self._state.versions[part.index])
-        if not is_news and self._ctx.rules.logs_updates:
+        if reply.version <= int(self._state.versions[part.index]):
             return reply
         self._show_progress(part, reply.payload.nbytes)
         weights = await self.weights.weights_in(part, reply)
         if weights is not None:
             return replace(reply, payload=weights)
-        if self._ctx.rules.logs_updates:  # ask again; only a reply of a later step gets through
-            self._records[part.index].unusable_step = reply.step + 1
+        # Ask again; only a reply of a later step gets through.
+        self._records[part.index].unusable_step = reply.step + 1
         return None
 
     async def _merged(self, part: Fragment, update: StepUpdate) -> Tensor | None:
@@ -433,8 +432,6 @@ class StepReceiver:
 
     def _next_wanted(self, order: Sequence[int], syncers: Sequence[int]) -> list[int]:
         """Return the last fragment in `order` of each syncer from which no reply is awaited."""
-        if not self._ctx.rules.logs_updates:  # up to 0.9.0, one of all syncers together
-            syncers = [syncers[0]] * len(syncers)
         wanted = []
         for syncer, p in {syncers[p]: p for p in order}.items():
             if not self._awaits_weights({i for i, own in enumerate(syncers) if own == syncer}):
@@ -462,7 +459,7 @@ class StepReceiver:
         if not any(record.needs_weights for record in self._records):
             self.end_announcement()
         # A fragment that is being updated has no settled weights to start from.
-        settled = [r for r in self._records if not (r.update and ctx.rules.logs_updates)]
+        settled = [r for r in self._records if not r.update]
         steps = {r.index: r.unusable_step for r in settled if r.unusable_step is not None}
         if not steps:
             return

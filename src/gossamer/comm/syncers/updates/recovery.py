@@ -222,8 +222,6 @@ class GlobalWeights:
 
     async def held(self, part: Fragment) -> tuple[int, ...]:
         """Return the stamps from which a peer's reply may start, as the numbers of a header."""
-        if not self._ctx.rules.logs_updates:
-            return ()
         return await self._ctx.compute(self._held, part)
 
     def _held(self, part: Fragment) -> tuple[int, ...]:

@@ -42,9 +42,7 @@ class Restorer:
         """Fetch the newest version that the answers name; return the last reply, if any came."""
         ahead = max(answers, key=self._suitability)
         request = RestoreRequest(step=ahead.step, fragment=part.index)
-        is_lost = int(self.weights.versions[part.index]) == LOST
-        asks_neighbour = is_lost or self.ctx.rules.eases_catch_up
-        neighbours = self._neighbours() if asks_neighbour else []
+        neighbours = sorted(set(self.ctx.connected()).intersection(self.ctx.local_peers()))
         if neighbours:
             neighbour = ahead.sender if ahead.sender in neighbours else neighbours[0]
             await self._copy_log(neighbour, part, ahead.step)
@@ -61,13 +59,7 @@ class Restorer:
 
     def _suitability(self, answer: Answer) -> tuple[int, int]:
         """Rank a learner as the source of lost weights: by its version, and then by its link."""
-        rate = self.ctx.link_rate(answer.sender) if self.ctx.rules.logs_updates else 0
-        return answer.version, rate
-
-    def _neighbours(self) -> list[int]:
-        if not self.ctx.rules.logs_updates:
-            return []
-        return sorted(set(self.ctx.connected()).intersection(self.ctx.local_peers()))
+        return answer.version, self.ctx.link_rate(answer.sender)
 
     async def _copy_log(self, learner: int, part: Fragment, step: int) -> None:
         async def take(sender: int) -> LoggedUpdates | None:

@@ -38,7 +38,7 @@ _Column = NDArray[np.float64]  # [rows, 1]
 
 _THREAD_VALUES = 1 << 17  # fewer are not worth waking a thread for
 
-# These affect the result's rounding, so a change needs a field of `Rules`.
+# These affect the result's rounding.
 _BLOCK = 1 << 20  # values: work for 32 of PyTorch's threads
 _RUN = 512
 _SQUARES_LEAST = 1e-24  # in a smaller sum, squares that have vanished in fp32 may count

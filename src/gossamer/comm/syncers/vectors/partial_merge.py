@@ -96,33 +96,26 @@ def encode_answer(
     part: Fragment,
     weights: Tensor,
     form: PartialFormat,
-    residuals: dict[str, Tensor] | None,
-    *,
-    refines: bool = True,
+    residuals: dict[str, Tensor],
 ) -> Tensor:
     """Encode a fragment's pseudo-gradient, its `anchor` less its `weights`.
 
     Args:
-        residuals: the learner's, which keep the masks for the next answer. None for a run
-            without masks.
-        refines: see `Tuning.refines_factors`.
+        residuals: the learner's, which keep the masks for the next answer.
     """
     codec = PartialCodec(tiles_in(part), form)
     payload = codec.new_payload(weights.device)
     if weights.is_meta:
         return payload
     name = f"{_MASKS}{part.index}"
-    if residuals is None:
-        earlier = [NOTHING] * len(codec.tiles)
-    elif name in residuals:
+    if name in residuals:
         earlier = masks_in(gathered(residuals[name]), len(codec.tiles))
     else:
         earlier = [EVERYTHING] * len(codec.tiles)
     base = views_of(anchor, part.slices)
     encode = _encode_in_site if isinstance(weights, ShardedTensor) else _encode_here
-    masks = encode(codec, payload, base, weights, earlier, refines=refines)
-    if residuals is not None:
-        residuals[name] = tensor_of_masks(masks).to(payload.device)
+    masks = encode(codec, payload, base, weights, earlier)
+    residuals[name] = tensor_of_masks(masks).to(payload.device)
     return with_masks(payload, masks)
 
 
@@ -150,21 +143,12 @@ def advance_anchor(anchor: Tensor, part: Fragment, merged: Tensor, answer: Tenso
     return merged
 
 
-def _change(base: Tensor, weights: Tensor, out: Tensor, *, refines: bool) -> Tensor:
-    """Write `base - weights` to the fp32 `out`, and return that."""
-    if refines:
-        return short_difference(base, weights, out)
-    return torch.sub(base, weights, out=out)
-
-
 def _encode_here(
     codec: PartialCodec,
     payload: Tensor,
     base: Runs,
     weights: Tensor,
     earlier: list[bytes],
-    *,
-    refines: bool,
 ) -> list[bytes]:
     """Write a payload's body, and return its masks."""
     sizes = [tile.numel for tile in codec.tiles]
@@ -174,8 +158,8 @@ def _encode_here(
     for answer, old, new in zip(
         answers, split_runs(base, sizes), torch.split(weights, sizes), strict=True
     ):
-        change = _change(in_one_piece(old), new, scratch[: len(new)], refines=refines)
-        masks.append(encode_tile(answer, old, change, refines=refines))
+        change = short_difference(in_one_piece(old), new, scratch[: len(new)])
+        masks.append(encode_tile(answer, old, change))
         beat()
     return masks
 
@@ -240,8 +224,6 @@ def _encode_in_site(
     base: Runs,
     weights: Tensor,
     earlier: list[bytes],
-    *,
-    refines: bool,
 ) -> list[bytes]:
     """Do `_encode_here`, with each tile at its owner."""
     assert isinstance(weights, ShardedTensor)
@@ -250,13 +232,13 @@ def _encode_in_site(
     owners = owners_of(codec.tiles, held, group.size)
     weights = placed(group, weights, held)
     travelling = travelling_sizes(codec.tiles, held, group.size)
-    change = posted(group, _change_on_ranks, codec.tiles, base, weights, refines)
+    change = posted(group, _change_on_ranks, codec.tiles, base, weights)
     change = placed(group, change, Placement.of(travelling, owners))
     sizes = [each.num_bytes for each in codec.of_tiles]
     body = new_sharded(group, Placement.of(sizes, owners), torch.uint8)
     hex_masks = [mask.hex() for mask in earlier]
     by_rank = group.call(
-        _encode_on_ranks, codec.tiles, codec.form, hex_masks, body, base, weights, change, refines
+        _encode_on_ranks, codec.tiles, codec.form, hex_masks, body, base, weights, change
     )
     codec.body(payload).copy_(gathered(body))
     return [bytes.fromhex(by_rank[rank].pop(0)) for rank in owners]
@@ -264,14 +246,14 @@ def _encode_in_site(
 
 @on_ranks
 def _change_on_ranks(
-    group: ShardGroup, shapes: list[Any], base: list[LocalShard], weights: LocalShard, refines: bool
+    group: ShardGroup, shapes: list[Any], base: list[LocalShard], weights: LocalShard
 ) -> LocalShard:
     """Return the change of the tiles that travel."""
     tiles = tuple(map(Tile._make, shapes))
     travelling = travelling_sizes(tiles, weights.placement, group.size)
     placement = Placement.joined(compress(placements_by_tile(tiles, weights.placement), travelling))
     like = weights.local[: placement.local_numel(group.rank)]
-    change = new_like(like, torch.bfloat16 if refines else torch.float32)
+    change = new_like(like, torch.bfloat16)
     sizes = held_sizes(tiles, weights.placement, group.rank)
     scratch = _new_scratch(change, sizes)
     olds = compress(split_runs([shard.local for shard in base], sizes), travelling)
@@ -279,7 +261,7 @@ def _change_on_ranks(
     outs = torch.split(change, list(compress(sizes, travelling)))
     for old, new, out in zip(olds, news, outs, strict=True):
         if old:
-            out.copy_(_change(in_one_piece(old), new, scratch[: len(new)], refines=refines))
+            out.copy_(short_difference(in_one_piece(old), new, scratch[: len(new)]))
         beat()
     return LocalShard(placement, change)
 
@@ -295,7 +277,6 @@ def _encode_on_ranks(  # noqa: PLR0917
     base: list[LocalShard],
     weights: LocalShard,
     change: LocalShard,
-    refines: bool,
 ) -> list[str]:
     tiles = tuple(map(Tile._make, shapes))
     held = weights.placement
@@ -319,8 +300,8 @@ def _encode_on_ranks(  # noqa: PLR0917
             if len(received):
                 values.copy_(received)
             else:
-                _change(in_one_piece(old), new, values, refines=refines)
-            masks.append(encode_tile(answer, old, values, refines=refines))
+                short_difference(in_one_piece(old), new, values)
+            masks.append(encode_tile(answer, old, values))
             beat()
     return [mask.hex() for mask in masks]
 
