@@ -1,4 +1,4 @@
-"""A worker of `gpu.py`, which starts it by `gossamer launch`: a Hugging Face Llama in a loop.
+"""A site that `gpu_features.py` launches: a Hugging Face Llama in a loop.
 
 A worker that shards its model, with FSDP2 or DeepSpeed, starts itself again under torchrun.
 """

@@ -18,7 +18,7 @@ from gossamer import cli
 from harnesses import warm_python
 
 TESTS = Path(__file__).parents[1]
-BENCHMARK = runpy.run_path(str(TESTS.parent / "benchmarks" / "gpu.py"))
+BENCHMARK = runpy.run_path(str(TESTS.parent / "benchmarks" / "gpu_features.py"))
 
 # The device must be there before the first backward pass, and no process can fork after one on it.
 # With `gossamer.cli` imported, the server does none.
@@ -70,7 +70,7 @@ def test_no_command_that_takes_a_recipe_is_left_out() -> None:
     names = list(taking_a_recipe(cli.parser()))
     assert {"train", "plan time", "reproduce"} <= set(names)
     missing = [name for name in names if not any(line.startswith(f"{name} ") for line in lines)]
-    assert not missing, "add them to COMMANDS in benchmarks/gpu.py"
+    assert not missing, "add them to COMMANDS in benchmarks/gpu_features.py"
 
 
 @pytest.mark.extended
