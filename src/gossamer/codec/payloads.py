@@ -11,6 +11,7 @@ from gossamer.sharding import ShardedTensor, gathered
 from gossamer.utils.profiling import profiled
 
 PLAIN = "none"
+_PRECISE = "int8"
 """The name for no codec: payloads are the vectors themselves, in their own dtype."""
 
 
@@ -77,3 +78,10 @@ def decoded(payload: Tensor, name: str, *, numel: int, like: Tensor) -> Tensor:
     values = like.new_empty(numel)
     decode_into(payload, name, values)
     return values
+
+
+def precise_codec(usual: str, numel: int) -> str:
+    """Return the higher-precision codec for `numel` values: int8, unless `usual` is as large."""
+    if usual == PLAIN:
+        return usual
+    return max(usual, _PRECISE, key=lambda name: codec_of(name).num_bytes(numel))

@@ -24,10 +24,9 @@ from torch import Tensor
 from gossamer.codec import PLAIN, codec_of, decode_into, encoded
 from gossamer.codec.base import as_bytes, from_bytes
 from gossamer.codec.blocks import BlockCodec
-from gossamer.codec.payloads import block_codec_of
+from gossamer.codec.payloads import block_codec_of, precise_codec
 from gossamer.comm.checks import Digest, checked
 from gossamer.errors import EncodingError, PayloadCorrupt
-from gossamer.merging.rounding import precise_codec
 from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.sharding import gathered
 from gossamer.training.layout import blocks_of, has_blocks, new_like

@@ -10,7 +10,7 @@ Later rounds are not probed: that needs all workers, which gossip must not wait 
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
@@ -22,14 +22,24 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.link_probe import probe_links
 from gossamer.comm.slice_average import SliceAverage, SliceState
 from gossamer.comm.slow_links import slices_of
-from gossamer.merging.outer_step import IntervalRule
 from gossamer.metrics import EFFECTIVE_STEPS, SLICE_TIMES
 from gossamer.mixing.slice_sizes import SLICE_CODEC, Exchanges, fitting_share
 from gossamer.notices import notify
+from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import copy_of
 
 PROBED_ROUNDS = 2  # the first one's training may be slow, as when it compiles the model
 _GROWTH_MAX = 1.5  # of a slice over the last: one long round, as with an evaluation, says little
+
+
+class SliceRule(Protocol):
+    """The outer optimizer of slices, by the steps between two averages of a value."""
+
+    def outer_values(self, steps: float) -> OuterValues:
+        """Return the outer learning rate and momentum."""
+
+    def inner_share(self, steps: float) -> float:
+        """Return the factor of the inner learning rate."""
 
 
 class SliceRecord(NamedTuple):
@@ -52,7 +62,7 @@ class LinkFit:
     Args:
         exchanges: returns the method's own in a round of so many members; None: the
             method does all its rounds itself.
-        scales_steps: the inner learning rate may be lowered for the momentum; else the outer is.
+        rule: returns the outer optimizer for the run's present size.
 
     Attributes:
         has_trained: the inner steps of the round that `takes_round` has left are done already.
@@ -65,13 +75,13 @@ class LinkFit:
         inner_steps: int,
         exchanges: Callable[[int], Exchanges] | None,
         *,
-        scales_steps: bool,
+        rule: Callable[[], SliceRule],
     ) -> None:
         self._ctx = ctx
         self._state = state
         self._inner_steps = inner_steps
         self._exchanges = exchanges
-        self._scales_steps = scales_steps
+        self._rule = rule
         self.has_trained = False
 
     async def takes_round(self, round_: Round, point: Tensor) -> bool:
@@ -141,10 +151,7 @@ class LinkFit:
     async def _slice_round(self, round_: Round, point: Tensor) -> None:
         ctx = self._ctx
         last = SliceRecord(*self._state.last_slice)
-        run_steps = ctx.num_rounds * self._inner_steps
-        rule = IntervalRule.of_run(
-            ctx.num_workers, run_steps, share_of_long_run=0, is_divided=self._scales_steps
-        )
+        rule = self._rule()
         ctx.replica.inner_share = rule.inner_share(self._inner_steps / last.share)
         async with ctx.task_group() as tasks:
             exchange = tasks.start(self._exchange(round_, point, last))

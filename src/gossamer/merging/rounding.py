@@ -14,10 +14,9 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from gossamer.codec import PLAIN, codec_of
+from gossamer.codec import codec_of
+from gossamer.codec.payloads import precise_codec
 from gossamer.codec.registry import unshortened
-
-PRECISE_CODEC = "int8"
 
 
 class Rounding(Enum):
@@ -54,13 +53,6 @@ def round_update(coder: Coder, before: Tensor, weights: Tensor, error: Tensor) -
     error.copy_(step.sub_(sent))
     torch.sub(before, sent, out=weights)
     return update
-
-
-def precise_codec(usual: str, numel: int) -> str:
-    """Return the higher-precision codec for `numel` values: int8, unless `usual` is as large."""
-    if usual == PLAIN:
-        return usual
-    return max(usual, PRECISE_CODEC, key=lambda name: codec_of(name).num_bytes(numel))
 
 
 def codec_of_payload(payload: Tensor, usual: str, numel: int) -> str:

@@ -8,6 +8,7 @@ from pydantic import Field
 from gossamer.comm.context import Context
 from gossamer.comm.link_fit import LinkFit
 from gossamer.comm.slice_average import SliceState
+from gossamer.merging.outer_step import IntervalRule
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.mixing.slice_sizes import Exchanges
 from gossamer.settings import Scope
@@ -37,5 +38,11 @@ class FittedGossip(OuterMethod):
         return Exchanges(self.sent_vectors(num_members), self._blocking_vectors(num_members))
 
     def _link_fit(self, ctx: Context, state: SliceState) -> LinkFit:
+        def rule() -> IntervalRule:
+            run_steps = ctx.num_rounds * self.inner_steps
+            return IntervalRule.of_run(
+                ctx.num_workers, run_steps, share_of_long_run=0, is_divided=self.scales_steps
+            )
+
         exchanges = self.own_exchanges if self.merge_every == "auto" else None
-        return LinkFit(ctx, state, self.inner_steps, exchanges, scales_steps=self.scales_steps)
+        return LinkFit(ctx, state, self.inner_steps, exchanges, rule=rule)

@@ -10,11 +10,10 @@ from typing import NoReturn
 import torch
 from torch import Tensor, nn
 
-from gossamer.codec.payloads import block_codec_of
+from gossamer.codec.payloads import block_codec_of, precise_codec
 from gossamer.comm.state import state_tensors
 from gossamer.comm.syncers.storage.share import SyncerShare
 from gossamer.errors import ConfigError
-from gossamer.merging.rounding import precise_codec
 from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method
 from gossamer.runtime.memory import PROCESS_BYTES, syncer_peak_bytes
