@@ -44,7 +44,7 @@ COPIED_VALUES = 100_000_000
 FIXED_FORMAT = """\
 import sys
 if "syncer" in sys.orig_argv:
-    from gossamer.comm.syncers.message_size import MessageSizes, PartialFormat
+    from gossamer.decoupled.default.message_size import MessageSizes, PartialFormat
     MessageSizes._fitting = lambda *_: PartialFormat(rank=32, num_slices=40)
 """
 HEADER = """\

@@ -13,10 +13,10 @@ from types import SimpleNamespace
 import torch
 
 from gossamer.codec.payloads import block_codec_of
-from gossamer.comm.syncers.updates.downlink import UpdateSender
-from gossamer.comm.syncers.vectors.block_merge import EncodedMean
-from gossamer.merging.outer_step import IntervalRule, Occasion, OuterState
-from gossamer.merging.plan import MergePlan
+from gossamer.decoupled.merging.outer_step import IntervalRule, Occasion, OuterState
+from gossamer.decoupled.merging.plan import MergePlan
+from gossamer.decoupled.updates.downlink import UpdateSender
+from gossamer.decoupled.vectors.block_merge import EncodedMean
 
 VALUES, REPETITIONS = 40_000_000, 5
 ENCODING = SimpleNamespace(

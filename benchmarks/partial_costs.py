@@ -18,11 +18,11 @@ from gossamer.codec.kernels import load_kernels
 from gossamer.codec.partial import DENSE, PartialFormat
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.updates.downlink import UpdateSender
-from gossamer.comm.syncers.vectors import answers, partial_merge
-from gossamer.comm.syncers.vectors.block_merge import EncodedMean
-from gossamer.merging.outer_step import IntervalRule, Occasion, OuterState
-from gossamer.merging.plan import MergePlan
+from gossamer.decoupled.merging.outer_step import IntervalRule, Occasion, OuterState
+from gossamer.decoupled.merging.plan import MergePlan
+from gossamer.decoupled.updates.downlink import UpdateSender
+from gossamer.decoupled.vectors import answers, partial_merge
+from gossamer.decoupled.vectors.block_merge import EncodedMean
 from gossamer.mixing.fragments import count_for_size, equal_fragments
 from gossamer.training.layout import ParameterLayout
 

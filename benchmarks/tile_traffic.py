@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from gossamer.codec.partial import PartialCodec, PartialFormat
-from gossamer.comm.syncers.vectors.partial_merge import tiles_in
-from gossamer.comm.syncers.vectors.tile_ranks import owners_of
+from gossamer.decoupled.vectors.partial_merge import tiles_in
+from gossamer.decoupled.vectors.tile_ranks import owners_of
 from gossamer.mixing.fragments import count_for_size, equal_fragments
 from gossamer.sharding import Placement
 from gossamer.training.layout import ParameterLayout

@@ -22,9 +22,9 @@ from runs import DEFAULT, Run
 from table import option_parser, print_head, print_row
 
 from gossamer.codec import factor_fit
-from gossamer.comm.syncers.learners import default_learner
-from gossamer.merging import outer_step, rounding
-from gossamer.merging.relearning import Relearning
+from gossamer.decoupled.default import learner
+from gossamer.decoupled.merging import outer_step, rounding
+from gossamer.decoupled.merging.relearning import Relearning
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.training.engine import Engine
@@ -40,7 +40,7 @@ WITHOUT: dict[str, AbstractContextManager[Any]] = {
     "earlier_momentum": patch.object(outer_step, "_NOISY_RARE_STEPS", 24),
     "lower_rate": patch.object(outer_step, "rate_for_momentum", lambda _: 1.0),
     "relearning": patch.object(Relearning, "share", 0.0),
-    "last_merge_in_int8": patch.object(default_learner, "deserves_precision", return_value=False),
+    "last_merge_in_int8": patch.object(learner, "deserves_precision", return_value=False),
     "last_merges_scale": patch.object(rounding, "unshortened", lambda usual: usual),
 }
 

@@ -16,14 +16,14 @@ from jobs import Job
 from torch import Tensor
 
 from gossamer.codec.kernels import load_kernels
-from gossamer.comm.best_model import share_best
 from gossamer.comm.context import Round
-from gossamer.comm.final_ema import average_ema
-from gossamer.comm.final_group import FinalGroup
-from gossamer.comm.final_tensors import FinalTensor
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.shared_start import share_start
 from gossamer.testing import run_workers
+from gossamer.transfer.best_model import share_best
+from gossamer.transfer.final_ema import average_ema
+from gossamer.transfer.final_group import FinalGroup
+from gossamer.transfer.final_tensors import FinalTensor
 from gossamer.utils.run_files import EMA_STEPS
 
 WIDTH = 1024

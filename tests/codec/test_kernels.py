@@ -17,16 +17,7 @@ from gossamer.codec import codec_of, kernels
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.updates.downlink import UpdateSender
-from gossamer.comm.syncers.vectors.answers import (
-    AnswerDraft,
-    advance_anchor,
-    encode_answer,
-    merged_weights,
-)
-from gossamer.comm.syncers.vectors.block_merge import EncodedMean
-from gossamer.errors import EncodingError, InvariantViolated, PayloadCorrupt
-from gossamer.merging.outer_step import (
+from gossamer.decoupled.merging.outer_step import (
     WHOLE_RUN,
     FixedRule,
     IntervalRule,
@@ -35,8 +26,17 @@ from gossamer.merging.outer_step import (
     OuterRule,
     OuterState,
 )
-from gossamer.merging.plan import MergePlan
-from gossamer.merging.rounding import Rounding
+from gossamer.decoupled.merging.plan import MergePlan
+from gossamer.decoupled.merging.rounding import Rounding
+from gossamer.decoupled.updates.downlink import UpdateSender
+from gossamer.decoupled.vectors.answers import (
+    AnswerDraft,
+    advance_anchor,
+    encode_answer,
+    merged_weights,
+)
+from gossamer.decoupled.vectors.block_merge import EncodedMean
+from gossamer.errors import EncodingError, InvariantViolated, PayloadCorrupt
 from gossamer.outer.rule import OuterValues
 from gossamer.runtime.guard.updates import _distance_of_copy
 from gossamer.sharding import ShardGroup, gathered

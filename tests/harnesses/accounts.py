@@ -15,8 +15,8 @@ from pydantic import PrivateAttr
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Outgoing
-from gossamer.comm.syncers.letters import Letter, LetterContext, with_letters
-from gossamer.comm.syncers.messages import Answer
+from gossamer.decoupled.letters import Letter, LetterContext, with_letters
+from gossamer.decoupled.messages import Answer
 from gossamer.errors import check
 from gossamer.methods.base import state_of
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo, LearnerState, SyncerState

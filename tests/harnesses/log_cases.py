@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 from torch import Tensor
 
-from gossamer.comm.syncers.storage.log_index import LogEntry
-from gossamer.comm.syncers.updates.downlink import UpdateSender
-from gossamer.comm.syncers.updates.recovery import GlobalWeights, Reply
+from gossamer.decoupled.storage.log_index import LogEntry
+from gossamer.decoupled.updates.downlink import UpdateSender
+from gossamer.decoupled.updates.recovery import GlobalWeights, Reply
 from gossamer.errors import check
 from gossamer.mixing.fragments import Fragment
 from gossamer.sim.faults.settings import Faults

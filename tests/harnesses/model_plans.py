@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.process.position import DataPlan
-from gossamer.comm.syncers.serving.syncer import SyncerState
-from gossamer.comm.syncers.updates.downlink import KEPT_ERROR
+from gossamer.decoupled.syncer import SyncerState
+from gossamer.decoupled.updates.downlink import KEPT_ERROR
 from gossamer.errors import RunFailed, check
 from gossamer.measure.settings import Measure
 from gossamer.methods import RECOMMENDED, find_method

@@ -5,7 +5,7 @@ from collections.abc import Container, Sequence
 from itertools import count
 from typing import Any, NamedTuple
 
-from gossamer.comm.syncers.messages import Answer
+from gossamer.decoupled.messages import Answer
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults

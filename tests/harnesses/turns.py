@@ -140,8 +140,6 @@ def merging_during_steps() -> Iterator[list[object]]:
     with (
         patch.object(Exchange, "write", noting),
         patch.object(UserEngine, "check_loop", await_merge),
-        patch(
-            "gossamer.comm.syncers.learners.default_learner.deserves_precision", return_value=True
-        ),
+        patch("gossamer.decoupled.default.learner.deserves_precision", return_value=True),
     ):
         yield shifts

@@ -18,8 +18,8 @@ from gossamer.cluster.process import shutdown
 from gossamer.cluster.process.ending import Ending
 from gossamer.cluster.process.late_sites import waiting_in
 from gossamer.cluster.process.user_syncer import UserSyncerProcess
-from gossamer.comm.syncers.message_size import MessageSizes
 from gossamer.commands.stop import stop
+from gossamer.decoupled.default.message_size import MessageSizes
 from gossamer.errors import Interrupted, TooLate
 from gossamer.exporting import export_run
 from gossamer.notices import notify_once

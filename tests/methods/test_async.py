@@ -8,7 +8,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from gossamer.comm.syncers.letters import Letter
+from gossamer.decoupled.letters import Letter
 from gossamer.measure.settings import Measure
 from gossamer.methods import AsyncDiLoCo, DiLoCo, Method
 from gossamer.methods.rivals.async_diloco import _Delta

@@ -10,7 +10,7 @@ from pydantic import PrivateAttr
 
 from gossamer.cluster.job import Job
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.syncers.letters import LetterContext
+from gossamer.decoupled.letters import LetterContext
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.methods.base import state_of

@@ -4,7 +4,7 @@ from itertools import accumulate, count
 
 import pytest
 
-from gossamer.merging.interval import merge_interval
+from gossamer.decoupled.merging.interval import merge_interval
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.mixing.costs import FRAGMENT_S, MergeCost

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.codec.kernels import Kernels
-from gossamer.merging.last_merge import deserves_precision, is_overdue
-from gossamer.merging.rounding import codec_of_payload
+from gossamer.decoupled.merging.last_merge import deserves_precision, is_overdue
+from gossamer.decoupled.merging.rounding import codec_of_payload
 from gossamer.training.layout import BLOCK_VALUES
 from harnesses.compiled_kernels import using_kernels
 from harnesses.decoupled_runs import FAST, QUIET
@@ -106,8 +106,8 @@ def test_only_the_merge_after_an_outage_and_the_last_are_precise(monkeypatch) ->
         precise.append((found := codec_of_payload(payload, usual, numel)) != usual)
         return found
 
-    monkeypatch.setattr("gossamer.comm.syncers.messages.codec_of_payload", watched)
-    monkeypatch.setattr("gossamer.comm.syncers.updates.recovery.codec_of_payload", watched)
+    monkeypatch.setattr("gossamer.decoupled.messages.codec_of_payload", watched)
+    monkeypatch.setattr("gossamer.decoupled.updates.recovery.codec_of_payload", watched)
     away = gm.Faults(crashes=[{"worker": 2, "start": 20.5, "return_after": 3 * H}])
     assert error_of_sgd(Slope(), 5, {}, faults=away) < 0.2
     assert sum(precise) == 2 * 4 and all(precise[-4:])  # two answers and two updates each

@@ -60,7 +60,7 @@ def test_the_last_learner_counts_no_more_than_before() -> None:
 
 
 def test_replicas_that_have_moved_apart_are_not_averaged(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.merging.plan.APART_STEPS", 4 * H)
+    monkeypatch.setattr("gossamer.decoupled.merging.plan.APART_STEPS", 4 * H)
     away, heard = Faults(crashes=[CrashAt(worker=2, start=2, return_after=5 * H)]), Warnings()
     case = LoadedLinks(workers=2, inner_steps=H, rounds=8, tensors=2, busy=0.1)
     first, second = case.run(AVERAGING, faults=away, listener=heard).averaged.values()

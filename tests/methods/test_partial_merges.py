@@ -10,9 +10,9 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.comm.syncers.message_size import MessageSizes
-from gossamer.comm.syncers.messages import Pull
-from gossamer.comm.syncers.updates.downlink import UpdateSender
+from gossamer.decoupled.default.message_size import MessageSizes
+from gossamer.decoupled.messages import Pull
+from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.methods import PRESETS
 from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
 from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt, Outage

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.comm.syncers.learners.default_learner import DefaultLearner
-from gossamer.comm.syncers.learners.link_estimates import observed_interval
-from gossamer.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
+from gossamer.decoupled.default.learner import DefaultLearner
+from gossamer.decoupled.default.link_estimates import observed_interval
+from gossamer.decoupled.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.outer.rule import OuterValues
 from gossamer.outer.zero_pages import lazy_zeros_like

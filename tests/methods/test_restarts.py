@@ -10,9 +10,9 @@ import torch
 import gossamer as gm
 from gossamer.comm import manifest
 from gossamer.comm.segments import TABLE
-from gossamer.comm.syncers.storage.update_log import UpdateLog
-from gossamer.comm.syncers.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.comm.transfers import WEIGHTS_BYTES
+from gossamer.decoupled.storage.update_log import UpdateLog
+from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.membership.settings import FoundingSettings
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.runtime.syncer_link import SyncerLink

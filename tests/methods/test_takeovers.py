@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.comm.syncers.serving.syncer import SyncerFragments
-from gossamer.comm.syncers.updates.recovery import REPLAYED_UPDATES, GlobalWeights
+from gossamer.decoupled.syncer import SyncerFragments
+from gossamer.decoupled.updates.recovery import REPLAYED_UPDATES, GlobalWeights
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.sim.faults.settings import CrashAt, JoinAt, Outage
 from gossamer.sim.simulate import simulate

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 
 import gossamer as gm
-from gossamer.comm.syncers.messages import TokensTrained
-from gossamer.comm.syncers.token_budget import Tally
+from gossamer.decoupled.messages import TokensTrained
+from gossamer.decoupled.token_budget import Tally
 from gossamer.sim.listener import NullListener
 from gossamer.tasks.toy import Quadratic
 

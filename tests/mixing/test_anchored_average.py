@@ -10,12 +10,12 @@ import torch
 import gossamer as gm
 from gossamer.cluster.export import read_average
 from gossamer.cluster.storage.results import write_final
-from gossamer.comm.final_average import average_replicas
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.mixing.anchored_average import final_model
 from gossamer.sim.faults.settings import Faults, SlowPhase
 from gossamer.tasks.toy import TinyMLP
 from gossamer.testing import run_workers
+from gossamer.transfer.final_average import average_replicas
 from harnesses.final_models import CASES, Case, learner
 from harnesses.goodput_cases import LoadedLinks
 

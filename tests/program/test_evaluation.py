@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.storage.selection import select_models
-from gossamer.comm.syncers.learners.merge_watch import Unmerged
+from gossamer.decoupled.merge_watch import Unmerged
 from gossamer.measure.sketches import sketch_parameters
 from gossamer.methods import Method
 from gossamer.program.engine.evaluation import sums_of

@@ -15,12 +15,12 @@ import gossamer as gm
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.export import read_vectors, worker_folder
 from gossamer.comm.context import Context
-from gossamer.comm.final_average import average_replicas
 from gossamer.comm.tags import STATE_KINDS, Tag
 from gossamer.errors import LinkFailed, RunFailed
 from gossamer.methods import Method, build_method
 from gossamer.runtime import model_agreement
 from gossamer.runtime.context import WorkerContext
+from gossamer.transfer.final_average import average_replicas
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.tiers import scheduled
 

@@ -26,10 +26,10 @@ from transformers import Trainer, TrainingArguments, get_linear_schedule_with_wa
 
 import gossamer as gm
 from gossamer.cluster.storage.folder_settings import configurations_in
+from gossamer.decoupled.merging.outer_step import IntervalRule
 from gossamer.errors import ConfigError
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.hugging_face_batch import has_offloaded_optimizer
-from gossamer.merging.outer_step import IntervalRule
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.program.state.offloading import is_offloaded

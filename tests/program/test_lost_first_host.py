@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 import gossamer as gm
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE, read_outcome
 from gossamer.cluster.process import last_round, stranding
-from gossamer.comm.syncers.token_budget import ROUND_UNITS
+from gossamer.decoupled.token_budget import ROUND_UNITS
 from gossamer.errors import RunFailed
 from gossamer.membership.protocol import Peer, View
 from gossamer.sim.clock import VirtualLoop

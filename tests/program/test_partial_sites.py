@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.comm.syncers.message_size import MessageSizes
-from gossamer.comm.syncers.vectors import partial_merge
+from gossamer.decoupled.default.message_size import MessageSizes
+from gossamer.decoupled.vectors import partial_merge
 from gossamer.program.ranks.site import ALONE, Site
 from harnesses.joining import coordinator_and_syncers
 from harnesses.thread_sites import thread_sites

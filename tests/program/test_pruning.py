@@ -8,10 +8,10 @@ import torch
 from test_several_models import at_two_sites, layer, saved
 
 import gossamer as gm
-from gossamer.comm import held_zeros
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.master_weights import OverwriteCheck
 from gossamer.program.state.zero_masks import ZeroMasks
+from gossamer.transfer import held_zeros
 
 WIDTH = 12
 DILOCO = gm.DiLoCo(inner_steps=6)

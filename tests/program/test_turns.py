@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from gossamer.codec import decoded
-from gossamer.comm.syncers.vectors.answers import advance_anchor, encode_answer
+from gossamer.decoupled.vectors.answers import advance_anchor, encode_answer
 from gossamer.errors import ConfigError
 from gossamer.sharding import gathered
 from gossamer.training.turn import Turn, Write

@@ -9,9 +9,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from gossamer.comm.syncers.message_size import MessageSizes
-from gossamer.comm.syncers.updates import downlink
-from gossamer.comm.syncers.vectors import partial_merge
+from gossamer.decoupled.default.message_size import MessageSizes
+from gossamer.decoupled.updates import downlink
+from gossamer.decoupled.vectors import partial_merge
 from gossamer.methods import build_method
 from harnesses.tiers import scheduled
 from harnesses.zero_sites import (

@@ -12,7 +12,7 @@ import pytest
 
 from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.comm.context import MethodState
-from gossamer.comm.syncers.letters import Letter
+from gossamer.decoupled.letters import Letter
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim import syncers
 from gossamer.sim.faults.schedule import Crash

@@ -9,12 +9,12 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.comm.differing import tensor_pieces
-from gossamer.comm.syncers.messages import Weights
+from gossamer.decoupled.messages import Weights
 from gossamer.runtime.shared_start import share_start
 from gossamer.tasks.toy import TinyMLP
 from gossamer.testing import run_workers
 from gossamer.training.layout import ParameterLayout
+from gossamer.transfer.differing import tensor_pieces
 
 SIZES = [slot.end - slot.offset for slot in ParameterLayout.of(TinyMLP().build()).slots]
 HEADER_BYTES = 8 * len(Weights(step=0, version=0).header())
@@ -77,7 +77,7 @@ def test_a_long_start_names_the_seed_at_both_ends() -> None:
 
 
 def test_a_large_tensor_travels_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.comm.differing.PIECE_VALUES", 3)
+    monkeypatch.setattr("gossamer.transfer.differing.PIECE_VALUES", 3)
     ledger, _ = started(torch._foreach_neg_)
     num_pieces = sum(-(-size // 3) for size in SIZES)
     assert ledger.total(kind=Weights.kind) == 4 * sum(SIZES) + HEADER_BYTES * num_pieces

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.comm.syncers.serving.syncer import SyncerFragments
-from gossamer.comm.syncers.updates.downlink import UpdateSender
-from gossamer.comm.syncers.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
+from gossamer.decoupled.syncer import SyncerFragments
+from gossamer.decoupled.updates.downlink import UpdateSender
+from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.methods import RECOMMENDED
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP

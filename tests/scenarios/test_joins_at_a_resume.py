@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from gossamer.comm.syncers.messages import Metadata
+from gossamer.decoupled.messages import Metadata
 from gossamer.methods import RECOMMENDED
 from gossamer.runtime.remainder import NewestRemainder
 from gossamer.sim import syncers

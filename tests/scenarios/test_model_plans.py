@@ -6,10 +6,10 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from gossamer.comm.syncers.messages import Report
-from gossamer.comm.syncers.timing.merge_policy import MergePolicy
+from gossamer.decoupled.default.merge_policy import MergePolicy
+from gossamer.decoupled.merging.outer_step import Coefficients, IntervalRule, MergeKind
+from gossamer.decoupled.messages import Report
 from gossamer.errors import InvariantViolated
-from gossamer.merging.outer_step import Coefficients, IntervalRule, MergeKind
 from gossamer.methods import RECOMMENDED
 from gossamer.methods.gasloc import GASLoC
 from gossamer.order.account import Account

@@ -9,7 +9,7 @@ import pytest
 import gossamer as gm
 from gossamer.cluster.coordinator.adviser import Adviser
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.comm.syncers.codec_costs import costs_with
+from gossamer.decoupled.codec_costs import costs_with
 from gossamer.membership.protocol import ArithmeticTime, ModelSize, Report, RoundSums
 from gossamer.mixing.costs import COMPILED, FRAGMENT_S, loop_s
 from gossamer.plan.estimate import estimate

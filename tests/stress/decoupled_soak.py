@@ -32,7 +32,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from gossamer.comm.syncers.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
+from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.errors import GossamerError
 from gossamer.measure.settings import Measure
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo

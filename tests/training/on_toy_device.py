@@ -38,8 +38,8 @@ from gossamer.codec.factor_fit import refined_terms
 from gossamer.codec.partial import PartialFormat
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
-from gossamer.comm.syncers.vectors import partial_merge
 from gossamer.comm.tags import Tag
+from gossamer.decoupled.vectors import partial_merge
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.launch.recipe_session import LaunchPlan, Measurer
 from gossamer.measure.settings import Measure

@@ -14,7 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves, tree_map
 
 from gossamer.codec.partial import PartialFormat
-from gossamer.comm.syncers.vectors import answers, partial_merge
+from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.mixing.fragments import equal_fragments
 from gossamer.training.layout import ParameterLayout
 

@@ -57,7 +57,7 @@ class Payload(NamedTuple):
 
 
 class Coefficients(NamedTuple):
-    """An outer step in fp32; see `gossamer.merging.outer_step.Coefficients`."""
+    """An outer step in fp32; see `gossamer.decoupled.merging.outer_step.Coefficients`."""
 
     rate: float32
     decay: float32

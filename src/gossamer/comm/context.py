@@ -119,7 +119,7 @@ class Outgoing:
         tag: equal to the receiver's; of a letter it says the kind, step and part.
         payload: contiguous tensor of any dtype; not written to until delivered.
         traffic: how it is treated.
-        note: the metadata of a letter (see `comm.syncers.letters`); None: it is a message.
+        note: the metadata of a letter (see `decoupled.letters`); None: it is a message.
     """
 
     dst: int

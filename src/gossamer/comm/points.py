@@ -7,7 +7,7 @@ weight by less than that, so encoding the weights themselves would round the rou
   parameters with which the codec's first round began. What a payload loses stays with its sender,
   and is in its next payload (`PeerView`).
 - A global average encodes the differences to its own last result (`average_points`).
-- For syncers see `gossamer.comm.syncers.updates.downlink`.
+- For syncers see `gossamer.decoupled.updates.downlink`.
 """
 
 import zlib

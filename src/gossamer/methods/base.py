@@ -14,7 +14,7 @@ from gossamer.codec.partial import has_partial_form
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.manifest import Writing
-from gossamer.comm.syncers.storage.share import SyncerShare
+from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
 from gossamer.migrations.releases import NEWEST, Release, is_before
@@ -250,7 +250,7 @@ class Method(Settings):
 
     @property
     def has_partial_merges(self) -> bool:
-        """True if slow links get low-rank factors; see `gossamer.merging.sizes`."""
+        """True if slow links get low-rank factors; see `gossamer.decoupled.merging.sizes`."""
         return (self.sends or Sends()).fits_links and has_partial_form(self.codec_in_use)
 
     @property
@@ -328,7 +328,7 @@ class Method(Settings):
         return ()
 
     def merges_often(self, num_workers: int) -> bool:
-        """Return whether merges come by `gossamer.merging.interval`, once `outer` is resolved."""
+        """Return whether merges come by `merge_interval`, once `outer` is resolved."""
         return False
 
     @property

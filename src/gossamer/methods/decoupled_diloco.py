@@ -5,7 +5,7 @@ Best for    most runs, as the preset `recommended`, which is the default. No lea
 
 Source:     "Decoupled DiLoCo", 2026, arXiv:2604.21428v1, Algorithms 1 and 2.
 
-Update      The default rule, without `due_steps` (`gossamer.comm.syncers.timing.merge_policy`):
+Update      The default rule, without `due_steps` (`gossamer.decoupled.default.merge_policy`):
             learner, each step:   theta <- InnerOpt(theta);  now and then, report t to the syncer
                                   when Theta_p arrives, keep the steps that it lacks:
                                   theta_p <- Theta_p + (theta_p - theta_p as pulled)
@@ -17,7 +17,7 @@ Update      The default rule, without `due_steps` (`gossamer.comm.syncers.timing
             A learner's last merge, and the first after an outage: Theta_p <- Theta_p - Delta_p
             Changing buffers are averaged once in a round. The final model is Theta.
 
-            The preset has `merge_every` = "auto" (`gossamer.merging`): the run's length and a
+            The preset has `merge_every` = "auto" (`decoupled.merging`): the run's length and a
             merge's cost give an interval of at most H, frequent merges have no momentum, and slow
             links get low-rank factors. Its `step_factor` raises the inner rate where learners
             divide a fixed amount of data (`gossamer.training.step_factor`).
@@ -56,12 +56,12 @@ Departures  The default rule is not the paper's, which loses work on links that 
             the paper all end together, when the syncer has done T steps (here: `train.tokens`). A
             merge has fewer than K learners where fewer are there, or answer within the deadline.
             Buffers are each learner's. `codec_down` encodes the outer step, which the syncer takes
-            as it is decoded (`gossamer.comm.syncers.updates.downlink`).
+            as it is decoded (`gossamer.decoupled.updates.downlink`).
 
 Syncers     one, or several that divide the fragments, also at the sites (`syncers_at`). Or, as in
             the paper, one for each learner: `syncers` = M, `syncers_divide` = "learners", `codec` =
             "int4". Those all-reduce outer gradients, and hold copies of one state
-            (`gossamer.comm.syncers.shards`).
+            (`gossamer.decoupled.shards`).
 
 Reduces to  diloco     when K = M, F = 1, tau = 0 and merge = "average", at equal speeds
             itself with one syncer, where several divide the learners, with `due_steps`, no codec
@@ -97,23 +97,23 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.syncers.learners.background import BackgroundLearner
-from gossamer.comm.syncers.learners.default_learner import DefaultLearner
-from gossamer.comm.syncers.learners.learner import LearnerState
-from gossamer.comm.syncers.learners.paper_learner import PaperLearner
-from gossamer.comm.syncers.letters import LOST, LetterContext, with_letters
-from gossamer.comm.syncers.messages import Answer
-from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.serving.default_syncer import DefaultSyncer
-from gossamer.comm.syncers.serving.paper_syncer import PaperSyncer
-from gossamer.comm.syncers.serving.syncer import Averaging, SyncerState
-from gossamer.comm.syncers.shards import LEARNERS_MAX
-from gossamer.comm.syncers.storage.share import SyncerShare
-from gossamer.comm.syncers.timing.quorum import SAFETY
+from gossamer.decoupled.default.learner import DefaultLearner
+from gossamer.decoupled.default.syncer import DefaultSyncer
+from gossamer.decoupled.learner import LearnerState
+from gossamer.decoupled.letters import LOST, LetterContext, with_letters
+from gossamer.decoupled.merging.interval import MERGES_PER_RUN
+from gossamer.decoupled.merging.outer_step import FixedRule, IntervalRule, Occasion, OuterRule
+from gossamer.decoupled.merging.plan import MergePlan, answer_weight
+from gossamer.decoupled.messages import Answer
+from gossamer.decoupled.paper.background import BackgroundLearner
+from gossamer.decoupled.paper.learner import PaperLearner
+from gossamer.decoupled.paper.syncer import PaperSyncer
+from gossamer.decoupled.quorum import SAFETY
+from gossamer.decoupled.rule import MergeRule
+from gossamer.decoupled.shards import LEARNERS_MAX
+from gossamer.decoupled.storage.share import SyncerShare
+from gossamer.decoupled.syncer import Averaging, SyncerState
 from gossamer.errors import ConfigError
-from gossamer.merging.interval import MERGES_PER_RUN
-from gossamer.merging.outer_step import FixedRule, IntervalRule, Occasion, OuterRule
-from gossamer.merging.plan import MergePlan, answer_weight
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.migrations.defaults import has_fragments_by_size, with_fragments_marked
@@ -618,7 +618,7 @@ class DecoupledDiLoCo(OuterMethod):
     async def _default_merge(
         self, ctx: LetterContext, state: SyncerState, syncer: DefaultSyncer
     ) -> None:
-        """Do one merge of the default rule; `gossamer.merging` has the equations."""
+        """Do one merge of the default rule; `gossamer.decoupled.merging` has the equations."""
         pulled = await syncer.pull()
         if not await syncer.begin_merge(pulled):
             return

@@ -2,7 +2,7 @@
 
 Source: Decoupled DiLoCo (arXiv:2604.21428): its weights, and its Radial-Directional Averaging. What
 one norm spans is left open there: the formulas take a whole fragment, the text speaks of tensors.
-Here it is a tensor or a row of one. For long fragments see `comm.syncers.vectors.block_merge`.
+Here it is a tensor or a row of one. For long fragments see `decoupled.vectors.block_merge`.
 """
 
 import math

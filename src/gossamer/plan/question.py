@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import AfterValidator, Field, model_validator
 
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX
-from gossamer.comm.syncers.codec_costs import costs_with
+from gossamer.decoupled.codec_costs import costs_with
 from gossamer.errors import ConfigError, nearest
 from gossamer.measure.epoch_factor import Kind
 from gossamer.membership.settings import Interval

@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 from gossamer.codec.partial import RANK_MAX, SLICES_MAX
 from gossamer.comm.coding import Encoding
-from gossamer.comm.syncers.timing.merge_policy import OPEN_SHARE, open_values_max
-from gossamer.merging.interval import merge_interval
-from gossamer.merging.last_merge import deserves_precision, is_worth_waiting
-from gossamer.merging.sizes import budget_for, fitting_size, time_of_a_rank
+from gossamer.decoupled.default.merge_policy import OPEN_SHARE, open_values_max
+from gossamer.decoupled.merging.interval import merge_interval
+from gossamer.decoupled.merging.last_merge import deserves_precision, is_worth_waiting
+from gossamer.decoupled.merging.sizes import budget_for, fitting_size, time_of_a_rank
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
@@ -27,7 +27,7 @@ from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
 
-_AWAITED_ROUNDS = 2  # for a slow answer, once half have come (`comm.syncers.timing.merge_policy`)
+_AWAITED_ROUNDS = 2  # for a slow answer, once half have come (`decoupled.default.merge_policy`)
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +178,7 @@ def _pulls_s(transfer_s: float, step_s: float, opened: float) -> float:
 
 
 def _partial_size(question: Question, method: Method, transfer_s: float, step_s: float) -> float:
-    """Return a merge's size as a share of a dense one, as `gossamer.merging.sizes`."""
+    """Return a merge's size as a share of a dense one, as `gossamer.decoupled.merging.sizes`."""
     if question.is_partly_frozen:  # adapters stay dense
         return 1.0
     is_sharded = all(site.num_gpus > 1 for site in question.sites)

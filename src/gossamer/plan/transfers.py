@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from gossamer.codec.registry import codec_of
-from gossamer.comm.final_tensors import DIFFERENCE_CODEC
 from gossamer.methods.base import Method
 from gossamer.plan.question import Question
 from gossamer.sim.compute import BYTES_PER_VALUE
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
+from gossamer.transfer.final_tensors import DIFFERENCE_CODEC
 
 _FIRST_SITE = 0  # its first weights count, and its final model is delivered
 # One core's time for each parameter of a best model or an EMA, with its copies and its disk; as in
@@ -74,7 +74,7 @@ def weight_transfers(question: Question, method: Method, network: Network) -> We
 
 
 def _difference_s(question: Question, paths: SimPaths, *, copies: float) -> float:
-    """Return the time to share a difference from the final model; see `comm.final_tensors`.
+    """Return the time to share a difference from the final model; see `transfer.final_tensors`.
 
     Args:
         copies: of the encoded difference, that a site's link carries.

@@ -7,8 +7,8 @@ from typing import NamedTuple
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing, Transfer
-from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import Tag
+from gossamer.decoupled.letters import Letter, Mail
 from gossamer.errors import TimedOut
 from gossamer.runtime.mailbox import Average
 from gossamer.runtime.transport import Transport

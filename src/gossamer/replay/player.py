@@ -12,7 +12,7 @@ from gossamer.cluster.storage.tape import FINISHED
 from gossamer.comm.context import MethodState
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.state import below, settle
-from gossamer.comm.syncers.serving.syncer import SyncerState
+from gossamer.decoupled.syncer import SyncerState
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import Entry

@@ -7,8 +7,8 @@ from typing import Any, cast
 
 from gossamer import errors
 from gossamer.cluster.storage.tape import NOW
-from gossamer.comm.syncers.letters import Letter
 from gossamer.comm.tasks import uninterrupted
+from gossamer.decoupled.letters import Letter
 from gossamer.errors import CommError, RunFailed
 from gossamer.replay.messages import MessageStore, PartId
 from gossamer.replay.tapes import Reader, TapedEvent

@@ -35,12 +35,12 @@ from gossamer.comm.ledger import Ledger
 from gossamer.comm.points import prepare_differences
 from gossamer.comm.rules import Rules
 from gossamer.comm.state import keep_private
-from gossamer.comm.syncers.letters import Letter, Mail
-from gossamer.comm.syncers.storage.pending_weights import PendingWeights
-from gossamer.comm.syncers.storage.update_log import UpdateLog
 from gossamer.comm.tags import DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
+from gossamer.decoupled.letters import Letter, Mail
+from gossamer.decoupled.storage.pending_weights import PendingWeights
+from gossamer.decoupled.storage.update_log import UpdateLog
 from gossamer.errors import (
     CollectiveFailed,
     CommError,
@@ -135,7 +135,7 @@ class WorkerContext(Outlet, Mail):
         patience: extends waits for slow peers; None in a replay, whose tape says how each wait
             ended.
         advice: warns of mistakes in a user's method; None for syncers and in a replay.
-        continues: see `gossamer.comm.syncers.letters.LetterContext`.
+        continues: see `gossamer.decoupled.letters.LetterContext`.
         rules: see `gossamer.comm.context.Context`.
         needed_ahead: returns the answer of `bytes_ahead`; None: 0, or in a replay the tape's.
         measured_stall_s: likewise, the answer of `stall_s`.
@@ -143,7 +143,7 @@ class WorkerContext(Outlet, Mail):
         fetching_workers: likewise, the answer of `fetching`.
         peers_here: likewise, the answer of `local_peers`.
         assigned_owners: returns the coordinator's table of `owners`; empty if no fragment moves.
-        update_log, pending_weights: see `gossamer.comm.syncers.letters.LetterContext`.
+        update_log, pending_weights: see `gossamer.decoupled.letters.LetterContext`.
         modelled_work: takes the time of `spend`; None: the work takes its own time, or none.
         is_replayable: false for a user's loop, whose tape needs no checksums.
         hands_on: returns whether the state at this boundary is saved, donated or the result.
@@ -293,11 +293,11 @@ class WorkerContext(Outlet, Mail):
         return tuple(self._taped("present_syncers", self._present_syncers()))
 
     def owners(self) -> tuple[int, ...]:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         return tuple(self._taped("owners", self.assigned_owners())) or self.syncers
 
     def local_peers(self) -> tuple[int, ...]:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         return tuple(self._taped("local", self.peers_here()))
 
     def is_vacant(self, peer: int) -> bool:
@@ -311,12 +311,12 @@ class WorkerContext(Outlet, Mail):
         return tuple(self._taped("joining", self._joining()))
 
     def fetching(self) -> tuple[int, ...]:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         workers = () if self.fetching_workers is None else self.fetching_workers()
         return tuple(self._taped("fetching", workers))
 
     def recorded(self, name: str, outcome: bool) -> bool:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         return self._taped(name, outcome)
 
     def _taped[R](self, name: str, value: R) -> R:
@@ -336,7 +336,7 @@ class WorkerContext(Outlet, Mail):
         return self.recorder.record_work((name,), work)
 
     def ends_at(self, boundary: int) -> bool:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         ends = boundary >= self.num_rounds or bool(self.leaves_at and self.leaves_at(boundary))
         return self._taped("ends", ends)
 
@@ -345,27 +345,27 @@ class WorkerContext(Outlet, Mail):
         return self._taped("ahead", num_bytes)
 
     def stall_s(self, peer: int) -> float:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         measured = self.measured_stall_s
         seconds = 0.0 if measured is None else measured(peer)
         return self._taped("stall", seconds)
 
     def link_rate(self, peer: int) -> int:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         measured = self.measured_rate
         rate = None if measured is None else measured(peer)
         return self._taped("rate", round(rate or 0))
 
     def stopwatch_s(self) -> float:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         return self._taped("stopwatch", asyncio.get_running_loop().time())
 
     def overhead_s(self, handling_s: float = 0.0) -> float:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         return self._taped("overhead", self.progress.overhead_s(handling_s))
 
     async def spend(self, work: MergeWork, num_values: int) -> None:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         if self.modelled_work is not None:
             await self.modelled_work(work, num_values)
 
@@ -625,13 +625,13 @@ class WorkerContext(Outlet, Mail):
         )
 
     def warn_once(self, topic: str, message: str) -> None:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         if topic not in self._warned_of:
             self._warned_of.add(topic)
             self._notify("_".join(re.findall("[a-z][a-z0-9]*", topic.lower())) or "method", message)
 
     def spoil(self, cause: str) -> None:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         self.failure = cause
 
     def blame(self, error: WorkerFaulty) -> None:
@@ -717,7 +717,7 @@ class WorkerContext(Outlet, Mail):
         return report
 
     async def take_turn(self, turn: Turn) -> None:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         if self._turns is None:
             await self._take_turn_by_steps(turn)
             return
@@ -766,7 +766,7 @@ class WorkerContext(Outlet, Mail):
             await self._parts.check_finite(slices)
 
     async def copy_parameters(self, slices: Sequence[slice], out: Tensor | None) -> Tensor:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         if self._parts is not None:
             await self._parts.refresh(slices)
         return await self.compute(gather, self.replica.parameters, slices, out)
@@ -777,7 +777,7 @@ class WorkerContext(Outlet, Mail):
         values: Tensor,
         measure: Callable[[], float | None] | None = None,
     ) -> bool:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
         if self._guard is None:
             return not await self.compute(is_finite, values)
         return await self._guard.suspects_copy(slices, values, measure)

@@ -16,7 +16,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 
-from gossamer.comm.syncers.storage.update_log import KEPT_COPIES, SERVED_COPIES
+from gossamer.decoupled.storage.update_log import KEPT_COPIES, SERVED_COPIES
 from gossamer.membership.checkpoint_plan import older_kept
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.utils.units import format_bytes

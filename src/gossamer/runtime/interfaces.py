@@ -13,8 +13,8 @@ from typing import Any, Protocol, runtime_checkable
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing
-from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import Tag
+from gossamer.decoupled.letters import Letter, Mail
 from gossamer.runtime.mailbox import Average
 from gossamer.runtime.transport import Transport
 from gossamer.training.replica import TrainReport

@@ -1,4 +1,4 @@
-"""The letters that one process has received; `gossamer.comm.syncers.letters` has the rules."""
+"""The letters that one process has received; `gossamer.decoupled.letters` has the rules."""
 
 import asyncio
 import math
@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.comm.syncers.letters import Letter
+from gossamer.decoupled.letters import Letter
 
 LetterKey = tuple[int, str, int]  # sender, kind, part
 

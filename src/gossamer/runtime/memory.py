@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state, state_tensors
-from gossamer.comm.syncers.timing.merge_policy import open_values_max
+from gossamer.decoupled.default.merge_policy import open_values_max
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.runtime.guard.updates import needs_copy

@@ -24,9 +24,9 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
-from gossamer.comm.syncers.learners.learner import LearnerState
-from gossamer.comm.syncers.letters import Mail
-from gossamer.comm.syncers.messages import Metadata, Remainder, read_all
+from gossamer.decoupled.learner import LearnerState
+from gossamer.decoupled.letters import Mail
+from gossamer.decoupled.messages import Metadata, Remainder, read_all
 from gossamer.methods.base import state_of
 from gossamer.runtime.identity.description import check_model
 from gossamer.sharding import gathered

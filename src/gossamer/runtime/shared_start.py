@@ -5,7 +5,7 @@ from it.
 
 1. The first worker sends a description of its model, and a digest of each tensor.
 2. Each other worker answers with what it lacks, and the digests of its own blocks of that.
-3. The first worker names the blocks that differ (`gossamer.comm.differing`).
+3. The first worker names the blocks that differ (`gossamer.transfer.differing`).
 4. The other fetches those of the parameters, and says when it has them.
 5. The first worker sends those of the buffers, and the small frozen parameters that differ.
 """
@@ -23,7 +23,21 @@ from torch import Tensor
 from gossamer.comm.checks import check_alike
 from gossamer.comm.context import Context
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
-from gossamer.comm.differing import (
+from gossamer.comm.state import kept_from
+from gossamer.comm.tags import Tag
+from gossamer.comm.tasks import in_background
+from gossamer.comm.traffic import CONTROL
+from gossamer.comm.transfers import announced
+from gossamer.decoupled.letters import NOTHING
+from gossamer.errors import ConfigError, OutOfSync, PayloadCorrupt, PeerLost, TimedOut
+from gossamer.printing import printable
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.identity.description import check_model
+from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
+from gossamer.sharding import gathered
+from gossamer.training.layout import gather, length_of, scatter
+from gossamer.training.replica import Replica
+from gossamer.transfer.differing import (
     PIECE_VALUES,
     SEED_REMEDY,
     WantedPiece,
@@ -35,21 +49,7 @@ from gossamer.comm.differing import (
     fetch_pieces,
     tensor_pieces,
 )
-from gossamer.comm.fetch import Fetcher, serve
-from gossamer.comm.state import kept_from
-from gossamer.comm.syncers.letters import NOTHING
-from gossamer.comm.tags import Tag
-from gossamer.comm.tasks import in_background
-from gossamer.comm.traffic import CONTROL
-from gossamer.comm.transfers import announced
-from gossamer.errors import ConfigError, OutOfSync, PayloadCorrupt, PeerLost, TimedOut
-from gossamer.printing import printable
-from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.identity.description import check_model
-from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
-from gossamer.sharding import gathered
-from gossamer.training.layout import gather, length_of, scatter
-from gossamer.training.replica import Replica
+from gossamer.transfer.fetch import Fetcher, serve
 
 KeepFrozen = Callable[[Sequence[str]], Awaitable[None]]
 """Adds the frozen parameters of these names to `Replica.kept`, now and from now on."""

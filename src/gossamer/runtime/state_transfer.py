@@ -22,7 +22,6 @@ from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
-from gossamer.comm.differing import digest_of
 from gossamer.comm.manifest import PART_VALUES, Item, Part, Writing, parts_of
 from gossamer.comm.state import (
     below,
@@ -42,6 +41,7 @@ from gossamer.membership.spec import Moments
 from gossamer.runtime.identity.description import check_model
 from gossamer.sharding import gathered
 from gossamer.training.replica import Replica
+from gossamer.transfer.differing import digest_of
 from gossamer.utils.pieces import host_pieces
 
 _HEADER = ("tensors", "state", "steps_completed", "learning_rate")

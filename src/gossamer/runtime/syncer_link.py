@@ -15,15 +15,14 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import MethodState
-from gossamer.comm.fetch import REPEAT_S, Fetcher, serve_global, step_at
-from gossamer.comm.syncers.learners.learner import LearnerState
-from gossamer.comm.syncers.letters import LOST, Mail
-from gossamer.comm.syncers.messages import Message, Metadata, Remainder, send
-from gossamer.comm.syncers.serving.syncer import SyncerState
-from gossamer.comm.syncers.shards import in_charge
-from gossamer.comm.syncers.storage.share import SyncerShare
-from gossamer.comm.syncers.updates.recovery import GlobalWeights
 from gossamer.comm.transfers import QUIET_S, announced
+from gossamer.decoupled.learner import LearnerState
+from gossamer.decoupled.letters import LOST, Mail
+from gossamer.decoupled.messages import Message, Metadata, Remainder, send
+from gossamer.decoupled.shards import in_charge
+from gossamer.decoupled.storage.share import SyncerShare
+from gossamer.decoupled.syncer import SyncerState
+from gossamer.decoupled.updates.recovery import GlobalWeights
 from gossamer.errors import PeerLost, TimedOut
 from gossamer.membership.protocol import Entry, View
 from gossamer.methods.base import Method
@@ -37,6 +36,7 @@ from gossamer.runtime.remainder import (
     with_remainder,
 )
 from gossamer.training.replica import Replica
+from gossamer.transfer.fetch import REPEAT_S, Fetcher, serve_global, step_at
 
 _SMALL_BYTES = 1 << 20  # a larger remainder is sent by one learner, to be saved or for a joiner
 _LOOK_EVERY_S = 0.5

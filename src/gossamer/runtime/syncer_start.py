@@ -2,7 +2,7 @@
 
 The syncer of programs cannot build their model. A recipe's syncer fetches too if the processes have
 built different initial weights. If the weights have to cross a link, the default method's syncer
-merges meanwhile (`gossamer.comm.syncers.storage.pending_weights`).
+merges meanwhile (`gossamer.decoupled.storage.pending_weights`).
 """
 
 import asyncio
@@ -18,22 +18,22 @@ from torch import Tensor
 
 from gossamer.comm.checks import check_alike
 from gossamer.comm.context import MethodState
-from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve
-from gossamer.comm.syncers.learners.learner import LearnerState
-from gossamer.comm.syncers.messages import Message, Metadata, NoWeights, Weights
-from gossamer.comm.syncers.serving.syncer import SyncerState
-from gossamer.comm.syncers.storage.log_index import Stamp
-from gossamer.comm.syncers.storage.pending_weights import PendingWeights
-from gossamer.comm.syncers.storage.share import SyncerShare
-from gossamer.comm.syncers.updates.recovery import GlobalWeights, after_update
 from gossamer.comm.tasks import in_background
 from gossamer.comm.transfers import announced
+from gossamer.decoupled.learner import LearnerState
+from gossamer.decoupled.messages import Message, Metadata, NoWeights, Weights
+from gossamer.decoupled.storage.log_index import Stamp
+from gossamer.decoupled.storage.pending_weights import PendingWeights
+from gossamer.decoupled.storage.share import SyncerShare
+from gossamer.decoupled.syncer import SyncerState
+from gossamer.decoupled.updates.recovery import GlobalWeights, after_update
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
 from gossamer.membership.shares import repeated
 from gossamer.methods.base import Method, state_of
 from gossamer.mixing.fragments import Fragment
 from gossamer.runtime.context import WorkerContext
 from gossamer.training.layout import ParameterLayout, Slot, cut_slices, length_of, scatter
+from gossamer.transfer.fetch import REPEAT_S, Fetcher, put_weights, serve
 
 PIECE_VALUES = 1 << 24  # bounds the memory of a transfer; each piece costs a round trip
 _SMALL_PIECES = 16  # of a fragment, so that an answer waits behind about one of its own size

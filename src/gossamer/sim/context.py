@@ -6,8 +6,8 @@ from dataclasses import replace
 from functools import partial
 
 from gossamer.comm.context import MethodState, Outgoing
-from gossamer.comm.syncers.storage.update_log import UpdateLog
 from gossamer.comm.transfers import Observer
+from gossamer.decoupled.storage.update_log import UpdateLog
 from gossamer.membership.member_log import MemberLog
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.context import WorkerContext

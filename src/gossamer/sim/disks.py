@@ -22,7 +22,7 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
-from gossamer.comm.syncers.storage.update_log import LogMemory
+from gossamer.decoupled.storage.update_log import LogMemory
 from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES, rounds_between
 from gossamer.membership.lineage import series_of
 from gossamer.membership.protocol import Saving, Series

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from gossamer.comm.syncers.codec_costs import costs_with
+from gossamer.decoupled.codec_costs import costs_with
 from gossamer.mixing.costs import PRODUCT_S, MergeWork, merge_cost_s, syncer_threads
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.disk_clock import READ_BYTES

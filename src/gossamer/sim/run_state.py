@@ -12,12 +12,11 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import MethodState, Outgoing
-from gossamer.comm.final_average import BUFFERS
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.segments import TABLE
 from gossamer.comm.state import progress_of, put_back, tensors_by_name
-from gossamer.comm.syncers.letters import NOTHING
-from gossamer.comm.syncers.messages import Metadata, Remainder
+from gossamer.decoupled.letters import NOTHING
+from gossamer.decoupled.messages import Metadata, Remainder
 from gossamer.measure.settings import Measure
 from gossamer.measure.site_shares import SiteWork
 from gossamer.membership import persistence as stored
@@ -49,6 +48,7 @@ from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.trace import Trace
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
+from gossamer.transfer.final_average import BUFFERS
 from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import WORKERS_MAX, check_limit
 from gossamer.utils.seeding import derive_seed

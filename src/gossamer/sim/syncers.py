@@ -12,9 +12,9 @@ from typing import Any
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
-from gossamer.comm.syncers.letters import LOST
-from gossamer.comm.syncers.serving.syncer import SyncerState
 from gossamer.comm.tasks import in_background
+from gossamer.decoupled.letters import LOST
+from gossamer.decoupled.syncer import SyncerState
 from gossamer.errors import RunFailed
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.remainder import NewestRemainder

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from gossamer.comm.syncers.storage.log_index import LogEntry
-from gossamer.comm.syncers.storage.update_log import LogMemory
+from gossamer.decoupled.storage.log_index import LogEntry
+from gossamer.decoupled.storage.update_log import LogMemory
 from gossamer.sim.disk_clock import LOG_BYTES, DiskClock
 
 

@@ -9,7 +9,7 @@ from torch import Tensor
 from gossamer.comm.context import MethodState
 from gossamer.comm.slice_average import global_weights_of
 from gossamer.comm.state import check_state, settle
-from gossamer.comm.syncers.learners.learner import LearnerState
+from gossamer.decoupled.learner import LearnerState
 from gossamer.errors import OutOfSync
 from gossamer.measure.site_shares import SiteWork
 from gossamer.membership.protocol import (

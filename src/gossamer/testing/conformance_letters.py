@@ -1,4 +1,4 @@
-"""The rules of `gossamer.comm.syncers.letters`, as checks that every letter service passes.
+"""The rules of `gossamer.decoupled.letters`, as checks that every letter service passes.
 
 @pytest.mark.parametrize("check", LETTER_CHECKS, ids=lambda check: check.__name__)
 def test_my_letters_keep_the_rules(check):
@@ -10,8 +10,8 @@ from collections.abc import Callable
 
 import torch
 
-from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.traffic import CONTROL
+from gossamer.decoupled.letters import Letter, Mail
 from gossamer.testing.harness import (
     PATIENCE_S,
     LetterEnds,

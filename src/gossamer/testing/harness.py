@@ -8,8 +8,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from gossamer.comm.syncers.letters import Mail
 from gossamer.comm.tags import Tag
+from gossamer.decoupled.letters import Mail
 from gossamer.errors import CommError
 from gossamer.runtime.transport import Transport
 from gossamer.utils.tensors import raw_bytes

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from gossamer.comm.syncers.letters import Mail
 from gossamer.comm.tags import Tag
+from gossamer.decoupled.letters import Mail
 from gossamer.runtime.transport import Transport
 from gossamer.sim.clock import NS_PER_S, VirtualLoop, to_ns
 from gossamer.sim.faults.schedule import FaultPlan

@@ -16,7 +16,7 @@ rate is lowered to the *noise limit* of `gossamer.training.gradient_noise`, by a
 Adagrad and Adadelta divide by the noise, so they need sqrt(d) times the rate for the same steps.
 
 Where rare merges have outer momentum, the result is multiplied by the *inner share* of
-`gossamer.merging.outer_step`, but not taken below the safe rate.
+`gossamer.decoupled.merging.outer_step`, but not taken below the safe rate.
 `benchmarks/same_model/slow_links.py` measures the resulting losses.
 """
 

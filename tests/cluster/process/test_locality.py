@@ -4,8 +4,8 @@ import pytest
 
 from gossamer.cluster.process.locality import is_unlimited, link_share
 from gossamer.comm.context import Outgoing
-from gossamer.comm.syncers.letters import NOTHING
 from gossamer.comm.tags import Tag
+from gossamer.decoupled.letters import NOTHING
 from gossamer.membership.protocol import Peer, View
 
 SYNCER = 2

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.comm.syncers.updates.recovery import FETCHED_SNAPSHOTS
+from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS
 from gossamer.methods import RECOMMENDED
 from gossamer.runtime.syncer_start import SyncerStart
 from harnesses.joining import with_syncers

@@ -19,7 +19,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.comm.state import shared_tensors
-from gossamer.comm.syncers.letters import LOST
+from gossamer.decoupled.letters import LOST
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
 from gossamer.launch.recipe_session import first_round

@@ -8,7 +8,7 @@ import torch
 
 from gossamer.cluster.process.syncer_model import blank_replica, room_for_fragments
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
-from gossamer.comm.syncers.letters import LOST
+from gossamer.decoupled.letters import LOST
 from gossamer.methods import build_method
 from gossamer.replay.conductor import Replay
 from gossamer.replay.tapes import read_tapes

@@ -20,7 +20,7 @@ from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpo
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.comm.state import shared_tensors
-from gossamer.comm.syncers.storage.share import SyncerShare
+from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.launch.recipe_session import first_round
 from gossamer.membership.protocol import Entry

@@ -14,7 +14,7 @@ from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import moments_of
-from gossamer.comm.syncers.storage.share import SyncerShare
+from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.methods import build_method
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.replica import Replica

@@ -22,7 +22,6 @@ from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.results import read_final, write_final
 from gossamer.cluster.storage.tensor_file import CLOSES, TemporaryTensors
-from gossamer.comm.differing import digests_of
 from gossamer.comm.manifest import Item, Writing, parts_of, round_as_sent_
 from gossamer.comm.state import check_state, state_tensors
 from gossamer.errors import ConfigError, EncodingError
@@ -34,6 +33,7 @@ from gossamer.sharding.crc import crc32
 from gossamer.sharding.tensor import _own_bytes
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
+from gossamer.transfer.differing import digests_of
 from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.run_files import FINAL
 from harnesses.shard_groups import shard_groups, sharded

@@ -12,8 +12,8 @@ from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.receiver import Receiver
 from gossamer.cluster.transport.sender import Sending
-from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.comm.traffic import CONTROL
+from gossamer.decoupled.letters import NOTHING, Letter
 from harnesses.ports import reserve_address
 from harnesses.transports import RUN, connected
 

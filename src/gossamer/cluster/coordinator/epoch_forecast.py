@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from gossamer.cluster.coordinator.time_forecast import Outlook
+from gossamer.decoupled.merging.sizes import fitting_size
 from gossamer.measure.alone import TimeAlone
 from gossamer.measure.costs import Tally, Workload
 from gossamer.measure.epoch_factor import FIT, KINDS, MergePattern, why_unknown
 from gossamer.membership.protocol import Effort
-from gossamer.merging.sizes import fitting_size
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.utils.ranges import Range, format_durations, format_factors, format_span

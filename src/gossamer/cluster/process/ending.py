@@ -43,7 +43,6 @@ from gossamer.cluster.storage.results import (
     write_final,
     write_final_beside_model,
 )
-from gossamer.comm.best_model import Bases
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
 from gossamer.membership.protocol import Entry
@@ -53,6 +52,7 @@ from gossamer.runtime.guard.history import UpdateHistory
 from gossamer.runtime.model_agreement import agree_on_model
 from gossamer.runtime.state_transfer import digest
 from gossamer.training.replica import Replica
+from gossamer.transfer.best_model import Bases
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, REVISED, UNREVISED_MODEL, round_name
 

@@ -11,16 +11,16 @@ from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.run_end import finished_workers, too_late
 from gossamer.cluster.process.user_learners import DoneLearners
-from gossamer.comm.best_model import Bases, Best, share_best, share_first
-from gossamer.comm.fetch import REPEAT_S
-from gossamer.comm.held_zeros import Masks, lost_zeros, restore_zeros
-from gossamer.comm.syncers.messages import HasBounds, HasConcluded, Message, read, send
 from gossamer.comm.tasks import in_background
+from gossamer.decoupled.messages import HasBounds, HasConcluded, Message, read, send
 from gossamer.errors import OutOfSync
 from gossamer.measure.pooled import workers_named
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.runtime.context import WorkerContext
+from gossamer.transfer.best_model import Bases, Best, share_best, share_first
+from gossamer.transfer.fetch import REPEAT_S
+from gossamer.transfer.held_zeros import Masks, lost_zeros, restore_zeros
 
 
 class FinalExchanges:

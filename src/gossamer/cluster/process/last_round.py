@@ -13,7 +13,7 @@ from typing import Any
 
 from gossamer.cluster.process.position import DataPlan
 from gossamer.cluster.storage.checkpoint import ORDER
-from gossamer.comm.syncers.token_budget import ROUND_UNITS
+from gossamer.decoupled.token_budget import ROUND_UNITS
 from gossamer.membership.protocol import View
 from gossamer.membership.records import Offer
 from gossamer.methods.base import Method

@@ -27,18 +27,17 @@ from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import model_files_of, read_final, read_summary
 from gossamer.cluster.storage.selection import read_label
 from gossamer.comm.context import MethodState
-from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve, serve_global
 from gossamer.comm.state import kept_from, set_progress
-from gossamer.comm.syncers.learners.learner import LearnerState
-from gossamer.comm.syncers.messages import (
+from gossamer.comm.tasks import in_background
+from gossamer.comm.transfers import announced
+from gossamer.decoupled.learner import LearnerState
+from gossamer.decoupled.messages import (
     HasFinalModel,
     Remainder,
     read_all,
     send,
 )
-from gossamer.comm.syncers.updates.recovery import GlobalWeights
-from gossamer.comm.tasks import in_background
-from gossamer.comm.transfers import announced
+from gossamer.decoupled.updates.recovery import GlobalWeights
 from gossamer.errors import CheckpointError, PeerLost, TimedOut
 from gossamer.measure.pooled import workers_named
 from gossamer.membership.protocol import View
@@ -49,6 +48,7 @@ from gossamer.runtime.remainder import remainder_of, with_remainder
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import pieces_of
 from gossamer.training.replica import Replica
+from gossamer.transfer.fetch import REPEAT_S, Fetcher, put_weights, serve, serve_global
 from gossamer.utils.checkpoint_folders import STATE
 from gossamer.utils.run_files import FINAL, SUMMARY, round_name, worker_name
 from gossamer.utils.stored_tensors import StoredTensors

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossamer.cluster.job import Work
-from gossamer.comm.syncers.storage.update_log import MEMORY_SHARE
+from gossamer.decoupled.storage.update_log import MEMORY_SHARE
 from gossamer.runtime.host_budget import RECORDS_BYTES, SMALL_FILES_BYTES, Needs, log_bytes
 from gossamer.runtime.memory import moments_per_value, worker_state_bytes
 from gossamer.sharding import ShardedTensor

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 
 from gossamer.cluster.process.needs import ProgramSizes
 from gossamer.cluster.process.position import Position
-from gossamer.comm.held_zeros import Masks
 from gossamer.membership.protocol import UsedRate
 from gossamer.notices import Channel
 from gossamer.training.step_watcher import WholeStep
+from gossamer.transfer.held_zeros import Masks
 
 
 class ProgramHooks(NamedTuple):

@@ -16,7 +16,7 @@ from pathlib import Path
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.comm.syncers.messages import Stopping, send
+from gossamer.decoupled.messages import Stopping, send
 from gossamer.notices import Channel
 from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
 from gossamer.utils.units import format_duration

@@ -24,7 +24,6 @@ from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.comm.context import MethodState
-from gossamer.comm.fetch import Fetcher
 from gossamer.comm.state import settle
 from gossamer.errors import ConfigError, OutOfSync, PeerLost
 from gossamer.membership.protocol import Entry
@@ -35,6 +34,7 @@ from gossamer.runtime.state_transfer import Donation, Keep, in_memory, pack
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.training.replica import Replica
+from gossamer.transfer.fetch import Fetcher
 from gossamer.utils.checkpoint_folders import Damaged, remove
 from gossamer.utils.run_files import EMA_STEPS, round_name, worker_name
 

@@ -54,11 +54,11 @@ from gossamer.cluster.storage.syncer_copies import SyncerCopies
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
-from gossamer.comm.syncers.messages import Metadata, RoundPassed, Stopping, read, read_all
-from gossamer.comm.syncers.serving.syncer import SyncerState
-from gossamer.comm.syncers.storage.pending_weights import PendingWeights
-from gossamer.comm.syncers.storage.share import SyncerShare
 from gossamer.comm.tasks import in_background, uninterrupted
+from gossamer.decoupled.messages import Metadata, RoundPassed, Stopping, read, read_all
+from gossamer.decoupled.storage.pending_weights import PendingWeights
+from gossamer.decoupled.storage.share import SyncerShare
+from gossamer.decoupled.syncer import SyncerState
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
 from gossamer.events import Back, Merged, ProcessTotals
 from gossamer.membership.protocol import ProgressReport, Status

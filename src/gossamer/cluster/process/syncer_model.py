@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from gossamer.codec.payloads import block_codec_of, precise_codec
 from gossamer.comm.state import state_tensors
-from gossamer.comm.syncers.storage.share import SyncerShare
+from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method

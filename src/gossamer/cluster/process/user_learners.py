@@ -8,7 +8,7 @@ coordinator, which then evicts one of them, as in every average.
 from collections.abc import Iterable
 
 from gossamer.cluster.transport.endpoint import GrpcTransport
-from gossamer.comm.syncers.messages import Done, read, send
+from gossamer.decoupled.messages import Done, read, send
 from gossamer.membership.protocol import Status, View
 
 

@@ -65,8 +65,8 @@ from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.cluster.storage.checkpoint import SMALL_BYTES, SavedMoments, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.comm.context import MethodState
-from gossamer.comm.syncers.messages import RoundPassed
 from gossamer.comm.tasks import in_background
+from gossamer.decoupled.messages import RoundPassed
 from gossamer.errors import CheckpointError, Interrupted, OutOfSync, TooLate
 from gossamer.events import Boundary, Joined, SettingsChanged
 from gossamer.membership.protocol import (

@@ -55,8 +55,8 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
-from gossamer.comm.syncers.storage.share import SyncerShare
-from gossamer.comm.syncers.updates.downlink import KEPT_ERROR
+from gossamer.decoupled.storage.share import SyncerShare
+from gossamer.decoupled.updates.downlink import KEPT_ERROR
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.membership.lineage import Retention, is_abandoned, last_generation
 from gossamer.membership.protocol import Rollback

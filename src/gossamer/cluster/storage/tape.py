@@ -37,8 +37,8 @@ from typing import Any
 
 from gossamer import __version__
 from gossamer.cluster.storage.turns import Request, Turns
-from gossamer.comm.syncers.letters import Letter
 from gossamer.comm.tags import Tag
+from gossamer.decoupled.letters import Letter
 from gossamer.errors import CommError, GossamerError, Interrupted, UnknownVersion, kind_of
 from gossamer.notices import notify
 from gossamer.runtime.interfaces import Key

@@ -1,4 +1,4 @@
-"""The files of a process's update log (`gossamer.comm.syncers.storage.update_log`).
+"""The files of a process's update log (`gossamer.decoupled.storage.update_log`).
 
 Each entry is one file in `.updates-1/`, whose number is the layout's version. Its name is the
 entry's label, and it holds the entry's bytes, followed by the CRC-32 of the name and those bytes.
@@ -21,8 +21,8 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from gossamer.comm.syncers.storage.log_index import LogEntry
-from gossamer.comm.syncers.storage.update_log import KEPT_COPIES, UpdateLog
+from gossamer.decoupled.storage.log_index import LogEntry
+from gossamer.decoupled.storage.update_log import KEPT_COPIES, UpdateLog
 from gossamer.notices import notify_once
 from gossamer.utils.run_files import UPDATE_LOG
 

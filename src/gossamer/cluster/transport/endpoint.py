@@ -46,8 +46,8 @@ from gossamer.cluster.transport.site_path import SitePath
 from gossamer.cluster.transport.stream import Counters
 from gossamer.cluster.transport.wire import ID_BYTES, Header
 from gossamer.comm.context import Outgoing
-from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import Tag
+from gossamer.decoupled.letters import Letter, Mail
 from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
 from gossamer.runtime.mailbox import Average
 from gossamer.runtime.transport import Transport

@@ -1,6 +1,6 @@
 """Letters over gRPC: those that a process has received, and those that it is sending.
 
-See `comm.syncers.letters` for the rules. On the wire a letter is a message whose header has a note;
+See `decoupled.letters` for the rules. On the wire a letter is a message whose header has a note;
 checks, chunks and checksum are the same. If a stream breaks, the sender retries as with a message.
 A pushed payload goes on meanwhile; one in chunks starts over.
 """
@@ -16,7 +16,7 @@ from gossamer.cluster.transport.inbox import IncomingMessage, RetryWait, refusal
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.sender import Sending
 from gossamer.cluster.transport.wire import Header, Reason, Refused
-from gossamer.comm.syncers.letters import Letter
+from gossamer.decoupled.letters import Letter
 from gossamer.errors import CommError, LinkFailed, PeerLost, check
 from gossamer.runtime.letterbox import Letterbox, LetterKey
 

@@ -148,7 +148,7 @@ class Header:
         sender_process_id, receiver_process_id: 16 random bytes for each start of a process; the
             receiver's is `NO_PROCESS_ID` until it has sent it in a reply.
         retry: the transport tries again because the connection broke.
-        note: the metadata of a letter (`comm.syncers.letters`), up to 255 numbers of 64 bits; None:
+        note: the metadata of a letter (`decoupled.letters`), up to 255 numbers of 64 bits; None:
             a message.
         is_pushed: in this attempt the payload takes the data path (`pushed`).
         is_unlimited: it stays within a machine, and passes no rate limit at either end.

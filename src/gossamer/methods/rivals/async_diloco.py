@@ -63,12 +63,12 @@ from torch import Tensor
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.news import Row, steps_by_speed
 from gossamer.comm.shown import check_finite
-from gossamer.comm.syncers.learners.merge_watch import MergeWatch
-from gossamer.comm.syncers.letters import LOST, LetterContext, next_doublings, with_letters
-from gossamer.comm.syncers.messages import Message, decode, encode, read, send
-from gossamer.comm.syncers.storage.share import SyncerShare
-from gossamer.comm.syncers.timing.reports import warn_of_restoring
 from gossamer.comm.traffic import PAYLOAD
+from gossamer.decoupled.letters import LOST, LetterContext, next_doublings, with_letters
+from gossamer.decoupled.merge_watch import MergeWatch
+from gossamer.decoupled.messages import Message, decode, encode, read, send
+from gossamer.decoupled.reports import warn_of_restoring
+from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.outer.delayed_nesterov import delayed_nesterov_step_
 from gossamer.training.layout import ParameterLayout

@@ -9,7 +9,6 @@ from typing import Any
 from torch import Tensor, nn
 
 from gossamer.cluster.storage.user_state import RankStates, StateSource
-from gossamer.comm.held_zeros import Masks
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import OwnData
@@ -44,6 +43,7 @@ from gossamer.training.devices import to_device
 from gossamer.training.layout import new_like
 from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
+from gossamer.transfer.held_zeros import Masks
 from gossamer.utils.tensors import is_finite
 
 OVERWRITTEN = (

@@ -2,7 +2,7 @@
 
 This is for pruning that `projections` cannot repeat, as inside an optimizer or a compiled step.
 A merge moves such weights a little, and the loop's next step sets them to zero again. No step
-follows the last merge, so the run needs their masks (`gossamer.comm.held_zeros`). A site's last
+follows the last merge, so the run needs their masks (`gossamer.transfer.held_zeros`). A site's last
 step is not known in advance, so the masks are renewed before each merge.
 """
 

@@ -62,7 +62,7 @@ class GuardedContext(Context, Protocol):
         """Return the result of arithmetic that a replay does not repeat."""
 
     def warn_once(self, topic: str, message: str) -> None:
-        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        """See `gossamer.decoupled.letters.LetterContext`."""
 
 
 def needs_copy(method: Method, state: MethodState) -> bool:

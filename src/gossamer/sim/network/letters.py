@@ -1,4 +1,4 @@
-"""Letters between simulated workers and syncers; see `gossamer.comm.syncers.letters`.
+"""Letters between simulated workers and syncers; see `gossamer.decoupled.letters`.
 
 Letters belong to no round, so a snapshot of the run has to hold those that are under way. Each says
 which snapshot was the newest that its sender had saved its state for. If the receiver has saved for
@@ -15,8 +15,8 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing
-from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.comm.traffic import CONTROL_BYTES_MAX
+from gossamer.decoupled.letters import NOTHING, Letter
 from gossamer.errors import CommError, DataRace
 from gossamer.runtime.letterbox import Letterbox, LetterKey
 from gossamer.sim.network.flow import Flow, FlowState

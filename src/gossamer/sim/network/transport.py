@@ -6,9 +6,9 @@ from contextlib import AbstractContextManager
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing
-from gossamer.comm.syncers.letters import Letter, Mail
-from gossamer.comm.syncers.messages import Remainder
 from gossamer.comm.tags import RENEWAL, Tag
+from gossamer.decoupled.letters import Letter, Mail
+from gossamer.decoupled.messages import Remainder
 from gossamer.errors import CommError
 from gossamer.runtime.mailbox import Average, Mailbox
 from gossamer.runtime.transport import Transport

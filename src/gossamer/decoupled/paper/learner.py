@@ -1,0 +1,195 @@
+"""Reproducing the Decoupled DiLoCo paper needs its exact timing, which this learner follows.
+
+A merged fragment overwrites the local weights a fixed number of steps (tau) after it was pulled.
+"""
+
+from dataclasses import replace
+
+from torch import Tensor
+
+from gossamer.comm.shown import check_finite
+from gossamer.decoupled.learner import Learner, LearnerState
+from gossamer.decoupled.letters import LetterContext
+from gossamer.decoupled.messages import Answer, PaperPull, Report, Update, read
+from gossamer.decoupled.rule import MergeRule
+from gossamer.decoupled.updates.downlink import sends_steps
+from gossamer.mixing.fragments import Fragment
+from gossamer.training.layout import gather, scatter, subtract_from_
+from gossamer.training.replica import TrainReport
+
+_REPEAT_S = 5.0  # the shortest pause between repeats of a report
+_REPEATS_MAX = 32  # in one deadline
+
+
+class PaperLearner(Learner):
+    """The worker of the Decoupled DiLoCo paper (Algorithm 1), which applies merges at a set delay.
+
+    Args:
+        copy: a snapshot of the parameters [P], kept as they were after the last whole step, to
+            answer pulls during the next one; None: pulls wait for the end of the step.
+    """
+
+    _steps_ahead = 0  # 1 where updates are read during the step after which they apply
+
+    def __init__(
+        self,
+        ctx: LetterContext,
+        state: LearnerState,
+        rule: MergeRule,
+        fragments: tuple[Fragment, ...],
+        copy: Tensor | None,
+    ) -> None:
+        super().__init__(ctx, state, rule, fragments)
+        self.copy = copy
+
+    async def train(self, round_index: int) -> None:
+        async with self.ctx.task_group() as tasks:
+            serving = tasks.start(self._serve())
+            while self.length.steps_left():
+                await self._step()
+            async with self.lock:  # an answer that was begun is sent
+                serving.cancel()
+                await self._end_round()
+
+    async def _step(self) -> None:
+        """Do one training step, report it to the syncers, and apply the updates that are due."""
+        if self.copy is None:
+            async with self.lock:
+                report = await self._train()
+                self._count(report, self.state.step_times[-1])
+        else:
+            report = await self._train()
+            async with self.lock:
+                self._count(report, self.state.step_times[-1])
+                await self.ctx.compute(self.copy.copy_, self.ctx.replica.parameters)
+        self._report(report)
+        await self.receive()
+        if self.rule.in_step:
+            await self._await_due()
+
+    async def _train(self) -> TrainReport:
+        """Do one step, and note its time."""
+        self._show_speedup()
+        began_s = self.ctx.now()
+        report = await self.ctx.train(1, in_parts=self.copy is None)
+        self._add_step_time(self.ctx.now() - began_s)
+        self.merges.step()
+        return replace(report, num_steps=1)  # even if a program's loop has ended
+
+    def _report(self, report: TrainReport) -> None:
+        self._send_report(Report(step=self.state.step, step_ns=self._step_ns()))
+        self.length.add(1, report.num_samples)
+
+    # ---------------------------------------------------------------------------------------- pulls
+
+    async def _serve(self) -> None:
+        """Keep answering the syncers' requests with the parameters of the last completed step."""
+        seen = 0
+        while True:
+            async with self.lock:
+                await self._answer_requests()
+            seen = await self.ctx.mail(seen)
+
+    async def _end_round(self) -> None:
+        """Send the answers that are still pending at a round's end; the caller holds `lock`."""
+
+    async def _answer_requests(self) -> None:
+        for syncer in self.ctx.syncers:
+            pull = read(self.ctx, PaperPull, syncer)
+            if pull and self._accept(pull):
+                await self._answer(syncer, pull.step, self.fragments[pull.fragment])
+            await self._answer_restore(syncer)
+
+    @property
+    def _stepped(self) -> Tensor:
+        """The parameters [P] as of the last whole step."""
+        return self.ctx.replica.parameters if self.copy is None else self.copy
+
+    async def _answer(self, syncer: int, step: int, part: Fragment) -> None:
+        await self._send(syncer, part, self._new_answer(part.index, step))
+
+    async def _send(self, syncer: int, part: Fragment, answer: Answer) -> None:
+        await self.ctx.refresh_parameters(part.slices)
+        self._send_answer(syncer, answer, await self.ctx.compute(self._encode, part))
+
+    def _encode(self, part: Fragment) -> Tensor:
+        """Return the payload of an `Answer`, straight from the parameters."""
+        values = gather(self._stepped, part.slices)
+        if not self.ctx.encoding.is_exact and not values.is_meta:
+            values = subtract_from_(self.state.anchor, part.slices, values)
+        check_finite(self.ctx, values, "fragment")
+        return self.ctx.encoding.posted(str(part.index), values)
+
+    # -------------------------------------------------------------------------------------- updates
+
+    async def receive(self) -> None:
+        async with self.lock:
+            await self._receive()
+
+    async def _receive(self) -> None:
+        await self._receive_updates(self._apply, waits=self.rule.in_step)
+
+    def _arrived(self, syncers: list[int]) -> list[tuple[int, str, int]]:
+        ctx = self.ctx
+        if sends_steps(ctx):
+            return super()._arrived(syncers)
+        # With a large model, one look is cheaper than a poll for each fragment.
+        came = {p for *_, p in ctx.arrived()} if ctx.rules.works_beside_steps else None
+        return [(s, Update.kind, p) for p, s in enumerate(syncers) if came is None or p in came]
+
+    async def _apply(self, part: Fragment, update: Update) -> None:
+        """Record a syncer's update, and write its weights to the model if they are newer."""
+        ctx = self.ctx
+        state = self.state
+        p = part.index
+        # A syncer that is back from an old checkpoint repeats steps that nobody waits for.
+        record = self.records[p]
+        least_step = record.update_step if self.rule.in_step else 0
+        record.update_step = max(update.step, least_step)
+        record.answered_at = -1
+        if update.version <= int(state.versions[p]):
+            return
+        await ctx.refresh_parameters(part.slices, to_write=True)
+        await self._update(part, update.payload, self._merged_tokens(update))
+        state.versions[p] = update.version
+
+    async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
+        """Write merged weights to a fragment, which include `merged` of this learner's tokens."""
+        await self.ctx.compute(self._write, part, values)
+        self._settle(part, merged, self._unmerged_work(part.index))
+
+    def _write(self, part: Fragment, values: Tensor) -> None:
+        self._write_parameters(part, self._write_anchor(part, values))
+
+    def _write_parameters(self, part: Fragment, values: Tensor) -> None:
+        parameters = self.ctx.replica.parameters
+        if self.rule.blend:
+            values = values.lerp(gather(parameters, part.slices), self.rule.blend)
+        scatter(parameters, part.slices, values)
+        if self.copy is not None:
+            scatter(self.copy, part.slices, values)
+
+    def _is_early(self, p: int) -> bool:
+        due_steps = self.rule.due_steps or 0
+        step = self.state.step + self._steps_ahead
+        if self.rule.in_step:
+            return self.rule.schedule.steps_since(p, step) < due_steps
+        pulled = self.records[p].answered_at
+        return pulled >= 0 and step < pulled + due_steps
+
+    async def _await_due(self) -> None:
+        """Block until the update that is due at this step has arrived, or the deadline passes."""
+        ctx = self.ctx
+        state = self.state
+        seen = 0
+        step = state.step - (self.rule.due_steps or 0)
+        until_s = ctx.now() + ctx.deadline
+        pause_s = max(_REPEAT_S, ctx.deadline / _REPEATS_MAX)
+        p = self.rule.schedule.due(step)
+        while p is not None and self.records[p].update_step < step and ctx.now() < until_s:
+            before = seen
+            seen = await ctx.mail(seen, min(pause_s, until_s - ctx.now()))
+            if seen == before:
+                # A syncer that has restarted waits for this report, and no next one will come.
+                self._send_report(Report(step=state.step, step_ns=self._step_ns()))
+            await self.receive()

@@ -1,0 +1,94 @@
+"""A syncer's way to the weights of a fragment that it lacks, after a restart or a takeover.
+
+The learners have the global weights. One on the syncer's own machine sends them over no link, and
+with them its newest logged updates, which learners that are away or behind will ask for. If another
+learner has later merges, only those cross a link.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+
+from gossamer.codec.partial import DENSE
+from gossamer.comm.transfers import announced
+from gossamer.decoupled.letters import LOST, LetterContext
+from gossamer.decoupled.messages import (
+    Answer,
+    LoggedUpdates,
+    LogRequest,
+    RestoredWeights,
+    RestoreRequest,
+    read,
+)
+from gossamer.decoupled.reports import Reports
+from gossamer.decoupled.updates.recovery import CATCHING_UP, GlobalWeights
+from gossamer.mixing.costs import MergeWork
+from gossamer.mixing.fragments import Fragment
+
+
+@dataclass
+class Restorer:
+    """Fetches a syncer's missing weights from its learners.
+
+    Args:
+        put: stores a learner's weights of a fragment, if they are newer.
+    """
+
+    ctx: LetterContext
+    weights: GlobalWeights
+    reports: Reports
+    put: Callable[[Fragment, RestoredWeights], Awaitable[None]]
+
+    async def restore(self, part: Fragment, answers: Sequence[Answer]) -> RestoredWeights | None:
+        """Fetch the newest version that the answers name; return the last reply, if any came."""
+        ahead = max(answers, key=self._suitability)
+        request = RestoreRequest(step=ahead.step, fragment=part.index)
+        neighbours = sorted(set(self.ctx.connected()).intersection(self.ctx.local_peers()))
+        if neighbours:
+            neighbour = ahead.sender if ahead.sender in neighbours else neighbours[0]
+            await self._copy_log(neighbour, part, ahead.step)
+            await self.ctx.spend(MergeWork.DISK, self.weights.num_bytes(part))  # about a socket's
+            received = await self._fetch(neighbour, part, request)
+            if received and received.version >= ahead.version:
+                return received
+        request = replace(request, held=await self.weights.held(part))
+        num_bytes = self.weights.num_bytes(part)
+        if int(self.weights.versions[part.index]) != LOST:  # it usually lacks a single update
+            num_bytes = DENSE.num_bytes(part.numel)
+        with announced(self.ctx, CATCHING_UP, num_bytes) as transfer:
+            return await self._fetch(ahead.sender, part, request, transfer.advance)
+
+    def _suitability(self, answer: Answer) -> tuple[int, int]:
+        """Rank a learner as the source of lost weights: by its version, and then by its link."""
+        return answer.version, self.ctx.link_rate(answer.sender)
+
+    async def _copy_log(self, learner: int, part: Fragment, step: int) -> None:
+        async def take(sender: int) -> LoggedUpdates | None:
+            return read(self.ctx, LoggedUpdates, sender, part.index)
+
+        request = LogRequest(step=step, fragment=part.index)
+        for reply in await self.reports.restore(learner, request, take):
+            await self.ctx.compute(self.weights.adopt_log, part, reply.payload, reply.entries)
+
+    async def _fetch(
+        self,
+        learner: int,
+        part: Fragment,
+        request: RestoreRequest,
+        on_bytes: Callable[[int], None] = lambda num_bytes: None,
+    ) -> RestoredWeights | None:
+        async def take(sender: int) -> RestoredWeights | None:
+            reply = read(self.ctx, RestoredWeights, sender, part.index)
+            if reply is None:
+                return None
+            on_bytes(reply.payload.nbytes)
+            values = await self.weights.weights_in(part, reply)
+            if values is None:  # a reply without news, so that the wait ends
+                return replace(reply, version=LOST)
+            return replace(reply, payload=values)
+
+        replies = await self.reports.restore(learner, request, take)
+        received = max(replies, key=lambda reply: reply.version, default=None)
+        if received is None or received.version == LOST:
+            return None
+        await self.put(part, received)
+        return received

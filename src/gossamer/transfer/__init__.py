@@ -1,0 +1,9 @@
+"""Transfers of whole models: at a run's start, to a joiner, and at the end.
+
+- `fetch`: asking a peer for weights, and serving them; `differing`: only those that differ.
+- `final_weights`, `final_average`: the learners' last updates, and the replicas' last average.
+- `best_model`, `final_ema`, `held_zeros`: what programs share at the end; by `final_tensors`,
+  `fetched_mean` and `final_group`.
+
+May import `decoupled`, `comm` and the layers below; never a method or runtime.
+"""
