@@ -20,6 +20,7 @@ except ImportError:
 from gossamer.cluster.outcome import report_uncaught_refusal
 from gossamer.utils import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
 from gossamer.utils.exit_codes import note_exit_codes
+from gossamer.version import __version__
 
 if TYPE_CHECKING:
     from gossamer.comm.buffers import synchronise_buffers, synchronise_buffers_in_pairs
@@ -80,7 +81,6 @@ if TYPE_CHECKING:
     from gossamer.training.settings import Training
     from gossamer.training.task import Task
 
-__version__ = "0.12.0"
 
 note_exit_codes()
 atexit.register(report_uncaught_refusal)

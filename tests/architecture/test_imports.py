@@ -66,7 +66,7 @@ MAY_IMPORT = {
 # The layers of a package, lowest first. A part imports only parts of the layers before its own.
 LAYERS = {
     "gossamer": [
-        {"errors", "events", "printing"},
+        {"errors", "events", "printing", "version"},
         {"notices", "metrics"},
         {"migrations"},
         {"utils"},

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gossamer import __version__
 from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOption, print_json
 from gossamer.commands.processes import load_cluster_recipe, require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.utils.fingerprint import canonical
 from gossamer.utils.run_files import FINAL, round_name, worker_folder
 from gossamer.utils.shell import print_note
+from gossamer.version import __version__
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -35,7 +35,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from gossamer import __version__
 from gossamer.cluster.storage.turns import Request, Turns
 from gossamer.comm.tags import Tag
 from gossamer.decoupled.letters import Letter
@@ -43,6 +42,7 @@ from gossamer.errors import CommError, GossamerError, Interrupted, UnknownVersio
 from gossamer.notices import notify
 from gossamer.runtime.interfaces import Key
 from gossamer.utils.run_files import TAPE as TAPE  # noqa: PLC0414
+from gossamer.version import __version__
 
 TAPE_VERSION = 2
 TAPE_VERSIONS = (1, TAPE_VERSION)  # that are read and continued
