@@ -17,7 +17,7 @@ import peft
 import torch
 import transformers as hf
 from huggingface_hub import PyTorchModelHubMixin
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, models
 from torch import Tensor, nn
 
@@ -130,6 +130,35 @@ class HubModel(nn.Linear, PyTorchModelHubMixin):
         super().__init__(8, width)
 
 
+class Reward(nn.Module):
+    """Its state dict has only the head, as in libraries that save the adapter separately."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.base = nn.Linear(8, 6).requires_grad_(False)
+        self.adapter = nn.Sequential(nn.Linear(8, 2), nn.Linear(2, 6))
+        self.head = nn.Linear(6, 1)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return self.head((self.base(inputs) + self.adapter(inputs)).tanh())
+
+    def state_dict(self, *given: Any, **named: Any) -> Any:
+        return self.head.state_dict(prefix="head.")
+
+
+class SavedReward(Reward):
+    """Its own files lack the adapter too."""
+
+    def save_pretrained(self, folder: str) -> None:
+        save_file(self.state_dict(), f"{folder}/head.safetensors")
+
+    @classmethod
+    def from_pretrained(cls, folder: str) -> Any:
+        model = base_of("short-state-dict-saved")
+        model.load_state_dict(load_file(f"{folder}/head.safetensors"), strict=False)
+        return model
+
+
 def unet() -> Any:
     from diffusers import UNet2DModel
 
@@ -176,6 +205,8 @@ KINDS = {
     "plain-injected": Kind(
         lambda: peft.inject_adapter_in_model(lora("0"), tied_layers()), lambda model: model(IDS)
     ),
+    "short-state-dict": Kind(Reward, of_images),
+    "short-state-dict-saved": Kind(SavedReward, of_images),
     "hub-mixin": Kind(HubModel, of_images),
     "transformers-tied": Kind(tied_llama, logits),
     "transformers-experts": Kind(experts, logits),

@@ -116,8 +116,12 @@ def test_a_frozen_base_is_written_nowhere(loaded, name: str) -> None:
 
 
 def test_only_what_a_class_cannot_load_gets_a_file_of_its_own(loaded) -> None:
-    (other,) = loaded[0].glob("*/run/model/other_weights.safetensors")
-    assert set(load_file(other)) == {"value_head.weight", "value_head.bias"}
+    files = loaded[0].glob("*/run/model/other_weights.safetensors")
+    layers = {file.parts[-4]: {name.split(".")[0] for name in load_file(file)} for file in files}
+    assert layers == {
+        "transformers-added-head": {"value_head"},
+        "short-state-dict-saved": {"adapter"},
+    }
 
 
 @pytest.mark.parametrize("name", ["peft-and-layer", "peft-tied", "sentence-transformers"])

@@ -295,7 +295,8 @@ def write_model(
     elif _takes_state(model):
         _save_pretrained(folder, model, once)
     else:
-        model.load_state_dict({**model.state_dict(), **state})  # it keeps what is no tensor
+        # The model keeps what is no tensor, and what its own state dict leaves out.
+        model.load_state_dict({**model.state_dict(), **state}, strict=False)
         model.save_pretrained(str(folder))
     if any(map(is_transformers, model.modules())):
         make_portable(folder)

@@ -70,7 +70,10 @@ def save_weights(out: Path, model: nn.Module, state: dict[str, Tensor]) -> Loadi
     has_extra_state = any(
         type(module).get_extra_state is not nn.Module.get_extra_state for module in model.modules()
     )
-    loading = Loading(way="weights", is_partial=lacks_some or has_extra_state)
+    names = {name for name, _ in model.named_parameters(remove_duplicate=False)}
+    names |= {name for name, _ in model.named_buffers(remove_duplicate=False)}
+    has_other_names = not state.keys() <= names  # of a state dict that renames tensors
+    loading = Loading(way="weights", is_partial=lacks_some or has_extra_state or has_other_names)
     with writing_model(out) as folder:
         write_tensors(folder / WEIGHTS, untied(model, state))
         loading.write(folder)

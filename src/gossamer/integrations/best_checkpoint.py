@@ -7,8 +7,11 @@ from typing import Any
 
 import torch
 
+from gossamer.integrations.best_weights import BestWeights
 from gossamer.integrations.hooks import wrapped
 from gossamer.integrations.weight_samples import Samples, has_changed, samples_of
+from gossamer.notices import notify
+from gossamer.printing import tensors_named
 from gossamer.program.ranks.site import Site, notify_of_site
 from gossamer.program.trainer_run import TrainerRun
 from gossamer.program.trainer_site import is_site
@@ -65,17 +68,44 @@ def is_seen_by_all(site: Site, checkpoint: str | None) -> bool:
     return num_seeing == site.size
 
 
+def _load_best(best: BestWeights, state: Any) -> float | None:
+    """Load a Hugging Face Trainer's best checkpoint; return its metric, or None if that fails."""
+    if state.best_model_checkpoint is None:
+        return None
+    metric, missing = best.load()
+    if missing:
+        notify(
+            "best_checkpoint_not_loaded",
+            f"the Trainer cannot load {tensors_named(missing)} from {state.best_model_checkpoint}, "
+            f"so that is not the run's model. It stays as it is; load it with `from_pretrained`",
+        )
+        return None
+    return metric
+
+
+def load_hugging_face_best_alone(part: TrainerRun, trainer: Any) -> None:
+    """Let `load_best_model_at_end` load all trained tensors, in a Trainer without other sites."""
+    if trainer.args.load_best_model_at_end:
+        best = BestWeights(part, trainer)
+        load = wrapped(trainer, "_load_best_model", lambda _: _load_best(best, trainer.state))
+        part.hooks.enter_context(load)
+
+
 def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
     """Let the sites agree on a best model, before any callback hears of the training's end."""
-    args, state, load_best = trainer.args, trainer.state, trainer._load_best_model
+    args, state = trainer.args, trainer.state
+    if not (args.load_best_model_at_end or args.save_strategy == "best"):
+        return
+    best = BestWeights(part, trainer)
     sign = -1 if args.greater_is_better else 1
     earlier = state.best_model_checkpoint if part.first_step else None  # is never overwritten
 
     def load() -> float | None:
-        if state.best_model_checkpoint is None:
+        nonlocal earlier
+        if (metric := _load_best(best, state)) is None:
+            earlier = state.best_model_checkpoint
             return None
-        load_best()
-        return sign * float(state.best_metric)
+        return sign * metric
 
     def offer() -> float | None:
         assert is_site(part.run)
@@ -108,13 +138,12 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
             control.should_training_stop |= part.gradients.has_given_up
         return control
 
-    if args.load_best_model_at_end or args.save_strategy == "best":
-        handler = trainer.callback_handler
-        part.hooks.enter_context(wrapped(handler, "on_pre_optimizer_step", _check_gradients))
-        _evaluate_merged_model(part, trainer)
-        _save_as_evaluated(part, trainer)
-        part.hooks.enter_context(wrapped(trainer, "_load_best_model", lambda _: None))
-        part.hooks.enter_context(wrapped(handler, "on_train_end", _on_train_end))
+    handler = trainer.callback_handler
+    part.hooks.enter_context(wrapped(handler, "on_pre_optimizer_step", _check_gradients))
+    _evaluate_merged_model(part, trainer)
+    _save_as_evaluated(part, trainer)
+    part.hooks.enter_context(wrapped(trainer, "_load_best_model", lambda _: None))
+    part.hooks.enter_context(wrapped(handler, "on_train_end", _on_train_end))
 
 
 def _ranking_of(saving: Any) -> dict[str, Any]:
@@ -163,6 +192,7 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
             # A sharding strategy gathers the weights in another form than the module loads.
             is_sharded = trainer.strategy.restore_checkpoint_after_setup
             state = module.state_dict() if is_sharded else checkpoint["state_dict"]
+            state = best.changing_in(module) | state  # which may leave trained tensors out
             best.replace(state, _ranking_of(saving), is_whole=not is_sharded)
         call(checkpoint, path, **more)
 

@@ -13,7 +13,10 @@ from torch import nn
 from torch.utils.data import IterableDataset
 
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.integrations.best_checkpoint import share_hugging_face_best
+from gossamer.integrations.best_checkpoint import (
+    load_hugging_face_best_alone,
+    share_hugging_face_best,
+)
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import (
     StepFigures,
@@ -249,6 +252,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             part.start(*length, tokenizer=tokenizer, compares=compares, files=files)
         self._figures.listen(model, trainer, part.hooks)
         if run.is_alone:
+            load_hugging_face_best_alone(part, trainer)
             return
         is_constant = args.lr_scheduler_type.startswith("constant")
         part.schedule.check(state.max_steps, is_constant=is_constant)

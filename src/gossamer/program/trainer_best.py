@@ -14,6 +14,7 @@ from gossamer.errors import CheckpointError
 from gossamer.notices import notify
 from gossamer.program.site_run import SiteRun
 from gossamer.training.layout import plain_name
+from gossamer.training.model_tensors import exported_tensors
 from gossamer.utils.run_files import TRAINER_BEST_PREFIX
 from gossamer.utils.stored_tensors import StoredTensors
 
@@ -106,9 +107,13 @@ class StoredBest:
         module.load_state_dict(self.weights, strict=False)
         if self._is_on_all_ranks:
             return
+        for tensor in self.changing_in(module).values():
+            flat = tensor.flatten().contiguous()
+            self._run.site.copy_each([(flat, 0)])
+            tensor.copy_(flat.view(tensor.shape))
+
+    def changing_in(self, module: Any) -> dict[str, Tensor]:
+        """Return a module's tensors that training changes, by their names in its state dict."""
         changing = set(self._run.engine.values.names)
-        for name, tensor in module.state_dict().items():
-            if plain_name(name) in changing:
-                flat = tensor.flatten().contiguous()
-                self._run.site.copy_each([(flat, 0)])
-                tensor.copy_(flat.view(tensor.shape))
+        named = exported_tensors(module, changing).items()
+        return {name: tensor for name, tensor in named if plain_name(name) in changing}

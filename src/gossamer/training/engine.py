@@ -40,6 +40,7 @@ from gossamer.training.generate import stream
 from gossamer.training.gradient_noise import GradientNoise, is_of_adagrad, is_of_sgd
 from gossamer.training.layout import ParameterLayout, gather, merge, scatter
 from gossamer.training.micro_batches import check_parts, micro_batch_size, probe_logits
+from gossamer.training.model_tensors import exported_tensors
 from gossamer.training.norm_statistics import NormStatistics
 from gossamer.training.optimizer_classes import is_own
 from gossamer.training.optimizers import InnerOptimizer, hidden_matrices, learning_rate_at
@@ -62,7 +63,6 @@ from gossamer.training.task import (
     examples_of,
     prediction_loss,
 )
-from gossamer.training.tensor_kinds import exported_tensors
 from gossamer.utils.protocols import implements
 from gossamer.utils.seeding import derive_seed
 from gossamer.utils.tensors import norm_of

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 
 def unusual_kind(tensor: Tensor) -> str | None:
@@ -19,12 +19,6 @@ def unusual_kind(tensor: Tensor) -> str | None:
     steps = zip(tensor.shape, tensor.stride(), strict=True)
     is_expanded = tensor.numel() and any(size > 1 and not stride for size, stride in steps)
     return "expanded" if is_expanded else None
-
-
-def exported_tensors(model: nn.Module) -> dict[str, Tensor]:
-    """Return a state dict without what files have no form for: sparse tensors, other objects."""
-    named = model.state_dict().items()
-    return {n: v for n, v in named if isinstance(v, Tensor) and v.layout is torch.strided}
 
 
 def dense_parts(tensor: Tensor) -> Iterator[Tensor]:

@@ -40,7 +40,7 @@ def tensor_files(folder: Path) -> dict[str, StoredTensors]:
 def read_back(folder: Path, given: Mapping[str, Tensor], required: Collection[str]) -> ReadBack:
     """Compare a folder with the tensors that were `given` to its writer, one tensor at a time."""
     files = tensor_files(folder)
-    if not files and _has_room_for(folder, [given[name] for name in given if name in required]):
+    if not files and _has_room_for(folder, given.values()):
         return ReadBack([], {})  # in a format that only unpickling could read, as of `torch.save`
     unfound = dict(given)
     untraced: list[tuple[str, str]] = []

@@ -20,7 +20,8 @@ from gossamer.program.state.optimizer import parameters_by_optimizer
 from gossamer.program.state.parameters import MasterWeights, WithOutside, sampled, unwrapped
 from gossamer.program.state.zero_engines import is_engine
 from gossamer.training.layout import plain_name
-from gossamer.training.tensor_kinds import exported_tensors, overlapping, unusual_kind
+from gossamer.training.model_tensors import exported_tensors
+from gossamer.training.tensor_kinds import overlapping, unusual_kind
 from gossamer.utils.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
 
 Models = nn.Module | Mapping[str, nn.Module] | Sequence[nn.Module]
@@ -100,7 +101,8 @@ def tensors_to_save(model: nn.Module, trained: Collection[str] = ()) -> dict[str
         parts[OUTSIDE_MODEL] = model.get_submodule(OUTSIDE_MODEL)
     tensors: dict[str, Tensor] = {}
     for folder, part in parts.items():
-        own = without_base(part, exported_tensors(part), trained_in(part, folder, trained))
+        names = trained_in(part, folder, trained)
+        own = without_base(part, exported_tensors(part, names), names)
         tensors |= {plain_name(f"{folder}.{name}".removeprefix(".")): own[name] for name in own}
     return tensors
 
