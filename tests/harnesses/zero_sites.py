@@ -158,6 +158,7 @@ def load_after_loop(plan: Plan, out: Path, **joining: Any) -> dict[str, Tensor]:
     with deepspeed.zero.GatheredParameters(list(engine.module.parameters()), modifier_rank=0):
         for name, values in best.items():
             engine.module.get_parameter(name).data.copy_(values)
+    run.keep_model()
     return best
 
 

@@ -62,6 +62,7 @@ while way == "hosts" and not any(Path(home).glob("**/worker-*/model/model.safete
 assert way != "hosts" or not Path(home, "model").exists()
 if ending == "revised":
     model.weight.data.fill_(7 + run.worker)
+    run.keep_model()
 """
 
 ALL = {"summary.json", "model", "report.html"}

@@ -1,4 +1,4 @@
-"""Between real processes, the run's model has its program's bounds and its last changes."""
+"""Between real processes, the run's model has its program's bounds and its kept weights."""
 
 import shutil
 import sys
@@ -32,6 +32,8 @@ def main():
     while not run.worker and os.path.exists("hold"):
         time.sleep(0.1)
     model.weight.data.fill_(3 + run.worker)
+    if sys.argv[1] == "0":
+        run.keep_model()
     return int(sys.argv[1])
 sys.exit(main())
 """
@@ -67,15 +69,14 @@ if (run.worker, dist.get_rank()) == (0, 0):
     from safetensors.torch import save_file
     save_file(whole, "best.safetensors")
 model(torch.eye(4).bfloat16())
-if sys.argv[1:]:
-    run.keep_model()
-    bias.data.to_local().zero_()
+run.keep_model()
+bias.data.to_local().zero_()
 dist.destroy_process_group()
 """
 
 
 @pytest.mark.parametrize("code", scheduled(0, 5))
-def test_the_coordinator_gets_what_the_first_program_ends_with(
+def test_the_coordinator_gets_what_the_first_program_keeps(
     gossamer: Any, machines: Machines, code: int
 ) -> None:
     Path("train.py").write_text(PROGRAM)

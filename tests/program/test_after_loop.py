@@ -1,4 +1,4 @@
-"""What a program does to its trained weights after its loop becomes the run's model."""
+"""After its loop, a program changes the run's model only with `run.keep_model()`."""
 
 import copy
 import gc
@@ -105,67 +105,60 @@ HARMLESS: dict[str, Callable[[nn.Module], object]] = {
 
 
 @pytest.mark.filterwarnings("ignore:.*quantiz")
-@pytest.mark.parametrize("loads_best", [True, False])
+@pytest.mark.parametrize("ending", ["nothing", "loads", "keeps"])
 @pytest.mark.parametrize("then", HARMLESS)
-def test_the_loaded_state_is_the_model_whatever_follows(
-    then: str, loads_best: bool, tmp_path: Path, exits: Exits, notices: Any
+def test_a_loaded_state_is_the_model_only_if_it_is_kept(
+    then: str, ending: str, tmp_path: Path, exits: Exits, notices: Any
 ) -> None:
     model = network()
-    best, last = train(model, tmp_path)
-    if loads_best:
+    run, (_, best, _, last) = run_alone(model, tmp_path)
+    if ending != "nothing":
         model.load_state_dict(best)
     HARMLESS[then](model)
+    if ending == "keeps":
+        run.keep_model()
     end(exits)
-    assert are_equal(saved(tmp_path / "worker-000/model"), best if loads_best else last)
-    assert ("model_revised" in notices.codes) is loads_best and not notices.problems
-    if loads_best:
+    assert are_equal(saved(tmp_path / "worker-000/model"), best if ending == "keeps" else last)
+    assert ("model_revised" in notices.codes) is (ending == "keeps")
+    assert notices.problems == notices.texts("changes_not_saved")
+    assert len(notices.problems) == (ending == "loads")
+    if ending == "keeps":
         assert are_equal(saved(tmp_path / "worker-000/last_merge"), last)
 
 
-def test_a_freed_model_is_read_and_its_memory_released(tmp_path: Path, exits: Exits) -> None:
-    model = network()
-    best, last = train(model, tmp_path)
-    mean = {name: (best[name] + last[name]).div(2).to(best[name].dtype) for name in best}
-    model.load_state_dict(mean, assign=True)
-    weight = weakref.ref(model[0].weight)
-    del model
-    gc.collect()
-    assert weight() is None
+@pytest.mark.parametrize("name", ["0.weight", "1.running_mean"])
+def test_a_change_of_one_value_is_reported(
+    name: str, tmp_path: Path, exits: Exits, notices: Any
+) -> None:
+    model = nn.Sequential(nn.Linear(3, 100), nn.BatchNorm1d(100))
+    _, last = train(model, tmp_path)
+    model.state_dict()[name].view(-1)[1] = 7
     end(exits)
-    assert are_equal(saved(tmp_path / "worker-000/model"), mean)
+    assert are_equal(saved(tmp_path / "worker-000/model"), last)
+    (warning,) = notices.problems
+    assert "run.keep_model()" in warning
 
 
-def test_a_change_of_one_value_counts(tmp_path: Path, exits: Exits) -> None:
-    model = nn.Linear(3, 2000)
-    train(model, tmp_path)
-    model.weight.data[0, 1] = 7
-    end(exits)
-    assert are_equal(saved(tmp_path / "worker-000/model"), model.state_dict())
-
-
-def test_an_adapter_that_is_merged_by_hand_keeps_its_training(tmp_path: Path, exits: Exits) -> None:
+def test_an_adapter_that_is_merged_by_hand_keeps_its_training(tmp_path: Path) -> None:
     model = nn.Sequential(layer(0), layer(1).requires_grad_(False))
-    train(model, tmp_path)
+    run, _ = run_alone(model, tmp_path)
     model[1].weight.data += model[0].weight.data
     model[0].weight.data.zero_()
-    end(exits)
+    run.keep_model()
     assert are_equal(saved(tmp_path / "worker-000/model"), model.state_dict())
 
 
-@pytest.mark.parametrize("case", ["failure", "nan", "second run"])
-def test_the_last_merge_stays_if_the_changes_are_no_result(
+@pytest.mark.parametrize("case", ["failure", "second run"])
+def test_changes_go_unmentioned_after_a_failure_or_in_a_later_run(
     case: str, tmp_path: Path, exits: Exits, notices: Any
 ) -> None:
     model = network()
     best, last = train(model, tmp_path)
     model.load_state_dict(best)
-    if case == "nan":
-        model[0].bias.data[0] = torch.nan
     if case == "second run":
         train(model, tmp_path / "other")
     end(exits, is_well=case != "failure")
-    assert are_equal(saved(tmp_path / "worker-000/model"), last)
-    assert ["'0.bias'" in text for text in notices.problems] == [True] * (case == "nan")
+    assert are_equal(saved(tmp_path / "worker-000/model"), last) and not notices.problems
 
 
 def fold(model: Any) -> None:
@@ -194,33 +187,30 @@ def narrow(model: Any) -> None:
     set_data(model[2], lambda values: values[:2].clone())
 
 
-DOUBTFUL: dict[str, tuple[Callable[[Any], object], str]] = {
-    "folded": (fold, "modules have changed too, at '1'"),
-    "folded and removed": (fold_and_remove, "modules have changed"),
-    "narrowed": (narrow, "modules have changed too, at '2'"),
-    "one more step": (step_all, "trained them further"),
-    "steps by hand": (step_by_hand, "trained them further"),
-    "first weights": (lambda m: m.load_state_dict(network().state_dict()), "before the training"),
+CHANGES: dict[str, Callable[[Any], object]] = {
+    "folded": fold,
+    "folded and removed": fold_and_remove,
+    "narrowed": narrow,
+    "one more step": step_all,
+    "steps by hand": step_by_hand,
+    "first weights": lambda model: model.load_state_dict(network().state_dict()),
 }
 
 
-@pytest.mark.parametrize("loads_best", [True, False])
-@pytest.mark.parametrize("then", DOUBTFUL)
-def test_doubtful_changes_leave_the_last_merge_with_a_warning(
-    then: str, loads_best: bool, tmp_path: Path, exits: Exits, notices: Any
+@pytest.mark.parametrize("then", CHANGES)
+def test_other_changes_leave_the_last_merge_with_a_warning(
+    then: str, tmp_path: Path, exits: Exits, notices: Any
 ) -> None:
-    change, reason = DOUBTFUL[then]
     model = network()
-    best, last = train(model, tmp_path)
-    model.load_state_dict(best if loads_best else last)
-    change(model)
+    _, last = train(model, tmp_path)
+    CHANGES[then](model)
     end(exits)
     assert are_equal(saved(tmp_path / "worker-000/model"), last)
     (warning,) = notices.problems
-    assert reason in warning and "run.keep_model()" in warning
+    assert "run.keep_model()" in warning
 
 
-@pytest.mark.parametrize("then", DOUBTFUL)
+@pytest.mark.parametrize("then", CHANGES)
 def test_keep_model_saves_the_model_as_it_is_at_the_last_call(
     then: str, tmp_path: Path, exits: Exits, notices: Any
 ) -> None:
@@ -229,7 +219,7 @@ def test_keep_model_saves_the_model_as_it_is_at_the_last_call(
     model.load_state_dict(states[1])
     run.keep_model()
     assert are_equal(saved(tmp_path / "worker-000/model"), states[1])
-    DOUBTFUL[then][0](model)
+    CHANGES[then](model)
     kept = copy.deepcopy(model.state_dict())
     run.keep_model()
     model[0].bias.data += 1
@@ -272,49 +262,23 @@ def test_the_watch_neither_holds_a_model_nor_enters_its_copies(
     gc.collect()
     assert weight() is None
     end(exits)
-    assert "modules have changed" in notices.problems[0]
+    assert notices.problems == notices.texts("changes_not_saved") != []
 
 
-def test_a_step_behind_a_new_head_is_further_training(
-    tmp_path: Path, exits: Exits, notices: Any
-) -> None:
-    model, head = layer(0), layer(1)
-    _, last = train(model, tmp_path)
-    groups = [{"params": head.parameters()}, {"params": model.parameters()}]
-    descend(torch.optim.SGD(groups, 0.1), head(model(torch.eye(3))))
-    end(exits)
-    assert are_equal(saved(tmp_path / "worker-000/model"), last)
-    (warning,) = notices.problems
-    assert "trained them further" in warning
-
-
-def test_the_loops_own_last_steps_are_no_further_training(tmp_path: Path, exits: Exits) -> None:
-    model = layer(0)
-    run = gm.join(model=model, folder=tmp_path)
-    for _ in run.steps(2):
-        run.step(1.0)
-        step_all(model)
-    model.load_state_dict(layer(5).state_dict())
-    end(exits)
-    assert are_equal(saved(tmp_path / "worker-000/model"), model.state_dict())
-
-
-def test_several_models_and_their_ema_keep_their_folders(tmp_path: Path, exits: Exits) -> None:
+def test_several_models_and_their_ema_keep_their_folders(tmp_path: Path) -> None:
     models, ema = {"actor": layer(0), "critic": layer(1)}, layer(2)
     run = gm.join(model=models, ema=ema, folder=tmp_path)
     for _ in run.steps(2):
         run.step(1.0)
     models["actor"].load_state_dict(ema.state_dict())
-    end(exits)
+    run.keep_model()
     for name, expected in {"actor": ema, "critic": layer(1), "ema_weights": ema}.items():
         assert are_equal(saved(tmp_path / "worker-000/model" / name), expected.state_dict())
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("has_adapter", [False, True])
-def test_from_pretrained_loads_the_best_state(
-    has_adapter: bool, tmp_path: Path, exits: Exits
-) -> None:
+def test_from_pretrained_loads_the_best_state(has_adapter: bool, tmp_path: Path) -> None:
     transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "vocab_size": 16}
     config = transformers.LlamaConfig(num_hidden_layers=1, tie_word_embeddings=True, **sizes)
@@ -323,12 +287,12 @@ def test_from_pretrained_loads_the_best_state(
     if has_adapter:
         adapter = peft.LoraConfig(r=2, target_modules=["v_proj"], modules_to_save=["mlp"])
         model = peft.get_peft_model(model, adapter)
-    best, _ = train(model, tmp_path, tokens)
-    model.load_state_dict(best)
+    run, states = run_alone(model, tmp_path, tokens)
+    model.load_state_dict(states[1])
     expected = model(tokens).logits
     model = model.merge_and_unload() if has_adapter else model
     model.half()
-    end(exits)
+    run.keep_model()
     folder = tmp_path / "worker-000/model"
     if has_adapter:
         loaded = peft.PeftModel.from_pretrained(base, folder)
@@ -337,7 +301,10 @@ def test_from_pretrained_loads_the_best_state(
     assert torch.equal(loaded(tokens).logits, expected)
 
 
-def best_of_site(join: Callable[..., Any], worker: int, dtype: torch.dtype) -> tuple[Any, State]:
+def best_of_site(
+    join: Callable[..., Any], worker: int, dtype: torch.dtype, *, seed: int | None = 5
+) -> tuple[Any, State]:
+    """Train, and then keep the weights of `seed`, if there is one."""
     model = layer(0).to(dtype)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with join(model=model, optimizer=optimizer) as run:
@@ -345,7 +312,9 @@ def best_of_site(join: Callable[..., Any], worker: int, dtype: torch.dtype) -> t
             descend(optimizer, model.weight - worker)
             run.step(1.0)
         last = copy.deepcopy(model.state_dict())
-        model.load_state_dict(layer(5 + worker).state_dict())
+        if seed is not None:
+            model.load_state_dict(layer(seed + worker).state_dict())
+            run.keep_model()
     return model, last
 
 
@@ -373,9 +342,7 @@ def test_exports_and_load_give_the_first_sites_weights(
 @pytest.mark.extended
 def test_a_finished_run_keeps_its_model_until_it_trains_on(tmp_path: Path, exits: Exits) -> None:
     def program(join: Callable[..., Any], worker: int, changes: bool) -> State:
-        model, last = best_of_site(join, worker, torch.float32)
-        model.load_state_dict(layer(9).state_dict() if changes else last)
-        return last
+        return best_of_site(join, worker, torch.float32, seed=9 if changes else None)[1]
 
     def start(program: Callable[..., Any], rounds: int) -> Any:
         for path in tmp_path.glob("run.sqlite*"):  # or the coordinator would end at once
@@ -392,21 +359,11 @@ def test_a_finished_run_keeps_its_model_until_it_trains_on(tmp_path: Path, exits
     assert are_equal(saved(own / "model"), last) and not (own / "last_merge").exists()
 
 
-@pytest.mark.extended
-def test_an_earlier_models_changes_do_not_replace_a_run_that_has_trained_on(
-    tmp_path: Path, exits: Exits
-) -> None:
-    """One program resumes its run with a new model, and both are read at its exit."""
-
-    def changing(join: Callable[..., Any], worker: int) -> tuple[Any, State]:
-        return best_of_site(join, worker, torch.float32)
-
-    at_two_sites(tmp_path, DILOCO, changing, rounds=2)
-    for path in tmp_path.glob("run.sqlite*"):  # or the coordinator would end at once
-        path.unlink()
-    (model, last), _ = at_two_sites(tmp_path, DILOCO, changing, rounds=3)
-    model.load_state_dict(last)
-    end(exits)
+def test_an_earlier_run_does_not_replace_the_model_of_a_later_one(tmp_path: Path) -> None:
+    earlier, _ = run_alone(network(), tmp_path)
+    _, last = train(layer(3), tmp_path)
+    with pytest.raises(ConfigError, match="a later run has this model or folder"):
+        earlier.keep_model()
     assert are_equal(saved(tmp_path / "worker-000/model"), last)
 
 

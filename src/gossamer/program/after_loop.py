@@ -1,23 +1,15 @@
-"""Decides whether the weights that a program has after its loop become the run's model.
+"""Saves the weights that a program chooses after its loop as the run's model.
 
-A run writes its model in the last `run.step`, and the program goes on. With `run.keep_model()` it
-states its choice, which is saved at once. Otherwise its trained weights are read once more, when
-the model is freed or else at the program's exit. Changes count only if they are certainly its
-result, as a best epoch is:
-
-- the modules are the same,
-- nothing has trained the weights further,
-- they are not the first ones again, and
-- the program has ended well.
-
-Either way only the run's first site counts. `cluster.storage.selection` says what this replaces.
+A run writes its model in the last `run.step`, and the program goes on. Only `run.keep_model()` at
+the run's first site replaces that model; `cluster.storage.selection` says how. A program that
+changes its weights without the call is told so at its exit.
 """
 
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection
 from contextlib import suppress
 
-from torch import Tensor, nn
+from torch import nn
 
 from gossamer.cluster.adapters import saves_adapters
 from gossamer.cluster.export import by_folder
@@ -28,16 +20,17 @@ from gossamer.program.job import save_user_model
 from gossamer.program.loop_exit import call_at_exit
 from gossamer.program.ranks.site import named_parameters
 from gossamer.program.revision import Destination, Revision
-from gossamer.program.state.further_training import TrainingWatch
-from gossamer.program.state.held_weights import Fingerprint, HeldWeights, Reading, is_shard
+from gossamer.program.state.held_weights import HeldWeights, Reading, is_shard
 from gossamer.program.state.models import models_by_folder, tensors_to_save
 from gossamer.program.state.module_changes import ModuleChange, ModuleWatch
 from gossamer.utils.run_files import PROGRAM_MODEL, UNREVISED_MODEL
 from gossamer.utils.tensors import is_finite
 
-_CHANGED = "the program has changed its weights after its loop"
 _KEPT = "the program has chosen its weights with `run.keep_model()`"
-_ADVICE = "Call `run.keep_model()` at the point where the model is the one to keep"
+_NOT_KEPT = (
+    "the program has changed its weights after its loop, and these were not saved: the run's model "
+    "is that of the loop's end. To keep others, as of a best epoch, call `run.keep_model()`"
+)
 
 _watches: list[AfterLoop] = []  # of this process's runs, while they hold a model's tensors
 
@@ -60,11 +53,10 @@ class AfterLoop:
 
     Args:
         trained: the names of the trained parameters.
-        first: the weights from before the training: the program's, and the run's.
         on_end: called on the way out, with whether the saved model was replaced.
 
     Attributes:
-        has_choice: the program has called `run.keep_model()`, so other changes do not count.
+        has_choice: the program has called `run.keep_model()`, and so knows what is saved.
     """
 
     def __init__(
@@ -73,23 +65,19 @@ class AfterLoop:
         trained: Collection[str],
         destination: Destination,
         *,
-        first: Sequence[Fingerprint],
         rank: int,
         num_ranks: int,
         on_end: Callable[[bool], None] | None = None,
     ) -> None:
         self._destination = destination
-        self._first = first
         self._rank = rank
         self._on_end = on_end
         self._held: HeldWeights | None = HeldWeights(model, trained)
-        self._training: TrainingWatch | None = TrainingWatch(self._held.parameters)
         self._placements = self._held.placements
         self._num_ranks = num_ranks if self._placements else 1
-        self._reading = Reading({})
+        self._has_changed = False
         self._num_revisions = 0
         self._is_revised = False
-        self._is_cancelled = False
         self._pid = os.getpid()
         self.has_choice = False
         self.parameter_ids = {id(own) for own in model.parameters() if own.requires_grad}
@@ -100,24 +88,15 @@ class AfterLoop:
         _watches.append(self)
         call_at_exit(self.end)
 
-    def forget_training(self) -> None:
-        """Count the optimizer's steps so far as the loop's own, such as a GAN's second one."""
-        if self._held is not None and self._training is not None:
-            self._training.close()
-            self._training = TrainingWatch(self._held.parameters)
-
     def cancel(self) -> None:
         """Ignore whatever the program does to its weights."""
-        self._is_cancelled = True
+        self._has_changed = False
         self._release()
 
     def _release(self) -> None:
-        if self._training is not None:
-            self._training.close()
         for watch in self._modules:
             watch.close()
         self._held = None
-        self._training = None
         self._modules = []
         with suppress(ValueError):
             _watches.remove(self)
@@ -127,7 +106,9 @@ class AfterLoop:
     def keep(self, model: nn.Module, tokenizer: object) -> None:
         """Save the model as it is now as the run's. Raises `ConfigError` and `OSError`."""
         if self._destination.refusal:
-            self._tell_refusal(_KEPT)
+            if not self._rank:
+                text = f"{_KEPT}, but {self._destination.refusal}"
+                notify("changes_not_saved", text, severity="info")
         elif self._held is None or not (self._rank or self._destination.is_current()):
             raise ConfigError("run.keep_model: a later run has this model or folder; call it there")
         else:
@@ -143,7 +124,7 @@ class AfterLoop:
             has_adapters = any(map(saves_adapters, models_by_folder(model).values()))
             may_be_merged = has_adapters or bool(replaced)
             changes = held.changes() if may_be_merged else held.all_changes()
-            self._save(held.read(changes), _KEPT)
+            self._save(held.read(changes))
         elif self._placements or any(change.keeps_weights for change in replaced):
             raise CheckpointError(
                 "the modules of a sharded, quantised or merged model have changed; call it before "
@@ -162,70 +143,42 @@ class AfterLoop:
             by_folder(state, self._folders),
             lambda out: save_user_model(out, model, state, tokenizer),
         )
-        self._publish(_KEPT)
+        self._publish()
 
     # ----------------------------------------------------------------------- changes without a call
 
     def end(self, has_ended_well: bool) -> None:
-        """Save the program's changes, at its exit. Raises `OSError`, and `on_end`'s errors."""
+        """Tell of changes that were not kept, at the program's exit. Raises `on_end`'s errors."""
+        is_current = False
         try:
-            if not self._destination.is_current():
-                self._is_revised = False
-            elif not (self._is_cancelled or self.has_choice):
-                self._save_changes(has_ended_well)
-        except CheckpointError as error:
-            text = f"{_CHANGED}, but the run's model stays as it was at the loop's end: {error}"
-            notify("changes_not_saved", f"{text}. {_ADVICE}")
+            is_current = self._destination.is_current()
+            if is_current and has_ended_well:
+                self._look()
+                if self._has_changed:
+                    notify("changes_not_saved", _NOT_KEPT)
         finally:
             self.cancel()
             if self._on_end is not None:
-                self._on_end(self._is_revised)
-
-    def _save_changes(self, has_ended_well: bool) -> None:
-        if has_ended_well:
-            self._read()
-        elif self._rank:
-            self._reading = Reading({}, flaw="a rank has failed")
-        else:
-            return
-        if not self._destination.refusal:
-            self._save(self._reading, _CHANGED)
-        elif self._reading.shards:
-            self._tell_refusal(_CHANGED)
+                self._on_end(self._is_revised and is_current)
 
     def _note_freed(self) -> None:
         self._num_alive -= 1
         if not self._num_alive and os.getpid() == self._pid:
-            self._read()
+            self._look()
 
-    def _read(self) -> None:
-        """Read the weights for the last time, and free their memory."""
-        held = self._held
-        if held is not None and not self.has_choice:
-            changes = held.changes()
-            if changes:
-                doubt = self._doubt_about(changes)
-                self._reading = Reading({}, flaw=doubt) if doubt else held.read(changes)
+    def _look(self) -> None:
+        """Compare the weights for the last time, and free their memory."""
+        could_be_kept = not (self._rank or self._destination.refusal or self.has_choice)
+        if self._held is not None and could_be_kept:
+            self._has_changed = self._held.has_changed()
         self._release()
-
-    def _doubt_about(self, changes: Mapping[str, Tensor]) -> str:
-        """Return why changed weights may not be the program's result; "" if nothing says so."""
-        for change in self._module_changes():
-            if not change.keeps_weights:
-                where = repr(change.name) if change.name else "the top"
-                return f"its modules have changed too, at {where}"
-        if self._training is not None and self._training.has_trained:
-            return "this site alone has trained them further"
-        if any(first.has(changes) for first in self._first):
-            return "they are the weights from before the training"
-        return ""
 
     # -------------------------------------------------------------------------------------- helpers
 
     def _module_changes(self) -> list[ModuleChange]:
         return [change for watch in self._modules for change in watch.changes()]
 
-    def _save(self, reading: Reading, cause: str) -> None:
+    def _save(self, reading: Reading) -> None:
         revision = Revision(
             destination=self._destination,
             number=self._num_revisions,
@@ -237,21 +190,16 @@ class AfterLoop:
         )
         self._num_revisions += 1
         if revision.save():
-            self._publish(cause)
+            self._publish()
 
-    def _publish(self, cause: str) -> None:
+    def _publish(self) -> None:
         home = self._destination.home
         upload_results(home)
         self._is_revised = True
         name = home.folder.name  # the user may read this on another machine, which fetches files
         notify(
             "model_revised",
-            f"{cause}, and these are now the run's model, in {name}/{PROGRAM_MODEL}; "
+            f"{_KEPT}, and these are now the run's model, in {name}/{PROGRAM_MODEL}; "
             f"{name}/{UNREVISED_MODEL} has those from the loop's end",
             severity="info",
         )
-
-    def _tell_refusal(self, cause: str) -> None:
-        if not self._rank:
-            text = f"{cause}, but {self._destination.refusal}"
-            notify("changes_not_saved", text, severity="info")

@@ -54,7 +54,6 @@ from gossamer.program.revision import Destination
 from gossamer.program.run import Run
 from gossamer.program.schedule.loop_rates import LoopRates
 from gossamer.program.state.ema import Ema
-from gossamer.program.state.held_weights import Fingerprint
 from gossamer.program.state.models import (
     Models,
     as_module,
@@ -85,7 +84,6 @@ class AloneRun(Run):
     """
 
     _optimizers: Sequence[Any] = ()
-    _first_weights: Sequence[Fingerprint] = ()
     _is_exiting = False
     _rates: LoopRates | None = None
     is_alone = True
@@ -302,9 +300,7 @@ class AloneRun(Run):
             notify("trains_alone", self._announcement(), severity="info")
         if self._results.home is not None:
             self._loops.at_exit.register(self._finish_at_exit)
-            model = self._whole_model()
-            self._first_weights = [Fingerprint(model, self._trained_in(model))]
-            named = named_parameters(model).items()
+            named = named_parameters(self._whole_model()).items()
             self._results.trained = {name for name, own in named if own.requires_grad}
         try:
             yield
@@ -312,7 +308,6 @@ class AloneRun(Run):
             if is_left_by_break():
                 self.finish()
             raise
-        self._forget_training()
         self.finish()
 
     def _finish_at_exit(self, error: BaseException | None, is_clean: bool) -> None:
@@ -370,7 +365,7 @@ class AloneRun(Run):
         self._watch_weights()
 
     def _watch_weights(self) -> None:
-        """Let the program's changes to its model from now on become the run's model."""
+        """Let `keep_model` replace the model that has just been saved."""
         home = self._results.home
         summary = self._results.summary
         if home is None or summary is None or self._is_exiting:
@@ -388,7 +383,6 @@ class AloneRun(Run):
             model,
             self._trained_in(model),
             destination,
-            first=self._first_weights,
             rank=self.sites.rank,
             num_ranks=self.sites.size,
         )

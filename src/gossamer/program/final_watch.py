@@ -11,20 +11,14 @@ from gossamer.program.state.held_weights import Fingerprint
 
 
 class FinalWatch:
-    """Remembers a model's first weights, and has its final ones watched by an `AfterLoop`."""
+    """Has a site's final model watched by an `AfterLoop`."""
 
     def __init__(self, engine: UserEngine, address: str, worker: int) -> None:
         self._engine = engine
         self._address = address
         self._worker = worker
-        self._first_weights: tuple[Fingerprint, ...] = ()
         self.has_begun = False
         stop_watching(engine.values.runnable)  # for an earlier run
-        self.note_first_weights()
-
-    def note_first_weights(self) -> None:
-        """Count the model's present weights as untrained."""
-        self._first_weights += (self._fingerprint(),)
 
     def begin(
         self, summary: dict[str, Any], process: WorkerProcess | None, asked_length: float
@@ -33,15 +27,15 @@ class FinalWatch:
         self.has_begun = True
         engine = self._engine
         site = engine.site
+        model = engine.values.runnable
         finished = finished_runs.FinishedRun(
             run_id=summary["run_id"],
             address=self._address,
             worker=self._worker,
             length=asked_length,
-            weights=self._fingerprint(),
+            weights=Fingerprint(model, set(engine.values.layout.names)),
         )
         finished_runs.remember(finished)
-        model = engine.values.runnable
         if is_sharded(model):
             found = site.broadcast(lambda: {"destination": self._destination(process)})[
                 "destination"
@@ -55,15 +49,10 @@ class FinalWatch:
             model,
             engine.values.layout.names,
             Destination(*found),
-            first=self._first_weights,
             rank=site.rank,
             num_ranks=site.size,
             on_end=None if delivery is None else delivery.end,
         )
-
-    def _fingerprint(self) -> Fingerprint:
-        values = self._engine.values
-        return Fingerprint(values.runnable, set(values.layout.names))
 
     def _destination(self, process: WorkerProcess | None) -> Destination | None:
         """Return, on rank 0, where this worker has saved the final model; None if it has not."""

@@ -28,7 +28,7 @@ from gossamer.utils.files import write_atomically
 from gossamer.utils.stored_tensors import StoredTensors
 
 _RANKS_S = 600.0  # for which rank 0 waits for the other ranks' shards
-_RANKS_IF_UNCHANGED_S = 5.0  # their shards rarely change without its own
+_QUIET_S = 5.0  # after which it says so
 _POLL_S = 0.05
 
 
@@ -88,7 +88,8 @@ class Revision:
             self._hand_over()
             return False
         try:
-            return self._write(self._await_labels())
+            self._write(self._await_labels())
+            return True
         finally:
             for rank in range(1, self.num_ranks):
                 remove(self._rank_file(rank, "json"))
@@ -108,10 +109,10 @@ class Revision:
         write_atomically(self._rank_file(self.rank, "json"), json.dumps(label))
 
     def _await_labels(self) -> dict[int, dict[str, Any]]:
-        """Return what the other ranks have found, by rank, as far as they have ended in time."""
+        """Return what the other ranks have found, by rank, as far as they have called in time."""
         paths = {rank: self._rank_file(rank, "json") for rank in range(1, self.num_ranks)}
-        self._await_files(paths.values(), _RANKS_IF_UNCHANGED_S)
-        if self.reading.shards and not all(path.exists() for path in paths.values()):
+        self._await_files(paths.values(), _QUIET_S)
+        if not all(path.exists() for path in paths.values()):
             text = "waiting for the other ranks' shards of the weights from after the loop"
             notify("waits_for_ranks", text, severity="info")
             self._await_files(paths.values(), _RANKS_S)
@@ -146,8 +147,8 @@ class Revision:
             target[tuple(slice(start, start + size) for start, size in ranges)] = shard
         return whole
 
-    def _write(self, labels: Mapping[int, Mapping[str, Any]]) -> bool:
-        """Write the changed weights, if there are any. Raises `CheckpointError` if unusable."""
+    def _write(self, labels: Mapping[int, Mapping[str, Any]]) -> None:
+        """Write the weights of all ranks. Raises `CheckpointError` if unusable."""
         reading = self.reading
         forms = {name: (shard.shape, shard.dtype) for name, shard in reading.shards.items()}
         required = set(reading.required)
@@ -156,8 +157,6 @@ class Revision:
             forms |= {name: stored.form(name) for name in stored}
             required.update(label["required"])
         flaws = [reading.flaw, *(label["flaw"] for label in labels.values())]
-        if not (forms or reading.flaw):
-            return False
         if len(labels) < self.num_ranks - 1:
             flaws.append("another rank has not handed over its shards in time")
         if any(flaws):
@@ -169,4 +168,3 @@ class Revision:
         parts = {part: own for part, own in by_folder(blank, self.folders).items() if own}
         root = self.destination.home.folder
         write_revised(root, parts, required, lambda name: self._whole(name, labels))
-        return True

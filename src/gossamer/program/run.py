@@ -286,9 +286,9 @@ class Run(ABC):
     def keep_model(self) -> None:
         """Save the model, as it is now, as the run's model; call it after the loop, on all ranks.
 
-        Use it when the program has loaded its best epoch, trained further or folded layers. Later
-        changes do not count, unless it is called again. The run's first site decides; the others
-        only say so.
+        Use it when the program has loaded its best epoch, trained further or folded layers. No
+        change after the loop counts without it. The run's first site decides; the others only say
+        so.
 
         Raises `ConfigError` before the run is over, and for weights that cannot be saved.
         """
@@ -429,8 +429,3 @@ class Run(ABC):
     @abstractmethod
     def _whole_model(self) -> nn.Module:
         """Return all that the program trains, as one module."""
-
-    def _forget_training(self) -> None:
-        """Count the optimizer's steps since the run's last one as the loop's own."""
-        if self._after_loop is not None:
-            self._after_loop.forget_training()

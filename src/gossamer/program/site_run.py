@@ -326,8 +326,6 @@ class SiteRun(Run):
                 self._raise_failure()
                 if self.site.is_leader and not self._came_late:
                     notify("run_is_over", run_is_over(self.options.folder))
-            elif not self.steps_completed:  # the run may begin with another site's weights
-                self._final_watch.note_first_weights()
         except BaseException:  # without `__enter__` there is no `__exit__` to end the thread
             self.leave()
             raise
@@ -436,7 +434,7 @@ class SiteRun(Run):
         return self.engine.values.runnable
 
     def _watch_weights(self) -> None:
-        """Once the model is final, let the program's later changes to it become the run's model."""
+        """Once the model is final, let `keep_model` replace it."""
         summary = self._summary()
         if summary is None or self.engine.is_concluding or self._is_exiting:
             return
@@ -615,7 +613,6 @@ class SiteRun(Run):
         if self.options.evaluate is not None and not had_ended:
             self.held_out_copy.renew()
         self._loops.has_reported_end = True
-        self._forget_training()  # such a step is undone
         self._watch_weights()
         return False
 
@@ -774,7 +771,6 @@ class SiteRun(Run):
                 self._has_broken_off = True
                 self.finish()
             raise
-        self._forget_training()
         self.finish()
 
     def _check_late_loop(self, steps: int) -> None:

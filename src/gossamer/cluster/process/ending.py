@@ -6,7 +6,7 @@ continue with the model, so their workers agree on one. `worker-NNN/model` has t
 
 1. the *final average* of the sites' weights, within their loops' bounds;
 2. the Trainers' best checkpoint, or the mean of the weights that their last hooks have set;
-3. at the first site, weights that its program sets after its loop, and so after this ending.
+3. at the first site, weights that its program keeps with `run.keep_model()`, after this ending.
 
 From there `launch.results` writes the user's `model/`.
 

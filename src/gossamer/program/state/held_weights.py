@@ -1,6 +1,6 @@
 """Finds the values that a program has given its trained weights after its loop.
 
-By its end a program may have cast, quantised or freed its model, or merged its adapters. So each
+By then a program may have cast, quantised or freed its model, or merged its adapters. So each
 tensor is held in several ways, and the newest of these that is still usable counts.
 """
 
@@ -20,12 +20,12 @@ from gossamer.utils.tensors import is_finite
 
 
 class Reading(NamedTuple):
-    """One rank's tensors after the loop; empty if its trained weights have not changed.
+    """One rank's tensors after the loop.
 
     Attributes:
         shards: the values by name, in host memory and in the dtypes that they were trained in.
         required: the names among them that a saved model must have; the others are buffers.
-        flaw: why changed weights cannot be used.
+        flaw: why the weights cannot be used.
     """
 
     shards: dict[str, Tensor]
@@ -54,15 +54,10 @@ class Fingerprint:
         weights = _weights_of(model, trained)
         self._digests = {name: _Digest(values) for name, values in weights.items()}
 
-    def has(self, weights: Mapping[str, Tensor]) -> bool:
-        """Return whether all of these tensors are as the model had them."""
-        digests = self._digests
-        return all(name in digests and digests[name].is_of(weights[name]) for name in weights)
-
     def is_of(self, model: nn.Module) -> bool:
         """Return whether a model has these weights."""
         weights = _weights_of(model, self._digests)
-        return bool(weights) and self.has(weights)
+        return bool(weights) and all(self._digests[name].is_of(weights[name]) for name in weights)
 
 
 class _Entry:
@@ -131,12 +126,6 @@ class _TrainedEntry(_LastingEntry):
         super().__init__(members, key)
         self._digest = _Digest(_unpadded_shard(self._original).data)
 
-    @property
-    def parameter(self) -> Tensor:
-        """The parameter that the loop has trained."""
-        original: Tensor = self._original
-        return original
-
     def has_changed(self, values: Tensor) -> bool:
         return not self._digest.is_of(values)
 
@@ -170,10 +159,9 @@ class HeldWeights:
         }
         """Where this rank's shards lie in the sharded tensors, by name."""
 
-    @property
-    def parameters(self) -> list[Tensor]:
-        """The parameters that the loop has trained."""
-        return [entry.parameter for entry in self._trained.values()]
+    def has_changed(self) -> bool:
+        """Return whether a trained weight or a buffer differs by more than a cast."""
+        return bool(_changed_of(self._trained) or _changed_of(self._buffers))
 
     def changes(self) -> dict[str, Tensor]:
         """Return the changed trained weights by name, and the frozen ones that go with them."""
