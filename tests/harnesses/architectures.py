@@ -22,7 +22,7 @@ VISION: dict[str, Any] = BLOCKS | {"image_size": 8, "patch_size": 4}
 
 
 def tokens(label: int) -> Rows:
-    labels = torch.full((4,), 10 + label)
+    labels = torch.tensor([-100] + 3 * [10 + label])  # no token predicts the first
     return [{"input_ids": torch.arange(3, 7).roll(shift), "labels": labels} for shift in range(4)]
 
 

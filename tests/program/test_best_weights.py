@@ -99,17 +99,14 @@ def test_a_new_process_loads_the_best_checkpoint_and_the_model_with_the_reported
 
 
 def test_alone_the_best_weights_have_the_trained_layers_beside_an_adapter(tmp_path: Path) -> None:
-    def adapted() -> Any:
-        return peft.get_peft_model(build("llama"), peft.LoraConfig(r=2, target_modules=["v_proj"]))
-
-    model = adapted()
-    model.get_base_model().model.layers[0].mlp.requires_grad_(True)
-    trainer = trainer_of("llama", model, gm.join(folder=tmp_path), tmp_path / "out")
+    model = peft.get_peft_model(build("bert"), peft.LoraConfig(r=2, target_modules=["value"]))
+    model.get_base_model().classifier.requires_grad_(True)
+    trainer = trainer_of("bert", model, gm.join(folder=tmp_path), tmp_path / "out")
     trainer.train()
     losses = losses_of(trainer)
     assert losses[8] > 1.01 * min(losses.values())
-    saved = peft.PeftModel.from_pretrained(build("llama"), tmp_path / "worker-000/model")
-    assert held_out_loss("llama", saved) == pytest.approx(min(losses.values()), rel=1e-5)
+    saved = peft.PeftModel.from_pretrained(build("bert"), tmp_path / "worker-000/model")
+    assert held_out_loss("bert", saved) == pytest.approx(min(losses.values()), rel=1e-5)
 
 
 def test_the_reported_metric_is_of_a_step_that_was_saved(tmp_path: Path, monkeypatch: Any) -> None:
