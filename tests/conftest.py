@@ -94,6 +94,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if warm.FOLDER in os.environ:
         return
     folder = tempfile.TemporaryDirectory(prefix="warm-")
+    os.environ["XDG_STATE_HOME"] = f"{folder.name}/state"  # for the keys of runs over SSH
     warm.install(Path(folder.name))
     server = subprocess.Popen(
         [sys.executable, warm.__file__, folder.name, "--serve"],

@@ -18,13 +18,14 @@ from gossamer.cluster.coordinator.store import Store
 from gossamer.commands import hosts_ending, launch_hosts
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.site_file import STORE_FILE, read_site_file
-from gossamer.launch.ssh import address, host_watch, node, startup
+from gossamer.launch.ssh import address, host_watch, keys, node, startup
 from gossamer.launch.ssh.host import folders, holdings, ports
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.host_watch import Change, HostWatch
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
+from gossamer.launch.ssh.working_folder import files_to_copy
 from gossamer.membership.persistence import dump
 from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
@@ -258,12 +259,44 @@ def test_new_hosts_need_only_the_bucket(names: str, others: str, hosts: FolderHo
     hosts.power_off("b")
     assert resume(f"--hosts={names}") == 0
     hosts.wait_for(f"d/coordinator d/site-0 {others}")
-    settings = read_site_file(RUN / "coordinator.json").settings
+    settings = keys.coordinator_file(RUN).settings
     assert settings and settings.workers == 2  # as the bucket's copy of the store demands
     for name in ("coordinator", "site-0"):
         old, new = (read_site_file(hosts.run_on(host) / name / f"{name}.json") for host in "ad")
         assert (new.bucket, new.certificates) == (bucket, old.certificates)
         assert "--rate=8Mbit/s" in starts(hosts, "d", name)[0]
+
+
+def test_a_runs_folder_has_no_key_and_resumes_without_the_former_ones(
+    hosts: FolderHosts,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    launch(hosts, "a,b", f"--bucket=file://{hosts.root}/bucket", "--set=network.deadline=50s")
+    assert not [p for p in RUN.rglob("*") if p.is_file() and b"PRIVATE KEY" in p.read_bytes()]
+    assert keys.folder_of(RUN).stat().st_mode & 0o777 == 0o700
+    assert files_to_copy(Path.cwd(), []) == ["train.py"]
+    old = keys.coordinator_file(RUN)
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other laptop"))
+    assert resume() == 2
+    assert "a resume makes new keys: gossamer stop run" in capsys.readouterr().err
+    HostsRecord.update(RUN, {"was_stopped": True})
+    assert resume() == 0
+    wait_until(lambda: len(starts(hosts, "a", "coordinator")) == 2)
+    new = read_site_file(hosts.run_on("a") / "coordinator/coordinator.json")
+    assert (new.run, new.settings) == (old.run, old.settings)
+    assert new.credentials().owner != old.credentials().owner
+    assert f"--take-over={old.credentials().owner}" in starts(hosts, "a", "coordinator")[1]
+
+    place = keys.folder_of(RUN)
+    for host in "ab":
+        hosts.power_off(host)
+        hosts.show(host)
+    hosts.wait_for("")
+    assert cli.run(["clean"]) == 0
+    assert not place.exists()
 
 
 def test_a_lost_hosts_syncer_restarts_nobody_and_goes_to_its_successor(hosts: FolderHosts) -> None:
@@ -304,7 +337,7 @@ def test_an_older_run_keeps_its_fixed_shares_if_its_file_is_written_again(
     spread = ("--spread-syncers", "--set=method.syncers=2")
     launch(hosts, "a,b", *spread)
     HostsRecord.update(RUN, {"moves_fragments": False, "was_stopped": True})
-    (RUN / "coordinator.json").unlink()
+    (keys.folder_of(RUN) / "coordinator.json").unlink()
     assert resume(*spread) == 0
     assert HostsRecord.read(RUN).spread_sites == [0, 1]
 

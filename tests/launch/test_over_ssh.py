@@ -152,7 +152,7 @@ def test_the_record_of_the_last_release_opens(tmp_path: Path) -> None:
     record = HostsRecord.read(tmp_path)
     assert (
         json.loads(record.model_dump_json()).items()
-        >= (json.loads(stored) | {"version": 4}).items()
+        >= (json.loads(stored) | {"version": 5}).items()
     )
     assert (record.workers, record.was_stopped, record.has_model_here) == (3, False, False)
 

@@ -52,6 +52,7 @@ from harnesses.ssh_hosts import put, put_wheel
 ODD = "my 'own' \"$HOME\" `id`"
 Supply = Callable[..., list[Node]]
 
+PREPARED = '{"keys": "0", "run": "a", "settings": null, "owner": "0"}'
 needs_rsync = pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
 
 
@@ -442,7 +443,7 @@ def test_a_model_is_fetched_by_an_rsync_whose_shell_does_not_block(
 def stored_run(name: str, code: str | None, **fields: object) -> Path:
     """Make a run with a checkpoint and this exit code on the host; return its folder there."""
     record = record_of({"hosts": "localhost", "words": ("x",)}, None)
-    put(Path("runs", name), {"coordinator.json": "", "model/model.safetensors": ""})
+    put(Path("runs", name), {"prepared.json": PREPARED, "model/model.safetensors": ""})
     record.model_copy(update={"remote": f"project/{name}", **fields}).write(Path("runs", name))
     there = folders.root() / "project" / name
     put(there, {"site-0/run/worker-000/round-000001/state.json": "x" * 100_000})

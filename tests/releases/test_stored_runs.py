@@ -24,6 +24,7 @@ from gossamer.cluster.storage.abandoned import newest_record
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.deployment import coordinator_of, job_of
+from gossamer.launch.ssh import keys
 from gossamer.recipe.loading import load_recipe
 from gossamer.replay.tapes import read_tapes
 from gossamer.report.followed import stored_history
@@ -328,12 +329,16 @@ def test_a_launched_run_of_the_default_method_goes_on(
 @pytest.mark.skipif(not all(map(shutil.which, ("ssh", "rsync"))), reason="needs ssh and rsync")
 def test_a_run_on_hosts_goes_on(release: str, tmp_path: Path) -> None:
     run, home = (copy(release, name, tmp_path) for name in ("hosts", "home"))
+    if release == "1e1035d4":  # this one also loses its keys, as the resume has another home
+        keys.move_out(run)
     code = tmp_path / "code"
     code.mkdir()
     program = (STORED.parent / "released_prepared.py").read_text()
     (code / "released_prepared.py").write_text(program.replace("float(sys.argv[1])", "0.02"))
     launch = [sys.executable, "-m", "gossamer", "launch", "--resume", run]
-    subprocess.run(launch, cwd=code, env=os.environ | {"HOME": str(home)}, check=True, timeout=600)
+    own = {"HOME": str(home), "XDG_STATE_HOME": str(home / ".local/state")}
+    subprocess.run(launch, cwd=code, env=os.environ | own, check=True, timeout=600)
+    assert not [p for p in run.rglob("*") if p.is_file() and b"PRIVATE KEY" in p.read_bytes()]
     before = json.loads((STORED / release / "host_steps.json").read_text())
     after = [steps_in(log.read_text()) for log in sorted(home.rglob("site-*/console.log"))]
     assert [steps[0][0] for steps in after] == [steps[-1][0] + 1 for steps in before]

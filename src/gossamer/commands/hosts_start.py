@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh import growth, results, startup, supplies
+from gossamer.launch.ssh import growth, keys, results, startup, supplies
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.host import storage
 from gossamer.launch.ssh.host.processes import State
@@ -73,6 +73,7 @@ class Start:
         if state == "running":
             if is_changed:
                 raise growth.refusal(folder, kept)
+            keys.folder_of(folder)  # without which it could not follow the hosts' changes
             if "hosts" in self._given:
                 new = growth.change_hosts(folder, census, record.hosts)
             else:
@@ -136,16 +137,19 @@ class Start:
         from gossamer.launch.preparation import prepare_run  # only now, as it imports PyTorch
 
         record = self._nodes[0].record
-        prepared = prepare_run(
-            folder,
-            self._settings | {"workers": record.workers},
-            self._changes,
-            coordinator=address,
-            bucket=record.bucket,
-            spreads_syncers="spread_syncers" in self._given,
-            vacant_sites=[site for site in record.vacant_sites if site < record.needed_syncers],
-            num_hosts=len({host.name for host in record.hosts}),
-        )
+        with keys.preparing(folder) as (place, run):
+            prepared = prepare_run(
+                place,
+                self._settings | {"workers": record.workers},
+                self._changes,
+                coordinator=address,
+                bucket=record.bucket,
+                spreads_syncers="spread_syncers" in self._given,
+                vacant_sites=[site for site in record.vacant_sites if site < record.needed_syncers],
+                num_hosts=len({host.name for host in record.hosts}),
+                over_ssh=run,
+            )
+        record.take_over = keys.former_owner(folder)
         if not former:  # a resume keeps it, also if the coordinator's file is written again
             record.moves_fragments = prepared.moves_fragments
         record.remote = record.remote or f"{_project_of(record)}/{prepared.written[0].run}"

@@ -27,6 +27,7 @@ from gossamer.launch.site_file import (
     COORDINATOR_FILE,
     SHARED_FILE,
     PreparedSettings,
+    RunOverSsh,
     SiteFile,
     check_names_no_code,
     files_of,
@@ -45,7 +46,6 @@ from gossamer.recipe.runtime_support import of_the_coordinator
 from gossamer.recipe.validation import prepare
 from gossamer.runtime.default_syncers import default_syncers, may_spread, with_spares
 from gossamer.utils.checkpoint_folders import FolderLock
-from gossamer.utils.files import HOSTS_JSON
 from gossamer.utils.urls import without_secrets
 
 _REPLACED = {
@@ -100,6 +100,7 @@ def prepare_run(
     is_for_new_run: bool = False,
     vacant_sites: Collection[int] = (),
     num_hosts: int | None = None,
+    over_ssh: RunOverSsh | None = None,
 ) -> Preparation:
     """Prepare a run, or change the one in `folder` and renew its certificates.
 
@@ -111,12 +112,13 @@ def prepare_run(
         spreads_syncers: see `_with_spread_syncers`.
         is_for_new_run: allow settings with which the run so far could not continue.
         vacant_sites: sites without a machine, whose spread syncers run beside the coordinator.
-        num_hosts: the machines of a run over SSH.
+        num_hosts, over_ssh: the machines of a run over SSH, and what its own folder has of it.
 
     Raises `ConfigError`, before anything is written.
     """
     former = _former_file(folder)
-    kept = None if former is None else former.settings
+    home, name, kept = over_ssh or (folder, None, None)
+    name, kept = (former.run, former.settings) if former else (name, kept)
     if kept is None and (adds_site or revoked):
         raise ConfigError(f"{folder} has no {COORDINATOR_FILE}; give a prepared run as --out")
     coordinator, bucket = _locations(former, coordinator, bucket)
@@ -134,19 +136,19 @@ def prepare_run(
     recipe, configuration = _resolved(settings)
     needs_stop = False
     if kept is not None and kept != settings and not is_for_new_run:
-        needs_stop = _differs(folder, kept, recipe, configuration)
+        needs_stop = _differs(home, kept, recipe, configuration)
     if settings.default_syncers:  # closed sites reach only the coordinator's machine
         vacant_sites = [0]
     places = _syncers_by_site(recipe, _most_workers(recipe, settings), vacant_sites)
     _check_supported(recipe, settings, has_site_syncers=bool(places[0]))
-    layout = _layout(folder, places, settings, has_relay=has_relay)
+    layout = _layout(folder, places, settings, has_relay=has_relay, is_over_ssh=bool(over_ssh))
     holders = [name for word in revoked for name in _revoked_holders(folder, layout, word)]
     common: dict[str, Any] = {"coordinator": coordinator, "restarts": recipe.cluster.restarts}
     common |= {"changes": _changes_of_sites(settings), "bucket": bucket or None}
     lock = _locked(folder)
     try:
-        name = _issue(folder, places, layout, holders, recipe.method.num_syncers)
-        common["run"] = name if former is None else former.run
+        _issue(folder, places, layout, holders, recipe.method.num_syncers)
+        common["run"] = name or _new_name(home, folder / "certs")
         files = [_file_of(folder, content, common) for content in layout.values()]
         written = [file for file in files if file.write(folder)]
     finally:
@@ -411,7 +413,7 @@ def check_bucket(url: str) -> None:
 
 
 def _layout(
-    folder: Path, places: _Places, settings: PreparedSettings, *, has_relay: bool
+    folder: Path, places: _Places, settings: PreparedSettings, *, has_relay: bool, is_over_ssh: bool
 ) -> dict[str, _Content]:
     """Return the content of each file, by the word that `--revoke` takes for it."""
     sites = {site: syncers for site, syncers in places.items() if site is not None}
@@ -424,7 +426,7 @@ def _layout(
         files["site"] = _Content([SITES_NAME, RELAY_NAME, *names], own)
     else:
         # An added site's index comes after all syncers'. Scripts name its file as with one syncer.
-        is_renumbered = settings.default_syncers and not (folder / HOSTS_JSON).exists()
+        is_renumbered = settings.default_syncers and not is_over_ssh
         for position, (site, syncers) in enumerate(sites.items()):
             is_added = site != position
             number = position + 1 if is_added and is_renumbered else None
@@ -454,8 +456,8 @@ def _issue(
     files: Mapping[str, _Content],
     revoked: Sequence[str],
     num_syncers: int,
-) -> str:
-    """Issue, renew and revoke certificates, and return a name for the run."""
+) -> None:
+    """Issue, renew and revoke certificates."""
     certs = folder / "certs"
     issue(
         certs,
@@ -467,8 +469,11 @@ def _issue(
     )
     if revoked:
         revoke(certs, revoked)
+
+
+def _new_name(folder: Path, certs: Path) -> str:
     stem = re.sub(r"\W+", "-", folder.resolve().name, flags=re.ASCII).strip("-") or "run"
-    return f"{stem}-{Credentials.load(certs, COORDINATOR).authority[:8]}"
+    return f"{stem}-{Credentials.load(certs, COORDINATOR).owner}"
 
 
 def _file_of(folder: Path, content: _Content, common: Mapping[str, Any]) -> SiteFile:

@@ -8,7 +8,7 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -73,6 +73,14 @@ class PreparedSettings(BaseModel):
             separator = "," if "=" in self.method else ":"
             update["method"] = self.method + separator + ",".join(values)
         return self.model_copy(update=update)
+
+
+class RunOverSsh(NamedTuple):
+    """A run whose site files are not in its `folder`; the rest is None until it is prepared."""
+
+    folder: Path
+    name: str | None
+    settings: PreparedSettings | None
 
 
 class SiteFile(BaseModel):

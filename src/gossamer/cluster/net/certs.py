@@ -465,6 +465,11 @@ class Credentials:
         """Return the identity of the authority."""
         return _authority_id(x509.load_pem_x509_certificate(self.ca))
 
+    @property
+    def owner(self) -> str:
+        """Return the authority's short name, by which a bucket knows its run."""
+        return self.authority[:8]
+
     @cached_property
     def ends(self) -> dict[str, datetime]:
         """Return when the authority's certificate and this one expire, by holder."""

@@ -28,7 +28,7 @@ class Claim:
     """A process's claim to its run's URL; `take_over` names a run that it may continue."""
 
     def __init__(self, credentials: Credentials | None, take_over: str | None = None) -> None:
-        run = "local" if credentials is None else credentials.authority[:8]  # ends the run's name
+        run = "local" if credentials is None else credentials.owner
         self._own = _Owner(run=run, coordinator=uuid.uuid4().hex)
         self._take_over = take_over
         self._is_written = False

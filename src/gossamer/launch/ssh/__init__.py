@@ -7,7 +7,7 @@ A login begins with a `python_search`, and may let the user confirm `host_keys`.
 The `options` and their `host_list` make the run's `record`. `startup` checks the hosts and their
 `gpu_use`, finds the coordinator's `address` or a route for `tunnels`, and gives the sites their
 `supplies`: the `working_folder`, the `data_paths`, and an environment with Gossamer's `own_wheel`.
-The user's `credentials` stay on this machine.
+The user's `credentials` stay on this machine, and the run's own `keys` outside its folder.
 `monitor` follows the run, `growth` changes its sites, and `results` and `models` fetch what it
 leaves, in one `download`, with a `parallel_fetch` of large files. Other commands get `access` to
 it, and `inventory` lists and removes a project's runs. The `console` shows the nodes' output.

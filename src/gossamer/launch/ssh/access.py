@@ -10,7 +10,8 @@ from typing import NamedTuple, TypedDict
 
 from gossamer.cluster.net.addresses import split_address
 from gossamer.errors import RunFailed
-from gossamer.launch.site_file import COORDINATOR_FILE, read_site_file
+from gossamer.launch.site_file import COORDINATOR_FILE
+from gossamer.launch.ssh import keys
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host.processes import State
@@ -64,8 +65,7 @@ def reach(folder: Path, *, with_model: bool, with_best: bool = False) -> Path:
         return folder
     if folder in _ways and _ways[folder].first.is_connected:
         return _ways[folder].site_file
-    file = read_site_file(folder / COORDINATOR_FILE)
-    remote_port = record.port or split_address(file.coordinator)[1]
+    remote_port = record.port or split_address(keys.coordinator_file(folder).coordinator)[1]
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
     first = nodes_of(record)[0]
@@ -91,9 +91,10 @@ def reach(folder: Path, *, with_model: bool, with_best: bool = False) -> Path:
                 if with_best:
                     fetch_best(folder, census.connected, download)
         return folder
+    file = keys.coordinator_file(folder)
     if _is_forwarded(port):
         file = file.model_copy(update={"coordinator": f"127.0.0.1:{port}"})
-    temporary = Path(tempfile.mkdtemp(prefix=".tunnel-", dir=folder))
+    temporary = Path(tempfile.mkdtemp(prefix="gossamer-"))
     atexit.register(shutil.rmtree, temporary, ignore_errors=True)
     file.write(temporary)
     _ways[folder] = _Way(first, temporary / COORDINATOR_FILE)

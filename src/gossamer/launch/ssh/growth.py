@@ -7,8 +7,8 @@ from functools import partial
 from pathlib import Path
 
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.site_file import COORDINATOR_FILE, read_site_file
-from gossamer.launch.ssh import address, fencing, gpu_use, startup, supplies, tunnels
+from gossamer.launch.site_file import COORDINATOR_FILE
+from gossamer.launch.ssh import address, fencing, gpu_use, keys, startup, supplies, tunnels
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.host import code_copy, holdings
 from gossamer.launch.ssh.host_list import Host
@@ -133,7 +133,8 @@ def add(folder: Path, nodes: list[Node], hosts: list[Host]) -> list[Node]:
     if donor is None:
         raise ConfigError("no site of the run answers, so no host can get its code; try again")
     had_key = record.public_key is not None
-    with _undone_at_failure(folder / COORDINATOR_FILE):
+    coordinator_file = keys.folder_of(folder) / COORDINATOR_FILE
+    with _undone_at_failure(coordinator_file), _undone_at_failure(folder / keys.PREPARED_JSON):
         returned_first = sorted(hosts, key=lambda host: host not in record.away.values())
         for host in returned_first:
             index = _site_for(folder, record, host)
@@ -149,7 +150,7 @@ def add(folder: Path, nodes: list[Node], hosts: list[Host]) -> list[Node]:
         supplies.give_kept(folder, donor, new, [])
         supplies.give_environments(new)
         gpu_use.check_pytorch(new)
-        first.call(code_copy.store_site_file, (folder / COORDINATOR_FILE).read_text("utf-8"))
+        first.call(code_copy.store_site_file, coordinator_file.read_text("utf-8"))
     if not had_key:
         first.admit_tunnels()
     return new
@@ -177,12 +178,14 @@ def _prepare_site(folder: Path, record: HostsRecord) -> int:
     from gossamer.launch.preparation import prepare_run  # only now, as it imports PyTorch
 
     in_use = [f"site-{index}.json" for index in HostsRecord.read(folder).indices]
-    for path in folder.glob("site-*.json"):
+    for path in keys.folder_of(folder).glob("site-*.json"):
         if path.name not in in_use:
             path.unlink()  # or the new site's may be there already, and not count as written
-    prepared = prepare_run(
-        folder, {}, [], coordinator=None, adds_site=True, vacant_sites=record.first_syncers
-    )
+    with keys.preparing(folder) as (place, run):
+        vacant = record.first_syncers
+        prepared = prepare_run(
+            place, {}, [], coordinator=None, adds_site=True, vacant_sites=vacant, over_ssh=run
+        )
     index = max(file.worker or 0 for file in prepared.written)
     if not prepared.settings.newcomers:  # the method takes none, and restarts with more workers
         record.workers = index + 1
@@ -198,5 +201,5 @@ def _check(folder: Path, first: Node, new: list[Node]) -> None:
     if first.record.tunnel:
         tunnels.find_route(first, others)
     else:
-        coordinator = read_site_file(folder / COORDINATOR_FILE).coordinator
+        coordinator = keys.coordinator_file(folder).coordinator
         on_all(partial(address.check_reach, first, coordinator), others)

@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 from gossamer.cluster.net.addresses import split_address
 from gossamer.errors import RunFailed
-from gossamer.launch.site_file import COORDINATOR_FILE, read_site_file
+from gossamer.launch.ssh import keys
 from gossamer.launch.ssh.host import holdings, ports, processes, tunnel
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.login import LOCALHOST, LoginPacer
@@ -36,7 +36,7 @@ Change = Literal[
 
 def is_coordinator_reached(folder: Path, sites: list[Node]) -> bool | None:
     """Return whether the host of any connected site reaches the coordinator; None: none answers."""
-    file = read_site_file(folder / COORDINATOR_FILE, may_be_expired=True)
+    file = keys.coordinator_file(folder, may_be_expired=True)
     host, port = split_address(file.coordinator)
     answers = []
 

@@ -5,14 +5,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from gossamer.launch.site_file import COORDINATOR_FILE
+from gossamer.launch.ssh import keys
 from gossamer.launch.ssh.host import authorized_keys, storage
 from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
 from gossamer.launch.ssh.host.processes import FAILED, State
 from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
-from gossamer.utils.files import HOSTS_JSON
 from gossamer.utils.run_files import MODEL
 from gossamer.utils.shell import gossamer_command
 
@@ -21,16 +20,15 @@ _DEPTH_MAX = 3  # of a run's folder below the working folder
 
 def run_folders(root: Path) -> list[Path]:
     """Return the folders of runs over SSH in a working folder, the oldest first."""
-    found = []
-    for parent, folders, files in os.walk(root):
+    prepared_at_s = {}
+    for parent, folders, _ in os.walk(root):
         here = Path(parent)
-        is_run = HOSTS_JSON in files and COORDINATOR_FILE in files
-        if is_run:
-            found.append(here)
+        if prepared := keys.prepared_file(here):
+            prepared_at_s[here] = prepared.stat().st_mtime
         is_deepest = len(here.relative_to(root).parts) == _DEPTH_MAX
-        if is_run or is_deepest or here.name == ".git" or is_environment_or_cache(here):
+        if prepared or is_deepest or here.name == ".git" or is_environment_or_cache(here):
             folders.clear()
-    return sorted(found, key=lambda folder: (folder / COORDINATOR_FILE).stat().st_mtime)
+    return sorted(prepared_at_s, key=prepared_at_s.__getitem__)
 
 
 @dataclass
@@ -177,6 +175,7 @@ class Inventory:
             failures += failures_of(lambda n: n.call_host(storage.remove_run, run.remote), [node])
         if not failures:
             HostsRecord.update(run.folder, {"is_removed": True})
+            keys.remove(run.folder)
         return failures
 
     def remove_unused(self, *, keeps_newest: bool) -> tuple[int, list[str]]:

@@ -175,6 +175,8 @@ class Node:
             words.append(f"--listen={self.record.listens_at}")
         if self.record.metrics:
             words.append(f"--metrics={self.record.metrics}")
+        if self.record.bucket and self.record.take_over:
+            words.append(f"--take-over={self.record.take_over}")
         if self.record.rate and self.record.first_syncers:
             words.append(f"--rate={self.record.rate}")
         return words

@@ -11,14 +11,15 @@ from gossamer.cluster.net.addresses import is_loopback, is_wildcard, split_addre
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host_list import Host
 from gossamer.membership.spec import DEADLINE_S
+from gossamer.migrations.hosts import migrated_record
 from gossamer.notices import notify
 from gossamer.utils.files import HOSTS_JSON, write_atomically
 
 
 class HostsRecord(BaseModel):
-    """The content of hosts.json. The training settings are in coordinator.json beside it."""
+    """The content of hosts.json. The training settings are in prepared.json; see `keys`."""
 
-    version: Literal[4] = 4
+    version: Literal[5] = 5
     directory: Path  # the working folder
     hosts: list[Host]
     indices: list[int] = []  # of the hosts' sites
@@ -40,6 +41,7 @@ class HostsRecord(BaseModel):
     tunnel: bool = False
     metrics: str | None = None
     bucket: str | None = None
+    take_over: str | None = None  # the bucket's owner before the run got new keys
     rate: str | None = None
     deadline_s: float = DEADLINE_S
     spread_syncers: int = 0  # their number; syncer N belongs to site N
@@ -64,7 +66,7 @@ class HostsRecord(BaseModel):
         """Return the record in a run's folder. Raises `ConfigError`."""
         path = folder / HOSTS_JSON
         try:
-            return cls(**_migrated(json.loads(path.read_bytes())))
+            return cls(**migrated_record(json.loads(path.read_bytes())))
         except FileNotFoundError, NotADirectoryError:
             raise ConfigError(f"{folder} has no run that began with --hosts") from None
         except PermissionError:
@@ -207,17 +209,3 @@ class HostsRecord(BaseModel):
 
     def _gpu_count(self, host: Host) -> int | None:
         return host.slots if self.gpus is None else self.gpus
-
-
-def _migrated(fields: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of any version of the file as those of the present one."""
-    if fields["version"] == 1:
-        fields = fields | {
-            "version": 2,
-            "workers": max(fields["indices"]) + 1,
-            "was_stopped": fields["is_fetched"],  # that release always took the current code
-            "has_model_here": fields["is_fetched"],
-        }
-    if fields["version"] in (2, 3):  # later ones add fields that have defaults
-        fields = fields | {"version": 4}
-    return fields

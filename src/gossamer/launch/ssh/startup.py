@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh import address, fencing, gpu_use, supplies, tunnels
+from gossamer.launch.ssh import address, fencing, gpu_use, keys, supplies, tunnels
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.host import code_copy, holdings, processes
 from gossamer.launch.ssh.node import Node, failures_of, on_all, persistently
@@ -87,7 +87,7 @@ def donor_among(nodes: list[Node]) -> Node | None:
 def supply(
     folder: Path, source: supplies.Current | Node, nodes: list[Node], former: list[Node]
 ) -> None:
-    """Give the hosts the site files in `folder` and their supplies.
+    """Give the hosts the site files of the run in `folder`, and their supplies.
 
     Args:
         source: this machine's code and data, or a site that has those which the run keeps.
@@ -133,7 +133,7 @@ def settle(folder: Path, node: Node) -> None:
 
 
 def _site_file(folder: Path, node: Node) -> str:
-    return (folder / f"{node.name}.json").read_text("utf-8")
+    return (keys.folder_of(folder) / f"{node.name}.json").read_text("utf-8")
 
 
 def _replace_hosts(folder: Path, nodes: list[Node], former: list[Node], *, with_code: bool) -> None:

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from gossamer.cluster.net.addresses import join_address
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.site_file import holders_at, read_site_file
-from gossamer.launch.ssh import address
+from gossamer.launch.ssh import address, keys
 from gossamer.launch.ssh.host import authorized_keys, ports, site_tunnels, tunnel
 from gossamer.launch.ssh.login import LOCALHOST, ssh_settings
 from gossamer.launch.ssh.node import Node, failures_of, nodes_of
@@ -26,7 +26,7 @@ from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
 from gossamer.utils.files import write_atomically
 
-_KEY_FILE = "certs/tunnel-key"  # in the run's folder
+_KEY_FILE = "certs/tunnel-key"  # in the folder of the run's keys
 
 _introducing = threading.Lock()  # or an older list of peers could replace a newer one
 
@@ -84,7 +84,7 @@ def make_key(folder: Path, record: HostsRecord) -> None:
     """Make the run's key, if it needs one and has none."""
     if record.route and not record.public_key:
         key = _new_key()
-        write_atomically(folder / _KEY_FILE, key.private, is_private=True)
+        write_atomically(keys.folder_of(folder) / _KEY_FILE, key.private, is_private=True)
         record.public_key = key.public
 
 
@@ -93,7 +93,8 @@ def install(folder: Path, node: Node) -> None:
     if node.record.tunnel:
         node.call(site_tunnels.prepare, _members_on_first_host(folder, node.record))
     if node.is_tunnelled:
-        node.call(tunnel.store, _route_of(node.record), (folder / _KEY_FILE).read_text("ascii"))
+        key = (keys.folder_of(folder) / _KEY_FILE).read_text("ascii")
+        node.call(tunnel.store, _route_of(node.record), key)
 
 
 def introduce(nodes: list[Node]) -> None:
@@ -133,7 +134,7 @@ def _members_on_first_host(folder: Path, record: HostsRecord) -> list[str]:
     members = []
     for node in nodes_of(record):
         if node.host == record.first_host:
-            file = read_site_file(folder / f"{node.name}.json")
+            file = read_site_file(keys.folder_of(folder) / f"{node.name}.json")
             members += holders_at(file.worker, file.syncers)
     return members
 
@@ -169,7 +170,7 @@ def _logins_at(node: Node, given: str | None = None) -> list[tunnel.SshLogin]:
         return []
     own_port = int(about["server_port"])
     # They come through the user's login, for which ssh has checked the host.
-    user, keys = node.call_host(authorized_keys.login_here, about["server_address"], own_port)
+    user, host_keys = node.call_host(authorized_keys.login_here, about["server_address"], own_port)
     settings = ssh_settings(node.host)
     public_port = int(settings["port"])
     given_host, given_port = address.split_given(given)
@@ -181,7 +182,7 @@ def _logins_at(node: Node, given: str | None = None) -> list[tunnel.SshLogin]:
         places = [(settings["hostname"], public_port)]
         places += [(about["server_address"], own_port), (about["name"], own_port)]
     return [
-        tunnel.SshLogin(user=user, host=host, ssh_port=ssh_port, host_keys=keys)
+        tunnel.SshLogin(user=user, host=host, ssh_port=ssh_port, host_keys=host_keys)
         for host, ssh_port in dict.fromkeys(places)
     ]
 

@@ -13,6 +13,7 @@ from gossamer.launch.ssh.credentials import may_be_credential
 from gossamer.launch.ssh.data_paths import value_in
 from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
 from gossamer.launch.ssh.host.folders import ROOT
+from gossamer.launch.ssh.keys import prepared_file
 from gossamer.notices import notify
 from gossamer.utils.files import is_launched_folder
 from gossamer.utils.units import format_bytes
@@ -154,7 +155,8 @@ def _has_entries(path: Path) -> bool:
 
 
 def _is_run_or_environment(folder: Path) -> bool:
-    return is_launched_folder(folder) or any((folder / name).exists() for name in _MARKERS)
+    is_run = is_launched_folder(folder) or prepared_file(folder) is not None
+    return is_run or any((folder / name).exists() for name in _MARKERS)
 
 
 def _warn_if_leaving(root: Path, link: Path) -> None:
