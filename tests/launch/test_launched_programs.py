@@ -15,13 +15,13 @@ import gossamer as gm
 from gossamer import cli
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.cluster.net.certs import Credentials, issue
+from gossamer.cluster.net.certs import issue
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.commands.status import _certificates_of
 from gossamer.errors import ConfigError
 from gossamer.launch.program_session import new_run, stopped_run
 from gossamer.launch.programs import SiteProgram
-from gossamer.launch.resources import Needs, _issue_certificates, resources_of
+from gossamer.launch.resources import Needs, resources_of
 from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.utils.checkpoint_folders import FolderLock, complete, seal
@@ -328,14 +328,6 @@ def test_without_a_launcher_an_address_is_needed(monkeypatch: pytest.MonkeyPatch
     monkeypatch.delenv("GOSSAMER_COORDINATOR", raising=False)
     with pytest.raises(ConfigError, match=r"^address: give .* start this program by `gossamer"):
         gm.join(method=gm.DiLoCo(inner_steps=1), model=torch.nn.Linear(1, 1)).start().step()
-
-
-def test_a_run_on_several_machines_has_certificates_made_for_it(tmp_path: Path) -> None:
-    """Also for those that join it later."""
-    for workers in (1, 2):
-        folder = _issue_certificates(tmp_path / "certs", Needs(workers, syncers=1))
-    for name in ("coordinator", "worker-0", "worker-1", "syncer-0"):
-        Credentials.load(folder, name)
 
 
 def test_each_worker_on_this_machine_has_gpus_of_its_own(

@@ -102,7 +102,7 @@ class ClusterSettings(FoundingSettings):
     certificates: Annotated[str | None, Scope.PROGRAMS] = Field(
         default=None,
         description="folder with the certificates that `gossamer certs` makes; if unset: "
-        "connections are not encrypted, and work within one machine only",
+        "connections are not encrypted, and work only between one user's processes on one machine",
         examples=["certs"],
     )
     deliver_model: Annotated[bool, Scope.PROGRAMS] = Field(

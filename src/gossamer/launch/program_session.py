@@ -307,12 +307,12 @@ def _complete(folder: Path, status: Status) -> RunResults:
 
 def _discard(folder: Path) -> None:
     """Remove what was written for a run that was refused, and nothing that its programs wrote."""
-    written: tuple[str, ...] = (PROGRAM_JSON, f"{STORE}*", "certs/*.pem", f"{WORKER_GLOB}/log.txt")
+    written: tuple[str, ...] = (PROGRAM_JSON, f"{STORE}*", f"{WORKER_GLOB}/log.txt")
     written += (f"{SYNCER_GLOB}/log.txt", f"{SYNCER_GLOB}/{LOCK}", METRICS, LAUNCH_LOG)
     for pattern in (*written, LOCK, f"{WORKER_GLOB}/{LOCK}"):
         for file in folder.glob(pattern):
             file.unlink()
-    for path in (*folder.glob(WORKER_GLOB), *folder.glob(SYNCER_GLOB), folder / "certs", folder):
+    for path in (*folder.glob(WORKER_GLOB), *folder.glob(SYNCER_GLOB), folder):
         if path.is_dir() and not any(path.iterdir()):
             path.rmdir()
 

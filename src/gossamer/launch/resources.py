@@ -1,6 +1,7 @@
 """Where the processes of a launched run are started: on this machine, or on Ray's nodes."""
 
 import os
+import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -9,6 +10,8 @@ from pathlib import Path
 from typing import Literal
 
 from gossamer.cluster.net.addresses import is_loopback, join_address, split_address
+from gossamer.cluster.net.certs import is_private, issue
+from gossamer.cluster.net.local_users import can_tell_users
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.errors import ConfigError
 from gossamer.launch.supervisor import Programs, Starter, start_here
@@ -66,16 +69,17 @@ def resources_of(
     on: On, needs: Needs, cluster: ClusterSettings, folder: Path
 ) -> Iterator[Resources]:
     """Yield the machines for a run that keeps its files in `folder`. Raises `ConfigError`."""
-    certificates = None if cluster.certificates is None else Path(cluster.certificates)
     if on == "local":
         devices = _assign_gpus(needs)
-        yield Resources(
-            cluster.coordinator,
-            certificates,
-            lambda programs, _: partial(start_here, programs),
-            devices,
-            max(1, usable_cores() // (needs.workers + needs.syncers)),
-        )
+        needs_own = not can_tell_users()
+        with _certificates(cluster, folder, needs, needs_own=needs_own) as certificates:
+            yield Resources(
+                cluster.coordinator,
+                certificates,
+                lambda programs, _: partial(start_here, programs),
+                devices,
+                max(1, usable_cores() // (needs.workers + needs.syncers)),
+            )
         return
     from gossamer.launch.ray_backend import RayStarter, address_among, gpus_for, ray_cluster
 
@@ -91,8 +95,6 @@ def resources_of(
                     f"leave it out, or name an address of this machine such as {own}:7700"
                 )
             listen = join_address(own, 0)
-        if certificates is None and not is_loopback(split_address(listen)[0]):
-            certificates = _issue_certificates(folder / "certs", needs)
 
         def starter(programs: Programs, coordinator: str) -> Starter:
             return RayStarter(
@@ -102,15 +104,28 @@ def resources_of(
                 address="127.0.0.1" if is_loopback(split_address(coordinator)[0]) else None,
             ).start
 
-        yield Resources(listen, certificates, starter, lambda peer_id: None, needs.cpus)
+        needs_own = not is_private(split_address(listen)[0])
+        with _certificates(cluster, folder, needs, needs_own=needs_own) as certificates:
+            yield Resources(listen, certificates, starter, lambda peer_id: None, needs.cpus)
 
 
-def _issue_certificates(folder: Path, needs: Needs) -> Path:
-    """Issue the missing certificates of a run, and return their folder."""
-    from gossamer.cluster.net.certs import issue
+@contextmanager
+def _certificates(
+    cluster: ClusterSettings, folder: Path, needs: Needs, *, needs_own: bool
+) -> Iterator[Path | None]:
+    """Yield the user's certificates, or else the launch's own if it needs any.
 
-    issue(folder, needs.workers, num_syncers=needs.syncers, extend=folder.is_dir())
-    return folder.resolve()
+    Its own are removed at its end, as a run's folder is passed on.
+    """
+    if cluster.certificates is not None or not needs_own:
+        yield None if cluster.certificates is None else Path(cluster.certificates)
+        return
+    own = folder.resolve() / "certs"
+    issue(own, needs.workers, num_syncers=needs.syncers, extend=own.is_dir())
+    try:
+        yield own
+    finally:
+        shutil.rmtree(own)
 
 
 def _assign_gpus(needs: Needs) -> Devices:

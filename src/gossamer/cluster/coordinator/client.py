@@ -28,6 +28,7 @@ from gossamer.cluster.coordinator.outbox import Outbox
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, protected_address
 from gossamer.cluster.net.channels import call_timeout_s, cancellable, open_channel
 from gossamer.cluster.net.keepalive import Keepalive, growing_timeout
+from gossamer.cluster.net.local_users import is_foreign_server
 from gossamer.cluster.net.proxy import checked_proxy, exemption_of
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.tls_diagnosis import tls_fault
@@ -182,7 +183,12 @@ class Client:
         gives_up_s: float | None = None,
         proxy: str | None = None,
     ) -> None:
-        protected_address(address, credentials)
+        server = protected_address(address, credentials)
+        if credentials is None and is_foreign_server(server):
+            raise ConfigError(
+                f"{address} belongs to another user; give the address of a run of your own, or "
+                f"that run's certificates (--certs)"
+            )
         self.proxy = checked_proxy(proxy)
         if proxy is not None and credentials is None:
             raise ConfigError("a proxy is used only with certificates; see `gossamer certs`")

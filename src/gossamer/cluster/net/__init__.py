@@ -4,6 +4,7 @@
 with `revocations` and `expiry`. `channels` opens gRPC channels and servers, `sockets` plain
 connections for threads, and `tls_diagnosis` finds out why a secure connection fails. `silence`
 closes the connections that are lost, by the `keepalive` of their link; it reads `marked_sockets`.
+Without certificates, `local_users` and `own_calls` keep the machine's other users out.
 
 This is the lowest layer of `cluster`: it may import `runtime` and the layers below that.
 """

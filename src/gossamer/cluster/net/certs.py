@@ -28,6 +28,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from gossamer.cluster.net.addresses import is_loopback, split_address
 from gossamer.cluster.net.expiry import AUTHORITY, ENDS_SOON
+from gossamer.cluster.net.local_users import can_tell_users
 from gossamer.cluster.net.revocations import edition_in, host_name, read_editions, write_editions
 from gossamer.cluster.outcome import is_supervised
 from gossamer.errors import ConfigError
@@ -242,16 +243,26 @@ def _how_to_issue(folder: Path) -> str:
 def protected_address(address: str, credentials: Credentials | None) -> tuple[str, int]:
     """Return host and port to listen at or connect to.
 
-    Raises `ConfigError` for an address beyond this machine where there are no `credentials`.
+    Without `credentials`, raises `ConfigError` unless the rule of `local_users` can protect it.
     """
     host, port = split_address(address)
-    if credentials is None and not is_loopback(host):
-        raise ConfigError(
-            f"{address} is not on this machine alone, and without certificates nothing is sent "
-            f"over a network; name their folder (--certs DIR, or `certificates=` of "
-            f"`gossamer.join`), or {_how_to_issue(Path('certs'))}"
-        )
-    return host, port
+    if credentials is not None or is_private(host):
+        return host, port
+    problem = (
+        f"this system cannot keep its other users away from {address} without certificates"
+        if is_loopback(host)
+        else f"{address} is not on this machine alone, and without certificates nothing is sent "
+        f"over a network"
+    )
+    raise ConfigError(
+        f"{problem}; name their folder (--certs DIR, or `certificates=` of `gossamer.join`), or "
+        f"{_how_to_issue(Path('certs'))}"
+    )
+
+
+def is_private(host: str) -> bool:
+    """Return whether a server at `host` can tell this user from others without certificates."""
+    return is_loopback(host) and can_tell_users()
 
 
 def _how_to_renew(path: Path) -> str:

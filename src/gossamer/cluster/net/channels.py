@@ -14,6 +14,7 @@ from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.net.certs import Credentials, Identity, identity_of, protected_address
 from gossamer.cluster.net.keepalive import Keepalive
 from gossamer.cluster.net.link_options import LinkOptions
+from gossamer.cluster.net.own_calls import OwnCalls
 from gossamer.cluster.net.silence import SilenceRule, watch_silence
 from gossamer.errors import ConfigError
 
@@ -145,7 +146,6 @@ def new_server(
     if window_bytes is not None:
         options.append(("grpc.http2.lookahead_bytes", window_bytes))
     server = aio.server(options=options, maximum_concurrent_rpcs=calls)
-    server.add_generic_rpc_handlers((handlers,))
     host, _ = protected_address(listen, credentials)
     try:
         if credentials is None:
@@ -156,6 +156,8 @@ def new_server(
         port = 0
     if port == 0:
         raise ConfigError(f"cannot listen at {listen}; is it an address of this machine, and free?")
+    guarded = OwnCalls(handlers, (host, port)) if credentials is None else handlers
+    server.add_generic_rpc_handlers((guarded,))
     watch_silence(server, mark, rule)
     return server, join_address(host, port)
 

@@ -47,7 +47,7 @@ class MarkedSocket(NamedTuple):
     def shut_down(self) -> None:
         """Break the connection. gRPC notices that, and closes the socket."""
         if _option(self.descriptor, socket.SOL_SOCKET, _SO_COOKIE, _COOKIE) == (self.cookie,):
-            _libc().shutdown(self.descriptor, socket.SHUT_RDWR)
+            libc().shutdown(self.descriptor, socket.SHUT_RDWR)
 
 
 def marked_sockets(marks: Container[int]) -> Iterator[MarkedSocket]:
@@ -56,7 +56,7 @@ def marked_sockets(marks: Container[int]) -> Iterator[MarkedSocket]:
     mark = ctypes.c_uint32()
     size = ctypes.c_uint32(ctypes.sizeof(mark))
     option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ctypes.byref(mark), ctypes.byref(size)
-    getsockopt = _libc().getsockopt
+    getsockopt = libc().getsockopt
     for descriptor in range(_num_descriptors()):
         if getsockopt(descriptor, *option) != 0 or mark.value not in marks:
             continue
@@ -108,7 +108,7 @@ def _option(
     """Return a socket's option; None if the descriptor is closed, or has no such option."""
     value = ctypes.create_string_buffer(layout.size)
     size = ctypes.c_uint32(layout.size)
-    if _libc().getsockopt(descriptor, level, name, value, ctypes.byref(size)) != 0:
+    if libc().getsockopt(descriptor, level, name, value, ctypes.byref(size)) != 0:
         return None
     return layout.unpack(value) if size.value == layout.size else None
 
@@ -126,6 +126,6 @@ def _num_descriptors() -> int:
 
 
 @cache
-def _libc() -> ctypes.PyDLL:
+def libc() -> ctypes.PyDLL:
     """Return the C library, whose calls keep the GIL; a `socket.socket` would own a descriptor."""
     return ctypes.PyDLL(None)

@@ -1,6 +1,7 @@
 """TCP connections for threads, with TLS by the run's certificates."""
 
 import contextlib
+import os
 import select
 import socket
 import ssl
@@ -10,6 +11,7 @@ from collections.abc import Callable
 from gossamer.cluster.net.addresses import is_loopback, is_wildcard, split_address
 from gossamer.cluster.net.certs import Identity, identity_of
 from gossamer.cluster.net.keepalive import grown, grown_by
+from gossamer.cluster.net.local_users import owner_of_caller
 from gossamer.cluster.net.tcp_usage import TcpUsage, tcp_usage
 
 _PROBES_MAX = 6  # unanswered in a row, after which an idle connection has broken
@@ -83,12 +85,20 @@ class Connection:
             connected.close()
             raise
         self._socket = connected
+        self._is_accepted = peer is None
         self.is_tcp = connected.family in (socket.AF_INET, socket.AF_INET6)
 
     def handshake(self, timeout_s: float) -> Identity | None:
-        """Set the timeout, and return who is at the other end; None in plain text."""
+        """Set the timeout, and return who is at the other end; None in plain text.
+
+        In plain text, a connection is accepted only from this process's own user.
+        """
         self.set_timeout(timeout_s)
         if not isinstance(self._socket, ssl.SSLSocket):
+            if self._is_accepted and self.is_tcp:
+                ends = self._socket.getpeername()[:2], self._socket.getsockname()[:2]
+                if owner_of_caller(*ends) != os.geteuid():
+                    raise ConnectionError("another user calls")
             return None
         self._socket.do_handshake()
         certificate = self._socket.getpeercert(binary_form=True)
