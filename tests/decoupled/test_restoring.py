@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock
 import pytest
 import torch
 
+from gossamer.decoupled import restoring
 from gossamer.decoupled.letters import LOST
 from gossamer.decoupled.messages import LogRequest, RestoreRequest
-from gossamer.decoupled.updates import restoring
 
 NEIGHBOUR = 0
 REMOTE = 1

@@ -10,7 +10,9 @@ Both rules use what lies beside those:
 
 - `messages`: all that learners and syncers send; `letters`: how the runtimes carry it.
 - `rule`: the settings of both sides; `token_budget`: runs that end by a count of tokens.
-- `learner`, `syncer`: each side's state and bookkeeping; `merge_watch`: warnings when merges stop.
+- `learner`: a learner's state; `routes`: its syncers; `work_account`: what became of its steps,
+  with the warnings of `merge_watch`.
+- `syncer`: a syncer's state; `restoring`, `lending`: its way to lost weights, and a learner's part.
 - `reports`: what a syncer knows of its learners; `quorum`: the paper's wait for them.
 - `shards`: several syncers that divide the fragments or the learners.
 - `updates/`: how the global weights reach a process, also one that has missed merges.

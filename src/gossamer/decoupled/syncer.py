@@ -25,11 +25,11 @@ from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.merging.rounding import codec_of_payload
 from gossamer.decoupled.messages import Answer, RestoredWeights
 from gossamer.decoupled.reports import Pulled, Reports, warn_of_restoring
+from gossamer.decoupled.restoring import Restorer
 from gossamer.decoupled.rule import MergeRule
 from gossamer.decoupled.shards import ByFragment, ByLearner
 from gossamer.decoupled.token_budget import Tally, budget_of
 from gossamer.decoupled.updates.downlink import FED_BACK, KEPT_ERROR, UpdateSender
-from gossamer.decoupled.updates.restoring import Restorer
 from gossamer.decoupled.vectors.block_merge import (
     difference_readers,
     merge_by_blocks,

@@ -19,8 +19,8 @@ fragment with unmerged steps, and waits for the updates.
 import asyncio
 import math
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 
 import torch
 from torch import Tensor
@@ -34,7 +34,15 @@ from gossamer.decoupled.default.link_estimates import observed_interval, transfe
 from gossamer.decoupled.default.merge_policy import ROUNDS_SILENT
 from gossamer.decoupled.default.message_size import may_be_partial
 from gossamer.decoupled.default.outage import OutageWatch
-from gossamer.decoupled.learner import SENT, Learner, LearnerState, Take
+from gossamer.decoupled.learner import (
+    SENT,
+    LearnerState,
+    accept,
+    payload_of,
+    show_speedup,
+    write_anchor,
+)
+from gossamer.decoupled.lending import Lender
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.merging.interval import merge_interval
 from gossamer.decoupled.merging.last_merge import (
@@ -58,8 +66,9 @@ from gossamer.decoupled.messages import (
     read,
     send,
 )
+from gossamer.decoupled.routes import Routes
 from gossamer.decoupled.rule import MergeRule
-from gossamer.decoupled.updates.downlink import UPDATES, sends_steps
+from gossamer.decoupled.updates.downlink import UPDATES, StepReceiver, sends_steps
 from gossamer.decoupled.updates.fragment_record import (
     FragmentRecord,
     PendingAnswer,
@@ -69,6 +78,7 @@ from gossamer.decoupled.updates.fragment_record import (
 )
 from gossamer.decoupled.vectors import partial_merge
 from gossamer.decoupled.vectors.answers import AnswerDraft, advance_anchor
+from gossamer.decoupled.work_account import WorkAccount
 from gossamer.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
 from gossamer.mixing.anchored_average import kept_age_max
 from gossamer.mixing.costs import MergeCost, MergeWork, merge_cost_s
@@ -86,11 +96,14 @@ _WAIT_QUIETLY_S = 10.0
 _COUNTS_PER_ROUND = 8  # minimum, if the run's token count sets the learning rate and the end
 
 
-class DefaultLearner(Learner):
+class DefaultLearner:
     """A worker that keeps training while its parameters are merged with the other workers'.
 
     It applies each merge result whenever that arrives, and keeps the local progress that the result
     does not include.
+
+    Attributes:
+        lock: held while vectors and their counters are changed or read, as `ctx.compute` may wait.
     """
 
     def __init__(
@@ -100,7 +113,17 @@ class DefaultLearner(Learner):
         rule: MergeRule,
         fragments: tuple[Fragment, ...],
     ) -> None:
-        super().__init__(ctx, state, rule, fragments)
+        self.ctx = ctx
+        self.state = state
+        self.rule = rule
+        self.fragments = fragments
+        self.lock = asyncio.Lock()
+        self._routes = Routes(ctx, rule, fragments)
+        self._account = WorkAccount(ctx, state, rule, fragments, self._routes)
+        self.records = self._account.records
+        self.length = self._account.length
+        self._step_receiver = StepReceiver(ctx, state, self.records)
+        self._lender = Lender(ctx, state, fragments, self.records, self._step_receiver.weights)
         self._copying: list[FragmentRecord] = []  # in the order in which their answers began
         self._has_suspect = False
         self._is_idle = False  # True while the learner waits for its last merge
@@ -137,10 +160,18 @@ class DefaultLearner(Learner):
         return MergeCost(estimate_s, len(self.fragments), self.ctx.overhead_s, handling_s)
 
     async def run(self) -> None:
-        with reusing_fragments(self.state.anchor, self.fragments):
-            await super().run()
+        """Train for all rounds, while answering the syncers and applying their updates."""
+        with reusing_fragments(self.state.anchor, self.fragments), ExitStack() as stack:
+            if not self.ctx.continues:
+                await self._receive()  # updates may have been merged during the state transfer
+                self.state.store(self.records)
+            stack.enter_context(self._account.whole_run())
+            stack.callback(self._step_receiver.end_announcement)
+            async for round_ in self.ctx.rounds(self.state):
+                with self._account.round(round_.index):
+                    await self._round(round_.index)
 
-    async def train(self, round_index: int) -> None:
+    async def _round(self, round_index: int) -> None:
         self._is_last_round = round_index + 1 == self.ctx.num_rounds
         await self._buffers.send(self._step_s)
         await self._train_round()
@@ -165,7 +196,8 @@ class DefaultLearner(Learner):
                     task.cancel()
         await self._finish_work()
 
-    async def receive(self) -> None:
+    async def _receive(self) -> None:
+        """Apply the syncers' updates that have arrived; call this between turns."""
         has_written = True
         while has_written:  # applying an update may make the next one usable
             await self._read_messages(is_training=False)
@@ -204,7 +236,7 @@ class DefaultLearner(Learner):
         step_s = self._step_s
         idle_steps = math.ceil(_REPORT_S / step_s)
         patience_s = ctx.deadline + 3 * max(
-            self.merges.longest_s, self.rule.schedule.period * step_s, state.last_merge_s()
+            self._account.merges.longest_s, self.rule.schedule.period * step_s, state.last_merge_s()
         )
         asked: dict[int, int] = {}
         began_s = ctx.now()
@@ -214,7 +246,7 @@ class DefaultLearner(Learner):
         self._begin_waiting()
         while ctx.ends_at(boundary):
             tokens = int(state.tokens.sum())
-            await self.receive()
+            await self._receive()
             if state.partial:  # before its answers, or each next pull may be partial again
                 self._ask_for_merges(sorted(self._awaited_versions().items() - asked.items()))
             await self._take_turn(0)
@@ -277,13 +309,13 @@ class DefaultLearner(Learner):
         return {
             part.index: versions[part.index]
             for part in self.fragments
-            if tokens[part.index] > 0 and present.intersection(self._syncers_of(part))
+            if tokens[part.index] > 0 and present.intersection(self._routes.syncers_of(part.index))
         }
 
     def _ask_for_merges(self, versions: list[tuple[int, int]]) -> None:
         for p, version in versions:
             step = self.state.step + version  # must grow with both, or the request is ignored
-            for syncer in self._syncers_of(self.fragments[p]):
+            for syncer in self._routes.syncers_of(p):
                 send(self.ctx, syncer, LastMergeRequest(step=step, part=p, version=version))
 
     # ---------------------------------------------------------------------------------------- turns
@@ -297,7 +329,7 @@ class DefaultLearner(Learner):
             self._has_buffers = self._buffers.have_come()
         writes = self._take_writes()
         self._take_pulls()
-        self._show_speedup()
+        show_speedup(self.ctx, state, self.rule)
         self._show_inner_share()
         due = [pull for pull, steps in self._answerable_pulls() if steps <= 0]
         due.sort(key=lambda pull: str(pull.part))  # another order would change seeded results
@@ -367,10 +399,10 @@ class DefaultLearner(Learner):
     def _on_steps(self, report: TrainReport, seconds: float) -> None:
         is_report_due = report.num_steps >= self._steps_to_report()
         if report.num_steps:
-            self._add_step_time(seconds / report.num_steps)
-        self._count(report, seconds)
+            self.state.add_step_time(seconds / report.num_steps)
+        self.state.count(report, seconds)
         self._steps_here += report.num_steps
-        self.merges.step(report.num_steps)
+        self._account.merges.step(report.num_steps)
         if self.rule.is_frequent:
             intervals = int(self.state.steps.max()) / (2 * self._interval)
             self.ctx.replica.update_scale = math.sqrt(max(1.0, intervals))
@@ -384,7 +416,7 @@ class DefaultLearner(Learner):
     def _step_s(self) -> float:
         if not self.state.step_times:
             return _REPORT_S
-        return max(1e-6, self._step_ns() / 1e9)
+        return max(1e-6, self.state.step_ns() / 1e9)
 
     @property
     def _transfer_s(self) -> float:
@@ -409,7 +441,7 @@ class DefaultLearner(Learner):
             report = replace(report, interval=self._interval, progress=round(share * WHOLE_RUN))
         if self.rule.tells_rates:
             report = self._with_rates(report)
-        self._send_report(report)
+        self._routes.send_report(report)
 
     def _with_rates(self, report: Report) -> Report:
         """Return `report` with the limits on the outer step that the inner learning rate sets."""
@@ -460,11 +492,9 @@ class DefaultLearner(Learner):
             oldest_version = None if self._is_idle else int(self.state.versions.min())
             self._outage.read(oldest_version)
         if not self._has_suspect:  # the guard needs the anchor as it is
-            await self._receive_updates(
-                partial(self._decode, is_training=is_training), waits=self._is_idle
-            )
+            await self._read_updates(is_training=is_training)
         for syncer in self.ctx.syncers:
-            await self._answer_restore(syncer)
+            await self._lender.serve(syncer)
         self._take_pulls()
 
     # ---------------------------------------------------------------------------------------- pulls
@@ -476,17 +506,18 @@ class DefaultLearner(Learner):
         update is in. An answer before that would repeat work which the update has.
         """
         for syncer, kind, p in self.ctx.arrived():
-            if kind != Pull.kind or self._is_from_non_owner(syncer, p):
+            if kind != Pull.kind or self._routes.is_from_non_owner(syncer, p):
                 continue
             last_syncer = self.state.last_syncers.get(str(p), syncer)
             update = last_syncer, StepUpdate.kind, p
             if last_syncer != syncer and update in (*self.ctx.arriving(), *self.ctx.arrived()):
                 continue
-            if pull := read(self.ctx, Pull, syncer, p):
+            pull = read(self.ctx, Pull, syncer, p)
+            if pull and accept(self.ctx, self.state, pull):
                 yield pull
 
     def _take_pulls(self) -> None:
-        for pull in filter(self._accept, self._owners_pulls()):
+        for pull in self._owners_pulls():
             record = self.records[pull.part]
             record.pull = pull
             self._note_format(pull)
@@ -574,7 +605,7 @@ class DefaultLearner(Learner):
         record.answered_pull_step = pull.step
         work = record.sent = self._work_in_answer(pull)
         self.state.residuals.pop(f"{SENT}{record.index}", None)
-        message = self._new_answer(record.index, pull.step)
+        message = self._account.new_answer(record.index, pull.step)
         record.answer = PendingAnswer(pull, replace(message, steps=work.steps, tokens=work.tokens))
         return record.answer
 
@@ -585,7 +616,7 @@ class DefaultLearner(Learner):
         """
         state = self.state
         p = pull.part
-        unmerged = self._unmerged_work(p)
+        unmerged = state.unmerged_work(p)
         if pull.form is None:
             return unmerged
         work = unmerged.in_one_of(pull.form.num_slices, state.settled_s[p])
@@ -625,12 +656,12 @@ class DefaultLearner(Learner):
             sent = payload
         else:
             sent = draft.weights
-            payload = await self._payload_of(part, sent)
+            payload = await payload_of(self.ctx, self.state.anchor, part, sent)
         if self._may_be_partial:
             self._tell_capacity(answer.pull, began_s)
         if form is not None:
             await spend_on_masks(self.ctx, part, payload)
-        self._send_answer(answer.pull.sender, answer.message, payload)
+        self._routes.send_answer(answer.pull.sender, replace(answer.message, payload=payload))
         if answer.message.version >= answer.pull.version:  # an older version is never merged
             self.state.residuals[f"{SENT}{record.index}"] = sent
         self._copying.remove(record)
@@ -697,13 +728,39 @@ class DefaultLearner(Learner):
     def _has_updates(self) -> bool:
         return any(record.update for record in self.records)
 
-    def _is_early(self, p: int) -> bool:
-        return self.records[p].is_busy
+    def _follow_owners(self) -> None:
+        """Turn to the syncers that have taken fragments over."""
+        for p, former in self._routes.follow_owners().items():
+            self._account.merges.hand_over(former, self._routes.syncers_of(p))
+            record = self.records[p]
+            if record.has_asked_for_weights:
+                record.unusable_step = record.update_step
 
-    async def _read_update(self, syncer: int, kind: str, part: Fragment, take: Take) -> None:
+    async def _read_updates(self, *, is_training: bool) -> None:
+        """Decode the updates that have arrived, and request weights in place of unusable ones."""
+        self._follow_owners()
+        senders = self._routes.senders()
+        # Sorting puts a fragment's exact weights before an encoded step that may build on them.
+        for syncer, kind, p in sorted(self.ctx.arrived()):
+            if kind not in UPDATES:
+                continue
+            ends_own_merge = kind == Update.kind and syncer == self.state.last_syncers.get(str(p))
+            is_wanted = ends_own_merge or syncer in senders[p : p + 1]
+            if not is_wanted and self.rule.moves_fragments:
+                self.ctx.poll(syncer, kind, p)  # the new owner goes on from the learners' versions
+            elif is_wanted and not self.records[p].is_busy:
+                await self._read_update(syncer, kind, self.fragments[p], is_training=is_training)
+        if sends_steps(self.ctx):
+            await self._step_receiver.ask(self.fragments, senders, at_once=self._is_idle)
+
+    async def _read_update(
+        self, syncer: int, kind: str, part: Fragment, *, is_training: bool
+    ) -> None:
         record = self.records[part.index]
         record.enter(State.APPLYING)
-        await super()._read_update(syncer, kind, part, take)
+        update = await self._step_receiver.take(syncer, kind, part)
+        if update is not None:
+            await self._decode(part, update, is_training=is_training)
         if kind == ExactUpdate.kind and self._may_be_partial:
             self._send_receipt(syncer, record)
         if record.update is None:  # the update was outdated or unusable
@@ -728,7 +785,7 @@ class DefaultLearner(Learner):
         if update.version <= int(state.versions[p]):
             return
         await spend_on(self.ctx, MergeWork.APPLY, part.numel, state.form)
-        merged = self._merged_tokens(update)
+        merged = self._account.merged_tokens(update)
         steps = int(state.steps[p])
         sent = state.residuals.pop(f"{SENT}{p}", None)
         work = record.sent
@@ -779,7 +836,7 @@ class DefaultLearner(Learner):
         anchor = self.state.anchor
         blend = self.rule.blend
         if replaces or values.is_meta:
-            return Write(part.slices, self._write_anchor(part, values), replaces=True)
+            return Write(part.slices, write_anchor(anchor, part, values), replaces=True)
         if sent is not None and self._may_be_partial and is_partial(sent, part.numel):
             change = partial_merge.advance_anchor(anchor, part, values, sent)
         elif sent is not None and sent.dtype is torch.uint8:
@@ -787,7 +844,7 @@ class DefaultLearner(Learner):
             change = advance_anchor(anchor, part.slices, values, sent, codec)
         else:
             sent = gather(anchor, part.slices) if sent is None else sent
-            change = self._write_anchor(part, values).sub_(sent)
+            change = write_anchor(anchor, part, values).sub_(sent)
         if blend:
             change.mul_(1 - blend)
         return Write(part.slices, change)
@@ -802,12 +859,12 @@ class DefaultLearner(Learner):
                 self._note_overwritten(p)
                 self._buffers.note_stale()
                 state.stale_steps = self.rule.schedule.period
-            replaced = update.replaced or self._unmerged_work(p)
+            replaced = update.replaced or state.unmerged_work(p)
             gap = update.version - int(state.versions[p])
             interval = gap if str(p) in state.held_steps else 0
             if self._is_idle:  # the gap then includes the wait, in which nobody has trained
                 interval = min(interval, state.merge_gaps.get(str(p), interval))
-            self._settle(self.fragments[p], update.merged_tokens, replaced, interval)
+            self._account.settle(self.fragments[p], update.merged_tokens, replaced, interval)
             if not update.holds_steps:
                 state.held_steps.pop(str(p), None)
             needs_gaps = self.ctx.encoding.keeps_error or self.rule.by_interval
@@ -839,5 +896,5 @@ class DefaultLearner(Learner):
                 "steps overwritten",
                 f"worker {ctx.worker} has missed merges, and its last {steps} steps are now too "
                 f"old to be merged: its link to a syncer was down or too slow. "
-                f"{self.unmerged.link_advice}",
+                f"{self._account.unmerged.link_advice}",
             )

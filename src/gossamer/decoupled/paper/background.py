@@ -10,11 +10,12 @@ A copy that the guard suspects is not sent. After the step the guard checks the 
 perhaps restores them, and the pull is answered anew.
 """
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from torch import Tensor
 
-from gossamer.decoupled.learner import LearnerState
+from gossamer.decoupled.learner import LearnerState, payload_of
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import Answer, Update
 from gossamer.decoupled.paper.learner import PaperLearner
@@ -67,7 +68,7 @@ class BackgroundLearner(PaperLearner):
             async with self.lock:  # work that was begun is finished
                 work.cancel()
         self._steps_ahead = 0
-        self._count(report, self.state.step_times[-1])
+        self.state.count(report, self.state.step_times[-1])
         await self._exchange()
         self._report(report)
 
@@ -79,7 +80,7 @@ class BackgroundLearner(PaperLearner):
                 await self._send_copies()
                 if self._unsent:  # the guard needs the anchor as it is
                     return
-                await self._read_updates(self._senders(), self._prepare)
+                await self._decode_updates()
                 await self._make_rooms()
             self._seen = await self.ctx.mail(self._seen)
 
@@ -90,18 +91,22 @@ class BackgroundLearner(PaperLearner):
             syncer, part, answer, values = self._unsent[0]
             if await ctx.is_suspect(part.slices, values):
                 return
-            self._send_answer(syncer, answer, await self._payload_of(part, values))
+            payload = await payload_of(ctx, self.state.anchor, part, values)
+            self._routes.send_answer(syncer, replace(answer, payload=payload))
             del self._unsent[0]
 
     def _is_early(self, p: int) -> bool:
         return p in self._decoded or super()._is_early(p)
 
-    async def _prepare(self, part: Fragment, update: Update) -> None:
-        self._decoded[part.index] = update
+    async def _decode_updates(self) -> None:
+        for syncer, kind, part in self._due_updates(self._routes.senders()):
+            if update := await self._step_receiver.take(syncer, kind, part):
+                self._decoded[part.index] = update
 
     async def _make_rooms(self) -> None:
         """Preallocate memory for the next fragment's copy: page faults cost more than copying."""
-        for p, like in enumerate(self.likes):
+        for p, part in enumerate(self.fragments):
+            like = self.state.anchor[: part.numel]
             if p != self._next:
                 self._rooms.pop(p, None)
             elif p not in self._rooms and has_blocks(like):
@@ -115,7 +120,7 @@ class BackgroundLearner(PaperLearner):
         await self._answer_anew()
         for p in sorted(self._decoded):
             await self._apply(self.fragments[p], self._decoded.pop(p))
-        await self._receive()
+        await self._apply_updates()
         await self._answer_requests()
 
     async def _end_round(self) -> None:

@@ -3,16 +3,22 @@
 A merged fragment overwrites the local weights a fixed number of steps (tau) after it was pulled.
 """
 
+import asyncio
+from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 
 from torch import Tensor
 
 from gossamer.comm.shown import check_finite
-from gossamer.decoupled.learner import Learner, LearnerState
+from gossamer.decoupled.learner import LearnerState, accept, show_speedup, write_anchor
+from gossamer.decoupled.lending import Lender
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import Answer, PaperPull, Report, Update, read
+from gossamer.decoupled.routes import Routes
 from gossamer.decoupled.rule import MergeRule
-from gossamer.decoupled.updates.downlink import sends_steps
+from gossamer.decoupled.updates.downlink import UPDATES, StepReceiver, sends_steps
+from gossamer.decoupled.work_account import WorkAccount
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, scatter, subtract_from_
 from gossamer.training.replica import TrainReport
@@ -21,12 +27,15 @@ _REPEAT_S = 5.0  # the shortest pause between repeats of a report
 _REPEATS_MAX = 32  # in one deadline
 
 
-class PaperLearner(Learner):
+class PaperLearner:
     """The worker of the Decoupled DiLoCo paper (Algorithm 1), which applies merges at a set delay.
 
     Args:
         copy: a snapshot of the parameters [P], kept as they were after the last whole step, to
             answer pulls during the next one; None: pulls wait for the end of the step.
+
+    Attributes:
+        lock: held while vectors and their counters are changed or read, as `ctx.compute` may wait.
     """
 
     _steps_ahead = 0  # 1 where updates are read during the step after which they apply
@@ -39,13 +48,33 @@ class PaperLearner(Learner):
         fragments: tuple[Fragment, ...],
         copy: Tensor | None,
     ) -> None:
-        super().__init__(ctx, state, rule, fragments)
+        self.ctx = ctx
+        self.state = state
+        self.rule = rule
+        self.fragments = fragments
         self.copy = copy
+        self.lock = asyncio.Lock()
+        self._routes = Routes(ctx, rule, fragments)
+        self._account = WorkAccount(ctx, state, rule, fragments, self._routes)
+        self.records = self._account.records
+        self._step_receiver = StepReceiver(ctx, state, self.records)
+        self._lender = Lender(ctx, state, fragments, self.records, self._step_receiver.weights)
 
-    async def train(self, round_index: int) -> None:
+    async def run(self) -> None:
+        """Train for all rounds, while answering the syncers and applying their updates."""
+        if not self.ctx.continues:
+            await self._apply_updates()  # they may have been merged during the state transfer
+            self.state.store(self.records)
+        with self._account.whole_run(), ExitStack() as stack:
+            stack.callback(self._step_receiver.end_announcement)
+            async for round_ in self.ctx.rounds(self.state):
+                with self._account.round(round_.index):
+                    await self._round()
+
+    async def _round(self) -> None:
         async with self.ctx.task_group() as tasks:
             serving = tasks.start(self._serve())
-            while self.length.steps_left():
+            while self._account.length.steps_left():
                 await self._step()
             async with self.lock:  # an answer that was begun is sent
                 serving.cancel()
@@ -56,29 +85,29 @@ class PaperLearner(Learner):
         if self.copy is None:
             async with self.lock:
                 report = await self._train()
-                self._count(report, self.state.step_times[-1])
+                self.state.count(report, self.state.step_times[-1])
         else:
             report = await self._train()
             async with self.lock:
-                self._count(report, self.state.step_times[-1])
+                self.state.count(report, self.state.step_times[-1])
                 await self.ctx.compute(self.copy.copy_, self.ctx.replica.parameters)
         self._report(report)
-        await self.receive()
+        await self._receive()
         if self.rule.in_step:
             await self._await_due()
 
     async def _train(self) -> TrainReport:
         """Do one step, and note its time."""
-        self._show_speedup()
+        show_speedup(self.ctx, self.state, self.rule)
         began_s = self.ctx.now()
         report = await self.ctx.train(1, in_parts=self.copy is None)
-        self._add_step_time(self.ctx.now() - began_s)
-        self.merges.step()
+        self.state.add_step_time(self.ctx.now() - began_s)
+        self._account.merges.step()
         return replace(report, num_steps=1)  # even if a program's loop has ended
 
     def _report(self, report: TrainReport) -> None:
-        self._send_report(Report(step=self.state.step, step_ns=self._step_ns()))
-        self.length.add(1, report.num_samples)
+        self._routes.send_report(Report(step=self.state.step, step_ns=self.state.step_ns()))
+        self._account.length.add(1, report.num_samples)
 
     # ---------------------------------------------------------------------------------------- pulls
 
@@ -96,9 +125,9 @@ class PaperLearner(Learner):
     async def _answer_requests(self) -> None:
         for syncer in self.ctx.syncers:
             pull = read(self.ctx, PaperPull, syncer)
-            if pull and self._accept(pull):
+            if pull and accept(self.ctx, self.state, pull):
                 await self._answer(syncer, pull.step, self.fragments[pull.fragment])
-            await self._answer_restore(syncer)
+            await self._lender.serve(syncer)
 
     @property
     def _stepped(self) -> Tensor:
@@ -106,11 +135,12 @@ class PaperLearner(Learner):
         return self.ctx.replica.parameters if self.copy is None else self.copy
 
     async def _answer(self, syncer: int, step: int, part: Fragment) -> None:
-        await self._send(syncer, part, self._new_answer(part.index, step))
+        await self._send(syncer, part, self._account.new_answer(part.index, step))
 
     async def _send(self, syncer: int, part: Fragment, answer: Answer) -> None:
         await self.ctx.refresh_parameters(part.slices)
-        self._send_answer(syncer, answer, await self.ctx.compute(self._encode, part))
+        payload = await self.ctx.compute(self._encode, part)
+        self._routes.send_answer(syncer, replace(answer, payload=payload))
 
     def _encode(self, part: Fragment) -> Tensor:
         """Return the payload of an `Answer`, straight from the parameters."""
@@ -122,17 +152,30 @@ class PaperLearner(Learner):
 
     # -------------------------------------------------------------------------------------- updates
 
-    async def receive(self) -> None:
-        async with self.lock:
-            await self._receive()
-
     async def _receive(self) -> None:
-        await self._receive_updates(self._apply, waits=self.rule.in_step)
+        async with self.lock:
+            await self._apply_updates()
+
+    async def _apply_updates(self) -> None:
+        """Apply the updates that are due, and request full weights in place of unusable ones."""
+        senders = self._routes.senders()
+        for syncer, kind, part in self._due_updates(senders):
+            if update := await self._step_receiver.take(syncer, kind, part):
+                await self._apply(part, update)
+        if sends_steps(self.ctx):
+            await self._step_receiver.ask(self.fragments, senders, at_once=self.rule.in_step)
+
+    def _due_updates(self, senders: list[int]) -> Iterator[tuple[int, str, Fragment]]:
+        """Yield the sender, the kind and the fragment of each update that may be read now."""
+        for syncer, kind, p in self._arrived(senders):
+            if kind in UPDATES and syncer in senders[p : p + 1] and not self._is_early(p):
+                yield syncer, kind, self.fragments[p]
 
     def _arrived(self, syncers: list[int]) -> list[tuple[int, str, int]]:
         ctx = self.ctx
         if sends_steps(ctx):
-            return super()._arrived(syncers)
+            # Sorting puts a fragment's exact weights before an encoded step that may build on them.
+            return sorted(ctx.arrived())
         # With a large model, one look is cheaper than a poll for each fragment.
         came = {p for *_, p in ctx.arrived()} if ctx.rules.works_beside_steps else None
         return [(s, Update.kind, p) for p, s in enumerate(syncers) if came is None or p in came]
@@ -150,18 +193,13 @@ class PaperLearner(Learner):
         if update.version <= int(state.versions[p]):
             return
         await ctx.refresh_parameters(part.slices, to_write=True)
-        await self._update(part, update.payload, self._merged_tokens(update))
+        merged = self._account.merged_tokens(update)
+        await ctx.compute(self._write, part, update.payload)
+        self._account.settle(part, merged, state.unmerged_work(p))
         state.versions[p] = update.version
 
-    async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
-        """Write merged weights to a fragment, which include `merged` of this learner's tokens."""
-        await self.ctx.compute(self._write, part, values)
-        self._settle(part, merged, self._unmerged_work(part.index))
-
     def _write(self, part: Fragment, values: Tensor) -> None:
-        self._write_parameters(part, self._write_anchor(part, values))
-
-    def _write_parameters(self, part: Fragment, values: Tensor) -> None:
+        values = write_anchor(self.state.anchor, part, values)
         parameters = self.ctx.replica.parameters
         if self.rule.blend:
             values = values.lerp(gather(parameters, part.slices), self.rule.blend)
@@ -170,6 +208,7 @@ class PaperLearner(Learner):
             scatter(self.copy, part.slices, values)
 
     def _is_early(self, p: int) -> bool:
+        """Return whether a received update of fragment `p` must stay unread for now."""
         due_steps = self.rule.due_steps or 0
         step = self.state.step + self._steps_ahead
         if self.rule.in_step:
@@ -191,5 +230,5 @@ class PaperLearner(Learner):
             seen = await ctx.mail(seen, min(pause_s, until_s - ctx.now()))
             if seen == before:
                 # A syncer that has restarted waits for this report, and no next one will come.
-                self._send_report(Report(step=state.step, step_ns=self._step_ns()))
-            await self.receive()
+                self._routes.send_report(Report(step=state.step, step_ns=self.state.step_ns()))
+            await self._receive()
