@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,7 @@ from gossamer.launch.ssh import (
     startup,
     supplies,
     transfer,
+    user_files,
 )
 from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host import (
@@ -47,6 +49,7 @@ from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.working_folder import files_to_copy, import_roots
 from harnesses.folder_hosts import put_checkpoint
 from harnesses.notices import Notices
+from harnesses.polling import wait_until
 from harnesses.ssh_hosts import put, put_wheel
 
 ODD = "my 'own' \"$HOME\" `id`"
@@ -496,6 +499,62 @@ def test_clean_removes_ended_runs_but_no_model_that_was_not_fetched(
     assert re.search(r"runs/done +removed +fetched", capsys.readouterr().out)
     assert cli.run(["launch", "--resume=runs/stopped"]) == 2
     assert "has removed runs/stopped" in capsys.readouterr().err
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_clean_first_fetches_the_files_that_only_a_host_has(work: Path) -> None:
+    there = stored_run("done", "0", has_model_here=True)
+    events = "tensorboard/events.out.tfevents.1.a"
+    put(Path("runs/done"), {"files/scores.csv": "first", "files/same": "a", events: "begun"})
+    put(there / "site-0/code", {"scores.csv": "first", "same": "a"})
+    put(there / "site-1/code", {"scores.csv": "other", "same": "a", "logs/own": "b"})
+    put(there / "superseded/site-2/code", {"scores.csv": "former"})
+    put(there / "coordinator/run", {events: "begun and ended"})
+    assert cli.run(["clean"]) == 0
+    assert not there.exists()
+    files = (path for path in Path("runs/done").rglob("*") if path.is_file())
+    here = {str(p.relative_to("runs/done")): p.read_text() for p in files if p.suffix != ".json"}
+    assert here == {
+        "model/model.safetensors": "",
+        "files/scores.csv": "first",
+        "files/same": "a",
+        "files/logs/own": "b",
+        "site-1/files/scores.csv": "other",
+        "superseded/site-2/files/scores.csv": "former",
+        events: "begun and ended",
+    }
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_event_files_grow_here_while_the_run_trains(
+    supply: Supply, work: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(user_files, "PAUSE_S", 0.01)
+    nodes = supply("a")
+    name = "tensorboard/events.out.tfevents.1.a"
+    theirs = [code_of("a").parents[1] / "coordinator/run" / name, code_of("a") / name]
+    ours = [work / "run" / name, work / "run/files" / name]
+    put(code_of("a"), {"model.pt": "waits for the end"})
+
+    def grow(part: bytes) -> None:
+        for path in theirs:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with path.open("ab") as file:
+                file.write(part)
+        whole = theirs[0].read_bytes()
+        wait_until(lambda: all(path.exists() and path.read_bytes() == whole for path in ours))
+
+    with closing(user_files.EventFiles(work / "run", nodes)):
+        grow(os.urandom(3 << 19))  # more than one answer takes
+        with ours[0].open("rb") as board:
+            board.read()
+            grow(b"next round")
+            assert board.read() == b"next round"
+    assert not (work / "run/files/model.pt").exists()
 
 
 @needs_rsync

@@ -21,6 +21,7 @@ from gossamer.launch.ssh.monitor import Monitor
 from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.run_lock import lock_run
+from gossamer.launch.ssh.user_files import EventFiles
 from gossamer.membership.protocol import Status
 from gossamer.notices import notify
 from gossamer.report import bill
@@ -61,7 +62,7 @@ def follow(
     watch = HostWatch(folder, nodes)
     monitor = Monitor(nodes, watch, after_loop=partial(_fetch_early, folder, nodes))
     try:
-        with closing(watch):
+        with closing(watch), closing(EventFiles(folder, nodes)):
             change = monitor.run(begin)
     except GossamerError as error:
         with lock_run(folder):

@@ -62,8 +62,9 @@ def clean(
 ) -> None:
     """Remove ended runs from their hosts, unless a model there has not been fetched.
 
-    A removed run cannot be resumed. Its folder on this machine stays. Environments and data go
-    when no run uses them, except the newest.
+    A removed run cannot be resumed. Its folder on this machine stays, and first gets the files of
+    programs and trackers that only a host has. Environments and data go when no run uses them,
+    except the newest.
 
     Examples:
 

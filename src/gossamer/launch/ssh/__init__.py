@@ -11,6 +11,7 @@ The user's `credentials` stay on this machine, and the run's own `keys` outside 
 `monitor` follows the run, `growth` changes its sites, and `results` and `models` fetch what it
 leaves, in one `download`, with a `parallel_fetch` of large files. Other commands get `access` to
 it, and `inventory` lists and removes a project's runs. The `console` shows the nodes' output.
+The `user_files` of programs and trackers also come during the run, and before its removal.
 
 A command that changes a run takes the `run_lock`, and a `census` of what each host holds. When
 `host_watch` finds the first host lost, the launcher resumes the run on the others: a *move*.

@@ -73,8 +73,7 @@ class Download:
         outlines = node.call(file_lists.outlines, source, list(names))
         missing = {}
         for name, outline in sorted(outlines.items()):
-            if Path(name).is_absolute() or ".." in Path(name).parts:
-                raise RunFailed(f"{node.label}: names a file outside its run's folder: {name!r}")
+            check_inside(node, name)
             if _is_current(target / name, outline):
                 self._note(target / name, outline)
             else:
@@ -156,6 +155,12 @@ class Download:
                 for offset, size, mark in known:
                     file.seek(offset)
                     _copy_part(*self._held[mark], size, file)
+
+
+def check_inside(node: Node, name: str) -> None:
+    """Raise `RunFailed` if a name that a host has given leads out of its folder."""
+    if Path(name).is_absolute() or ".." in Path(name).parts:
+        raise RunFailed(f"{node.label}: names a file outside its run's folder: {name!r}")
 
 
 def _one_on_each_host(copies: Iterable[Copy]) -> list[Copy]:

@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from gossamer.launch.ssh import keys
+from gossamer.launch.ssh import keys, user_files
+from gossamer.launch.ssh.download import check_inside
 from gossamer.launch.ssh.host import authorized_keys, storage
 from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
 from gossamer.launch.ssh.host.processes import FAILED, State
@@ -167,12 +168,22 @@ class Inventory:
         return failures_of(revoke, logins)
 
     def remove(self, run: RunOnHosts) -> list[str]:
-        """Remove a run from the hosts that answer; return the failures."""
+        """Remove a run from the hosts that answer, after fetching the files that only they have.
+
+        Returns the failures.
+        """
+
+        def remove(node: Node) -> None:
+            assert run.folder and run.record
+            for name in node.call_host(storage.nodes_in, run.remote):
+                check_inside(node, name)
+                user_files.fetch_missing(run.folder, node.beside(run.record, name))
+            node.call_host(storage.remove_run, run.remote)
+
         assert run.folder
         failures = []
         for host in run.parts:  # in turn, as hosts may share their home
-            node = self._logins[host, run.host_folder]
-            failures += failures_of(lambda n: n.call_host(storage.remove_run, run.remote), [node])
+            failures += failures_of(remove, [self._logins[host, run.host_folder]])
         if not failures:
             HostsRecord.update(run.folder, {"is_removed": True})
             keys.remove(run.folder)

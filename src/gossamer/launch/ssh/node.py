@@ -1,5 +1,6 @@
 """The launcher's handle on one `gossamer start` on a host: the coordinator, or a site."""
 
+import copy
 import json
 import os
 import threading
@@ -93,6 +94,13 @@ class Node:
         )
         self.call_host(folders.choose_parent, record.host_folder)
         self.about = self.call_host(agent.describe)
+
+    def beside(self, record: HostsRecord, name: str) -> Node:
+        """Return the node with this folder name in a run on the same host; it shares the login."""
+        other = copy.copy(self)
+        other.record = record
+        other.name = name
+        return other
 
     def close(self) -> None:
         """End the connection; `gossamer start` goes on."""

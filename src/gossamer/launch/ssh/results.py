@@ -12,6 +12,7 @@ from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host import code_copy, processes
 from gossamer.launch.ssh.host.folders import CODE, LOG
+from gossamer.launch.ssh.host.user_files import TRACKER_FOLDERS
 from gossamer.launch.ssh.login import ConnectionLost, LoginRefused
 from gossamer.launch.ssh.node import Node, persistently, times_since_end_s
 from gossamer.launch.ssh.record import HostsRecord
@@ -75,6 +76,8 @@ def fetch_run_folder(folder: Path, node: Node, *, with_model: bool = False) -> N
         wanted.append(f"/{STORE_FILE}*")
         wanted.append(f"/{DELIVERED}/***" if with_model else f"/{DELIVERED}/")
         flags = ["--delete", "--exclude=*.address", "--filter=P /syncer-*/***", "--filter=P *.log"]
+        for tracker in TRACKER_FOLDERS:  # an earlier first host had other files
+            flags += [f"--filter=P /{tracker}/***", f"--include=/{tracker}/***"]
     else:
         wanted.append("/worker-*/")
     flags += [f"--include={pattern}" for pattern in wanted]
@@ -130,7 +133,7 @@ def _localize_recipe_paths(folder: Path, record: HostsRecord) -> None:
 def fetch_outputs(folder: Path, sites: list[Node], download: Download) -> bool:
     """Copy the programs' own files here; return whether there are any.
 
-    Of files with one name, the first site's counts.
+    Of files with one name, the first site's counts; see `user_files` for the others.
     """
     fetched: set[str] = set()
 

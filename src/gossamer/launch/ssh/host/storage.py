@@ -17,6 +17,7 @@ from gossamer.launch.ssh.host.folders import (
     root,
     try_lock,
 )
+from gossamer.launch.ssh.host.holdings import SUPERSEDED
 
 _BLOCK_BYTES = 512
 # Below a node's folder; see `gossamer.utils.run_files`.
@@ -68,6 +69,13 @@ def model_labels(folder: Path) -> dict[str, str]:
         with suppress(FileNotFoundError):  # a newer checkpoint has replaced it
             texts[path] = path.read_text("utf-8", "replace")
     return {path.relative_to(run).as_posix(): text for path, text in texts.items()}
+
+
+def nodes_in(remote: str) -> list[str]:
+    """Return the folders of a run's nodes, the superseded ones last."""
+    run = root() / remote
+    nodes = [*_folders_in(run), *_folders_in(run / SUPERSEDED)]
+    return [str(node.relative_to(run)) for node in nodes if node.name != SUPERSEDED]
 
 
 def remove_run(remote: str) -> None:
