@@ -258,9 +258,9 @@ def kind_of(error: GossamerError) -> str:
 
 
 def without_data(error: BaseException) -> str:
-    """Return an error in words that other machines may read, although a site's data is private.
+    """Return an error in words that other machines and a run's report may have.
 
-    Another library's text may quote an example, and a `ConfigError` quotes what was given.
+    Another library's text may quote an example or a password, and so may a `ConfigError`.
     """
     if isinstance(error, GossamerError) and not isinstance(error, ConfigError):
         return str(error) or type(error).__name__

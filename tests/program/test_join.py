@@ -608,7 +608,8 @@ def test_an_error_of_the_users_own_leaves_the_run(
         added = set(threading.enumerate()) - earlier
         assert not [t.name for t in added if t.name.startswith("gossamer")]
         own_worker(address, method, lambda: 2, worker=0)
-    assert "ZeroDivisionError('of its own')" in caplog.text  # for those who look after the run
+    assert "ZeroDivisionError" in caplog.text  # for those who look after the run
+    assert "of its own" not in caplog.text  # which may be private
 
 
 def test_a_loop_that_does_not_end_with_the_run_is_told(tmp_path: Path) -> None:

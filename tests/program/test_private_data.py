@@ -14,6 +14,9 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 import gossamer as gm
+from gossamer.cluster.net.certs import Credentials, issue
+from gossamer.cluster.net.sealing import opened
+from gossamer.cluster.process.state_copies import CopiesAtCoordinator
 from gossamer.cluster.process.state_source import load_from_bucket
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
@@ -22,6 +25,7 @@ from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.program.trainer_run import TrainerRun
 from harnesses.checkpoints import trained
+from harnesses.coordinators import Worker, running
 from harnesses.joining import PATIENCE_S, coordinator, with_syncers
 from harnesses.notices import Notices
 from harnesses.polling import wait_until
@@ -29,6 +33,7 @@ from harnesses.polling import wait_until
 pytestmark = pytest.mark.filterwarnings("ignore:this worker has left the run")
 
 LOCAL_SGD = gm.LocalSGD(inner_steps=2)
+HOLDERS = ("worker-1", "worker-0", "coordinator")
 
 
 def mark(worker: int) -> str:
@@ -80,6 +85,7 @@ def run_two_sites(
     declare: Callable[[Any, Packed], Any],
     *,
     fails: bool = False,
+    certificates: Path | None = None,
     **settings: Any,
 ) -> None:
     """Train with a folder for each machine; with `fails`, site 1 raises an error with its text."""
@@ -88,7 +94,8 @@ def run_two_sites(
         model = nn.Linear(1, 1)
         data = Packed(worker)
         folder = root / f"site-{worker}"
-        run = gm.join(address, method=method, model=model, worker=worker, folder=folder)
+        own: dict[str, Any] = {"worker": worker, "folder": folder, "certificates": certificates}
+        run = gm.join(address, method=method, model=model, **own)
         batches = declare(run, data)
         run.use(model, state={"data": data})
         with suppress(KeyError), run:
@@ -102,7 +109,7 @@ def run_two_sites(
     hub.mkdir()
     with (
         ThreadPoolExecutor(2) as threads,
-        with_syncers(hub, method, 2, 4, **settings) as (address, _),
+        with_syncers(hub, method, 2, 4, certificates, **settings) as (address, _),
     ):
         list(threads.map(site, range(2), timeout=PATIENCE_S))
 
@@ -126,14 +133,45 @@ def test_the_state_of_own_data_is_only_at_its_site(
 
 
 @pytest.mark.extended
-def test_the_search_finds_the_state_of_shared_data_at_the_coordinator(tmp_path: Path) -> None:
+def test_the_coordinator_cannot_read_the_state_of_data_that_nobody_has_called_private(
+    tmp_path: Path,
+) -> None:
+    issue(tmp_path / "certs", 2)
+    run_two_sites(tmp_path, LOCAL_SGD, undeclared, certificates=tmp_path / "certs")
+    assert machines_with(mark(1), tmp_path) == {"site-1"}
+    copy = next(tmp_path.glob("coordinator/*.states/*/1/*")).read_bytes()
+    own, *others = (Credentials.load(tmp_path / "certs", name) for name in HOLDERS)
+    assert mark(1).encode() in (opened(copy, own) or b"")
+    assert [opened(copy, other) for other in (*others, None)] == [None] * 3
+
+
+async def test_a_site_gets_its_copy_back_with_its_own_key_only(
+    notices: Notices, tmp_path: Path
+) -> None:
+    issue(tmp_path / "certs", 2)
+    own, other, _ = (Credentials.load(tmp_path / "certs", name) for name in HOLDERS)
+    async with running(tmp_path, workers=1) as (_, address):
+        worker = Worker(address)
+        await worker.join()
+        await CopiesAtCoordinator(worker.client, None).keep(1, b"as in 0.11.0")
+        copies = CopiesAtCoordinator(worker.client, own)
+        await copies.keep(2, b"position")
+        assert [await copies.find(index, -1) for index in (1, 2)] == [b"as in 0.11.0", b"position"]
+        assert await CopiesAtCoordinator(worker.client, other).find(2, -1) == b""
+        await worker.die()
+    assert "new key" in notices.texts("state_not_restored")[0]
+
+
+@pytest.mark.extended
+def test_the_search_finds_the_state_in_one_users_run_without_keys(tmp_path: Path) -> None:
     run_two_sites(tmp_path, LOCAL_SGD, undeclared)
     assert machines_with(mark(1), tmp_path) == {"site-1", "coordinator"}
 
 
 @pytest.mark.extended
-def test_an_exception_that_quotes_own_data_is_reported_by_its_type(tmp_path: Path) -> None:
-    run_two_sites(tmp_path, LOCAL_SGD, by_adapter, fails=True)
+def test_an_exception_is_reported_by_its_type(tmp_path: Path) -> None:
+    issue(tmp_path / "certs", 2)
+    run_two_sites(tmp_path, LOCAL_SGD, undeclared, fails=True, certificates=tmp_path / "certs")
     assert machines_with(mark(1), tmp_path) == {"site-1"}
     assert "coordinator" in machines_with("KeyError", tmp_path)
 

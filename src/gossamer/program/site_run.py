@@ -335,7 +335,7 @@ class SiteRun(Run):
         proxy = self.engine.proxy
         device = proxy.replica.parameters.device
         take_part = partial(self._take_part, proxy)
-        result = self.network.start(take_part, device, has_own_data=self.sites.has_own_data)
+        result = self.network.start(take_part, device)
         self._watchdog.result = result
         result.add_done_callback(self._on_result)
 

@@ -30,14 +30,11 @@ class WorkerThread:
         self._begun = threading.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._main: asyncio.Task[Any] | None = None
-        self._has_own_data = False
 
     def start(
         self,
         take_part: Callable[[], Coroutine[Any, Any, dict[str, Any]]],
         device: torch.device,
-        *,
-        has_own_data: bool,
     ) -> Future[dict[str, Any]]:
         """Run `take_part` in the thread, and return `result`.
 
@@ -54,7 +51,6 @@ class WorkerThread:
             with own_stream(device):
                 return asyncio.run(main())
 
-        self._has_own_data = has_own_data
         self.result = self._thread.submit(run)
         return self.result
 
@@ -77,8 +73,7 @@ class WorkerThread:
         if self.process is not None:
             self.process.stop()
         if self._main is not None:
-            describe = without_data if self._has_own_data else repr
-            self._main.cancel(describe(error) if isinstance(error, Exception) else None)
+            self._main.cancel(without_data(error) if isinstance(error, Exception) else None)
 
     def ask_to_stop(self, error: BaseException | None) -> bool:
         """Schedule `stop` if the worker still runs, and return whether it does."""

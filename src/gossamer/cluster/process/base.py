@@ -405,8 +405,7 @@ class Process(Participant):
                     await asyncio.wait([main])
             with suppress(OutOfSync):
                 cause = self.cause_of(error)
-                reason = self._reason_for_others(error)
-                await self._client.leave(cause, reason, effort=self._effort())
+                await self._client.leave(cause, without_data(error), effort=self._effort())
             raise
         finally:
             for task in tasks:
@@ -948,12 +947,6 @@ class Process(Participant):
     def has_own_data(self) -> bool:
         """Return whether each site has data of its own, of which nothing may be quoted."""
         return self.job.training.data_weights is not None or self.data_weights is not None
-
-    def _reason_for_others(self, error: BaseException) -> str:
-        """Return what the coordinator is told of the error that ends this process."""
-        if self.has_own_data:
-            return without_data(error)
-        return str(error) or type(error).__name__
 
     def _new_context(self) -> WorkerContext:
         job = self.job

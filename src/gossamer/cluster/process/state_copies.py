@@ -2,8 +2,8 @@
 
 So after each round the worker copies the small objects in `gm.join(state=...)`, such as a loader's
 state, and a site that rejoins loads that copy if it is newer than its checkpoint. The copies go to
-the coordinator, where they outlast the site's disk. With own data they stay in the site's folder,
-as a loader's state may hold examples.
+the coordinator, where they outlast the site's disk. A loader's state may hold examples, so they are
+sealed with the site's key; with own data they stay in the site's folder.
 """
 
 import asyncio
@@ -13,9 +13,12 @@ from typing import Protocol
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import StatefulEngine, StepEngine
+from gossamer.cluster.net.certs import Credentials
+from gossamer.cluster.net.sealing import opened, sealed
 from gossamer.cluster.storage.state_copies import StateCopies
 from gossamer.cluster.storage.user_state import RankStates, is_small, small_copy
 from gossamer.membership.protocol import View
+from gossamer.notices import notify
 
 
 class CopyStore(Protocol):
@@ -31,17 +34,22 @@ class CopyStore(Protocol):
 class CopiesAtCoordinator:
     """A site's copies at the coordinator."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, credentials: Credentials | None) -> None:
         self._client = client
+        self._credentials = credentials
 
     async def keep(self, round_index: int, content: bytes) -> None:
         """Send the copy of a round, unless the coordinator is away."""
         if self._client.connected:
-            await self._client.copy_state(round_index, content)
+            await self._client.copy_state(round_index, sealed(content, self._credentials))
 
     async def find(self, round_index: int, after: int) -> bytes:
         """Ask for the copy for a site that joins at a round; empty unless it is after `after`."""
-        return await self._client.copy_state(round_index, after=after)
+        content = opened(await self._client.copy_state(round_index, after=after), self._credentials)
+        if content is None:
+            text = "the coordinator's copy of `state=` is not used, as this site has a new key"
+            notify("state_not_restored", text)
+        return content or b""
 
 
 class CopiesAtSite:

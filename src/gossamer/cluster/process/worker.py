@@ -371,7 +371,7 @@ class WorkerProcess(Process, Worker):
         """Return the place for copies of `state=`, which may hold examples of the site's data."""
         if self.has_own_data:
             return CopiesAtSite(self.root, self._newest_view(), self._entered.generation)
-        return CopiesAtCoordinator(self._client)
+        return CopiesAtCoordinator(self._client, self._link.credentials)
 
     def _take_peer_id(self, status: Status) -> None:
         """Set this worker's index (as requested, or else as reserved), and set up its folder."""
