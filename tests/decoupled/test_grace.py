@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from gossamer.decoupled.letters import NOTHING, Letter, next_doublings
+from gossamer.decoupled.paper.requests import Requests
 from gossamer.decoupled.reports import Reports
 
 STEP_S, TRAVEL_S, GRACE = 1.0, 0.3, 0.9
@@ -57,22 +58,24 @@ class Script:
         return seen + 1
 
 
+def requests_of(script: Any, saved: dict[str, Any], **rule: Any) -> Requests:
+    reports = Reports(script, minimum=1, meanwhile=script.meanwhile, saved=saved, **rule)
+    return Requests(script, reports, saved=saved, **rule)
+
+
 def test_the_grace_window_leaves_time_for_the_result_s_way() -> None:
     """Learner 1 is silent, so a request closes when the window of learner 0's report is over."""
     script = Script()
     for step in range(1, 12):
         report = Letter(0, step, (round(STEP_S * 1e9),), NOTHING)
         script.coming.append((step * STEP_S, "report", report))
-    reports = Reports(
-        script, minimum=1, in_step=True, due_steps=4, meanwhile=script.meanwhile,  # type: ignore[arg-type]
-        saved={},
-    )  # fmt: skip
+    requests = requests_of(script, {}, in_step=True, due_steps=4)
 
     async def closes_after(step: int) -> float:
         """Seconds from the report until the request of that step closes."""
-        assert await reports.gather(step, grace=GRACE) == (0,)
+        assert await requests.gather(step, grace=GRACE) == (0,)
         closed_s = script.now_s
-        await reports.pull((0,), step, 0, script.answer)
+        await requests.pull((0,), step, 0, script.answer)
         assert script.now_s - closed_s == pytest.approx(TRAVEL_S)
         return closed_s - step * STEP_S
 
@@ -90,23 +93,19 @@ def test_the_grace_window_leaves_time_for_the_result_s_way() -> None:
 def test_a_learner_that_does_not_answer_is_no_sign_of_a_slow_network() -> None:
     """It is waited for until the result is due; the next merges have their grace all the same."""
     script = Script(silent=(1,))
-    reports = Reports(
-        script, minimum=1, in_step=True, due_steps=4, meanwhile=script.meanwhile,  # type: ignore[arg-type]
-        saved={},
-    )  # fmt: skip
-    work = reports.pull((0, 1), 1, 0, script.answer)
+    requests = requests_of(script, {}, in_step=True, due_steps=4)
+    work = requests.pull((0, 1), 1, 0, script.answer)
     assert [letter.src for letter in asyncio.run(work)] == [0]
     assert script.now_s == script.deadline
-    assert reports.estimate().sync_s == pytest.approx(2 * TRAVEL_S)
+    assert requests.estimate().sync_s == pytest.approx(2 * TRAVEL_S)
 
 
 def test_another_learner_answers_in_place_of_one_that_dies() -> None:
     script = Script(silent=(0,), ends={0: 5.0})
-    reports = Reports(
-        script, minimum=1, in_step=False, due_steps=4, meanwhile=script.meanwhile,  # type: ignore[arg-type]
-        saved={"connected": [0, 1], "steps": [(0, 1), (1, 1)]},
-    )  # fmt: skip
-    work = reports.pull((0,), 1, 0, script.answer)
+    requests = requests_of(
+        script, {"connected": [0, 1], "steps": [(0, 1), (1, 1)]}, in_step=False, due_steps=4
+    )
+    work = requests.pull((0,), 1, 0, script.answer)
     assert [letter.src for letter in asyncio.run(work)] == [1]
 
 
@@ -116,17 +115,14 @@ def test_requests_keep_their_distance_while_a_learner_has_not_reported() -> None
     for step in range(1, 9):
         report = Letter(0, step, (round(STEP_S * 1e9),), NOTHING)
         script.coming.append((step * STEP_S / 4, "report", report))
-    reports = Reports(
-        script, minimum=1, in_step=False, due_steps=0, meanwhile=script.meanwhile,  # type: ignore[arg-type]
-        saved={},
-    )  # fmt: skip
+    requests = requests_of(script, {}, in_step=False, due_steps=0)
 
     async def two_requests() -> None:
-        await reports.gather(1, grace=0.0)
-        await reports.gather(2, grace=0.0)
+        await requests.gather(1, grace=0.0)
+        await requests.gather(2, grace=0.0)
 
     asyncio.run(two_requests())
-    assert reports.saved()["requested_s"] == STEP_S
+    assert requests.saved()["requested_s"] == STEP_S
 
 
 def test_a_wait_that_was_doubled_is_short_again_once_answers_are_quick() -> None:

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.decoupled.quorum import Estimate, Quorum, QuorumEvent, gather
+from gossamer.decoupled.paper.quorum import Estimate, Quorum, QuorumEvent, gather
 from gossamer.errors import ConfigError, InvariantViolated
 
 STEP = Estimate(step_s=1.0, sync_s=0.25)

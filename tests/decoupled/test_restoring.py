@@ -48,8 +48,13 @@ def test_a_remote_learner_is_asked_only_for_merges_that_the_neighbour_lacks(
     monkeypatch.setattr(
         restoring, "announced", lambda *_: nullcontext(SimpleNamespace(advance=None))
     )
-    restorer = restoring.Restorer(ctx, weights, SimpleNamespace(restore=reply_of), put)
+    shards = SimpleNamespace(awaits_copy=lambda _: False, version=lambda _: weights.versions[0])
+    model = SimpleNamespace(
+        updates=SimpleNamespace(weights=weights), shards=shards, put_restored=put
+    )
+    reports = SimpleNamespace(restore=reply_of)
+    restorer = restoring.Restorer(ctx, model, reports, None, moves_fragments=True)
     part = SimpleNamespace(index=0, numel=100)
-    received = asyncio.run(restorer.restore(part, list(messages.values())))
+    assert asyncio.run(restorer.restore(part, list(messages.values())))
     assert stored == sources
-    assert received.version == remote_version
+    assert weights.versions[0] == remote_version

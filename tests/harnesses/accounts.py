@@ -7,16 +7,18 @@ recorded against them.
 """
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 import torch
 from pydantic import PrivateAttr
-from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Outgoing
 from gossamer.decoupled.letters import Letter, LetterContext, with_letters
 from gossamer.decoupled.messages import Answer
+from gossamer.decoupled.syncer import Admitted
 from gossamer.errors import check
 from gossamer.methods.base import state_of
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo, LearnerState, SyncerState
@@ -210,19 +212,21 @@ class AccountedDiLoCo(DecoupledDiLoCo):
         accounts.may_forget |= self.syncers_divide == "learners" or any(
             version > versions[p] for p, version in accounts.contents if p % self.syncers == index
         )
+        vars(state)["merging"] = partial(self._merging, state)
         await super().run_syncer(ctx, state)
 
-    def _commit(
+    @contextmanager
+    def _merging(
         self,
         state: SyncerState,
         part: Fragment,
-        answers: list[Answer],
-        merge: Callable[[list[Tensor], list[float]], None],
-        shares: Sequence[float] | None = None,
-    ) -> list[tuple[int, int]]:
+        answers: Sequence[Answer],
+        data_weights: Sequence[float] | None,
+    ) -> Iterator[Admitted]:
         p, before = part.index, int(state.versions[part.index])
         merged = state.merged_in[p].clone()
-        found = super()._commit(state, part, answers, merge, shares)
+        with SyncerState.merging(state, part, answers, data_weights) as admitted:
+            yield admitted
         after = int(state.versions[p])
         check(
             bool(torch.isfinite(state.point).all()), "a merge has made values that are not finite"
@@ -237,4 +241,3 @@ class AccountedDiLoCo(DecoupledDiLoCo):
                 check(base <= before, f"fragment {p}: version {base} was lost, not recovered")
                 self._accounts.add(share, before)
                 self._accounts.contents[p, after] = contained = contained | {share}
-        return found

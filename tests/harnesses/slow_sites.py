@@ -1,7 +1,8 @@
 """Simulated runs of the default rule with slow links or sites, and whose work their merges have."""
 
 from collections import defaultdict
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -63,12 +64,17 @@ def run_sites(
             ctx.dispatch_letter = dispatch_most
             await super().run(ctx, state)
 
-        def _commit(self, state: Any, part: Any, answers: Any, *more: Any) -> Any:
-            merged = super()._commit(state, part, answers, *more)
-            for answer in answers:
-                if state.merged_in[part.index, answer.sender] == state.step:
-                    merges[answer.sender].append(answer.steps)
-            return merged
+        async def run_syncer(self, ctx: Any, state: Any) -> None:
+            @contextmanager
+            def merging(part: Any, answers: Any, data_weights: Any) -> Iterator[Any]:
+                with type(state).merging(state, part, answers, data_weights) as admitted:
+                    yield admitted
+                for answer in answers:
+                    if state.merged_in[part.index, answer.sender] == state.step:
+                        merges[answer.sender].append(answer.steps)
+
+            state.merging = merging
+            await super().run_syncer(ctx, state)
 
     bandwidth = 4 * _FRAGMENT_VALUES * fragments / H
     sites = [

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.decoupled.syncer import SyncerFragments
+from gossamer.decoupled.syncer import GlobalModel
 from gossamer.decoupled.updates.recovery import REPLAYED_UPDATES, GlobalWeights
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.sim.faults.settings import CrashAt, JoinAt, Outage
@@ -28,19 +28,19 @@ Merges = dict[int, list[tuple[float, int]]]
 def merges(monkeypatch: pytest.MonkeyPatch) -> Merges:
     """Each fragment's merges: the time and the syncer's index. No snapshot may cross a link."""
     found: Merges = defaultdict(list)
-    conclude = SyncerFragments.conclude
+    save = GlobalModel.save
     from_snapshot = GlobalWeights._from_snapshot
 
-    def noting(syncer: SyncerFragments, pulled: Any, merged: Any) -> bool:
-        if merged:
-            found[pulled.part.index].append((syncer._ctx.now(), syncer._ctx.worker - SITES))
-        return conclude(syncer, pulled, merged)
+    def noting(model: GlobalModel, part: Any, occasion: Any) -> Any:
+        if model._state.versions[part.index] == model._state.step:
+            found[part.index].append((model._ctx.now(), model._ctx.worker - SITES))
+        return save(model, part, occasion)
 
     def local_only(weights: GlobalWeights, part: Any, reply: Any) -> torch.Tensor:
         assert reply.sender in weights._ctx.local_peers()
         return from_snapshot(weights, part, reply)
 
-    monkeypatch.setattr(SyncerFragments, "conclude", noting)
+    monkeypatch.setattr(GlobalModel, "save", noting)
     monkeypatch.setattr(GlobalWeights, "_from_snapshot", local_only)
     return found
 

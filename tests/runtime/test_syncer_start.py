@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.decoupled.syncer import SyncerFragments
+from gossamer.decoupled.syncer import GlobalModel
 from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.methods import RECOMMENDED
@@ -24,13 +24,13 @@ SYNCER = 2
 def merges(monkeypatch: pytest.MonkeyPatch) -> list[tuple[float, int, torch.Tensor]]:
     """The time and the fragment of each merge, with the syncer's vector of weights."""
     seen = []
-    broadcast = SyncerFragments.broadcast
+    save = GlobalModel.save
 
-    def watched(syncer: Any, part: Any) -> Any:
-        seen.append((syncer._ctx.now(), part.index, syncer._state.point))
-        return broadcast(syncer, part)
+    def watched(model: Any, part: Any, occasion: Any) -> Any:
+        seen.append((model._ctx.now(), part.index, model._state.point))
+        return save(model, part, occasion)
 
-    monkeypatch.setattr(SyncerFragments, "broadcast", watched)
+    monkeypatch.setattr(GlobalModel, "save", watched)
     return seen
 
 

@@ -12,8 +12,8 @@ Both rules use what lies beside those:
 - `rule`: the settings of both sides; `token_budget`: runs that end by a count of tokens.
 - `learner`: a learner's state; `routes`: its syncers; `work_account`: what became of its steps,
   with the warnings of `merge_watch`.
-- `syncer`: a syncer's state; `restoring`, `lending`: its way to lost weights, and a learner's part.
-- `reports`: what a syncer knows of its learners; `quorum`: the paper's wait for them.
+- `syncer`: a syncer's state and weights; `reports`: what it knows of its learners; `mean`: the
+  average of dense answers; `restoring`, `lending`: its way to lost weights, and a learner's part.
 - `shards`: several syncers that divide the fragments or the learners.
 - `updates/`: how the global weights reach a process, also one that has missed merges.
 - `storage/`: what a process keeps for that.

@@ -1,13 +1,10 @@
 """The choice among the costs in `gossamer.mixing.costs`, by a run's codec and size."""
 
-from torch import Tensor
-
 from gossamer.codec import PLAIN
 from gossamer.codec.kernels import LARGE_VALUES
 from gossamer.codec.partial import PartialFormat
 from gossamer.codec.payloads import has_kernels
 from gossamer.decoupled.letters import LetterContext
-from gossamer.decoupled.vectors.partial_merge import num_masked_values
 from gossamer.mixing.costs import (
     COMPILED,
     MASK_PRODUCTS,
@@ -17,7 +14,6 @@ from gossamer.mixing.costs import (
     MergeWork,
     factor_products,
 )
-from gossamer.mixing.fragments import Fragment
 
 
 def costs_with(codec: str, num_values: float) -> MergeCosts:
@@ -46,7 +42,7 @@ async def spend_on(
     await ctx.spend(work, num_values)
 
 
-async def spend_on_masks(ctx: LetterContext, part: Fragment, answer: Tensor) -> None:
-    """Let the simulated time pass that a partial answer's masks add to a process's merge."""
-    if num_values := num_masked_values(part, answer):
+async def spend_on_masks(ctx: LetterContext, num_values: int) -> None:
+    """Let the simulated time pass that the masks of so many values add to a process's merge."""
+    if num_values:
         await ctx.spend(MergeWork.FACTORS, num_values * MASK_PRODUCTS)

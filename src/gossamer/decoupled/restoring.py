@@ -5,7 +5,7 @@ with them its newest logged updates, which learners that are away or behind will
 learner has later merges, only those cross a link.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from gossamer.codec.partial import DENSE
@@ -19,7 +19,9 @@ from gossamer.decoupled.messages import (
     RestoreRequest,
     read,
 )
-from gossamer.decoupled.reports import Reports
+from gossamer.decoupled.reports import Reports, warn_of_restoring
+from gossamer.decoupled.syncer import GlobalModel
+from gossamer.decoupled.token_budget import Tally
 from gossamer.decoupled.updates.recovery import CATCHING_UP, GlobalWeights
 from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment
@@ -30,15 +32,36 @@ class Restorer:
     """Fetches a syncer's missing weights from its learners.
 
     Args:
-        put: stores a learner's weights of a fragment, if they are newer.
+        moves_fragments: see `MergeRule`; a fragment without weights is then no loss.
     """
 
     ctx: LetterContext
-    weights: GlobalWeights
+    model: GlobalModel
     reports: Reports
-    put: Callable[[Fragment, RestoredWeights], Awaitable[None]]
+    tally: Tally | None
+    moves_fragments: bool = False
 
-    async def restore(self, part: Fragment, answers: Sequence[Answer]) -> RestoredWeights | None:
+    @property
+    def _weights(self) -> GlobalWeights:
+        return self.model.updates.weights
+
+    async def restore(self, part: Fragment, answers: Sequence[Answer]) -> bool:
+        """Get the newest version of a fragment that the answers name; return whether it came."""
+        shards = self.model.shards
+        if not answers or shards.awaits_copy(part):
+            return False
+        is_takeover = self.moves_fragments and int(self._weights.versions[part.index]) == LOST
+        received = await self._newest(part, answers)
+        if received is None:
+            return False
+        if not is_takeover:
+            warn_of_restoring(self.ctx, received.sender)
+        if self.tally is not None:
+            self.tally.raise_to(received.total_tokens)
+        # In place of a learner that has gone, one with older values may have answered.
+        return shards.version(part) >= max(answer.version for answer in answers)
+
+    async def _newest(self, part: Fragment, answers: Sequence[Answer]) -> RestoredWeights | None:
         """Fetch the newest version that the answers name; return the last reply, if any came."""
         ahead = max(answers, key=self._suitability)
         request = RestoreRequest(step=ahead.step, fragment=part.index)
@@ -46,13 +69,13 @@ class Restorer:
         if neighbours:
             neighbour = ahead.sender if ahead.sender in neighbours else neighbours[0]
             await self._copy_log(neighbour, part, ahead.step)
-            await self.ctx.spend(MergeWork.DISK, self.weights.num_bytes(part))  # about a socket's
+            await self.ctx.spend(MergeWork.DISK, self._weights.num_bytes(part))  # about a socket's
             received = await self._fetch(neighbour, part, request)
             if received and received.version >= ahead.version:
                 return received
-        request = replace(request, held=await self.weights.held(part))
-        num_bytes = self.weights.num_bytes(part)
-        if int(self.weights.versions[part.index]) != LOST:  # it usually lacks a single update
+        request = replace(request, held=await self._weights.held(part))
+        num_bytes = self._weights.num_bytes(part)
+        if int(self._weights.versions[part.index]) != LOST:  # it usually lacks a single update
             num_bytes = DENSE.num_bytes(part.numel)
         with announced(self.ctx, CATCHING_UP, num_bytes) as transfer:
             return await self._fetch(ahead.sender, part, request, transfer.advance)
@@ -67,7 +90,7 @@ class Restorer:
 
         request = LogRequest(step=step, fragment=part.index)
         for reply in await self.reports.restore(learner, request, take):
-            await self.ctx.compute(self.weights.adopt_log, part, reply.payload, reply.entries)
+            await self.ctx.compute(self._weights.adopt_log, part, reply.payload, reply.entries)
 
     async def _fetch(
         self,
@@ -81,7 +104,7 @@ class Restorer:
             if reply is None:
                 return None
             on_bytes(reply.payload.nbytes)
-            values = await self.weights.weights_in(part, reply)
+            values = await self._weights.weights_in(part, reply)
             if values is None:  # a reply without news, so that the wait ends
                 return replace(reply, version=LOST)
             return replace(reply, payload=values)
@@ -90,5 +113,5 @@ class Restorer:
         received = max(replies, key=lambda reply: reply.version, default=None)
         if received is None or received.version == LOST:
             return None
-        await self.put(part, received)
+        await self.model.put_restored(part, received)
         return received

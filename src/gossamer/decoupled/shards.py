@@ -27,7 +27,6 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from gossamer.codec.partial import PartialFormat
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Coding
 from gossamer.decoupled.letters import LOST, LetterContext
@@ -47,8 +46,7 @@ from gossamer.decoupled.messages import (
     send,
 )
 from gossamer.decoupled.rule import MergeRule
-from gossamer.decoupled.vectors.partial_merge import checked_codec
-from gossamer.errors import EncodingError, PayloadCorrupt
+from gossamer.errors import EncodingError
 from gossamer.mixing.fragments import Fragment
 from gossamer.outer.zero_pages import clear
 from gossamer.training.layout import gather, scatter, subtract_from_
@@ -127,32 +125,22 @@ class ByFragment:
         """Return the mailbox key (sender, kind, part) of a learner's answer for a fragment."""
         return learner, Answer.kind, self._rule.answer_part(part.index)
 
-    async def answer(
-        self, learner: int, part: Fragment, step: int, form: PartialFormat | None = None
-    ) -> Answer | None:
+    def unchecked_answer(self, learner: int, part: Fragment, step: int) -> Answer | None:
         """Read a learner's answer to the request for a fragment at `step`; None if missing."""
         sender, kind, key = self.answer_key(learner, part)
-        is_relayed = kind == RelayedAnswer.kind
-        answer = read(self._ctx, RelayedAnswer if is_relayed else Answer, sender, key)
-        if answer is None or answer.step != step:  # another pull's may rightly have another size
-            return None
-        if form is not None:
-            return await self._checked_partial(answer, part, form)
+        answer = read(
+            self._ctx, RelayedAnswer if kind == RelayedAnswer.kind else Answer, sender, key
+        )
+        # Another pull's may rightly have another size.
+        return answer if answer is not None and answer.step == step else None
+
+    async def answer(self, learner: int, part: Fragment, step: int) -> Answer | None:
+        """Return a dense `unchecked_answer`, checked or decoded; None if missing or damaged."""
+        answer = self.unchecked_answer(learner, part, step)
+        is_relayed = isinstance(answer, RelayedAnswer)
         coding = Coding(self._ctx.encoding.codec_across) if is_relayed else None
         answer = await decode(self._ctx, answer, self._like(part), coding, lazily=True)
         return answer and replace(answer, sender=learner)
-
-    async def _checked_partial(
-        self, answer: Answer, part: Fragment, form: PartialFormat
-    ) -> Answer | None:
-        if answer.payload.is_meta:
-            return answer
-        try:
-            codec = await self._ctx.compute(checked_codec, part, answer.payload)
-        except PayloadCorrupt as error:
-            reject(self._ctx, answer.sender, str(error))
-            return None
-        return answer if codec.form == form else None  # else an earlier process has asked for it
 
     def _like(self, part: Fragment) -> Tensor:
         return self._state.point[: part.numel]

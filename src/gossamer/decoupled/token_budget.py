@@ -190,6 +190,14 @@ class SharedRounds:
             )
 
 
+def tally_for(ctx: LetterContext, rule: MergeRule, trained: dict[str, int]) -> Tally | None:
+    """Return a syncer's `Tally`; None if each learner simply does its own rounds."""
+    budget = budget_of(ctx, in_step=rule.in_step)
+    if budget is None:
+        return None
+    return Tally(ctx, budget, trained, tells_all=rule.due_steps is not None)
+
+
 class Tally:
     """A syncer's running total of the tokens that all learners have trained on.
 

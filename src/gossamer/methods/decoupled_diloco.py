@@ -87,32 +87,28 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
             death cost is recorded (`lost_tokens`), unless no process is left to do so.
 """
 
-from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Annotated, Any, ClassVar, Literal, Self
 
 import torch
 from pydantic import Field, model_validator
-from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
 from gossamer.decoupled.default.learner import DefaultLearner
 from gossamer.decoupled.default.syncer import DefaultSyncer
 from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.letters import LOST, LetterContext, with_letters
+from gossamer.decoupled.mean import Averaging
 from gossamer.decoupled.merging.interval import MERGES_PER_RUN
-from gossamer.decoupled.merging.outer_step import FixedRule, IntervalRule, Occasion, OuterRule
-from gossamer.decoupled.merging.plan import MergePlan, answer_weight
-from gossamer.decoupled.messages import Answer
+from gossamer.decoupled.merging.outer_step import FixedRule, IntervalRule, OuterRule
 from gossamer.decoupled.paper.background import BackgroundLearner
 from gossamer.decoupled.paper.learner import PaperLearner
+from gossamer.decoupled.paper.quorum import SAFETY
 from gossamer.decoupled.paper.syncer import PaperSyncer
-from gossamer.decoupled.quorum import SAFETY
 from gossamer.decoupled.rule import MergeRule
 from gossamer.decoupled.shards import LEARNERS_MAX
 from gossamer.decoupled.storage.share import SyncerShare
-from gossamer.decoupled.syncer import Averaging, SyncerState
+from gossamer.decoupled.syncer import SyncerState
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
@@ -128,7 +124,6 @@ from gossamer.mixing.fragments import (
     fragments_of,
     most_fragments,
 )
-from gossamer.mixing.merge import token_weight
 from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
 from gossamer.outer.rule import OuterValues
@@ -577,96 +572,10 @@ class DecoupledDiLoCo(OuterMethod):
         ctx = with_letters(ctx)
         state = state_of(SyncerState, state)
         rule = self._rule(ctx)
-        given = ctx, state, rule, self._fragments_in(ctx, state)
-        syncer = DefaultSyncer(*given) if rule.due_steps is None else PaperSyncer(*given)
-        await syncer.repeat_broadcasts()
-        with syncer.reusing_memory():
-            while True:
-                if isinstance(syncer, PaperSyncer):
-                    await self._paper_merge(ctx, state, syncer, rule.outer)
-                else:
-                    await self._default_merge(ctx, state, syncer)
-
-    async def _paper_merge(
-        self, ctx: LetterContext, state: SyncerState, syncer: PaperSyncer, outer: OuterRule
-    ) -> None:
-        """Do one merge of the paper's Algorithm 2.
-
-        at the next step t with t mod H = t_p:
-            M_t      = the first K learners to report, and those within the grace window
-            Delta_m  = Theta_p - theta_m,p                      pulled from each m in M_t
-            Delta_p  = Merge({Delta_m}, {c_tokens^2 / c_steps})
-            v_p     <- mu v_p + Delta_p
-            Theta_p <- Theta_p - lr (Delta_p + mu v_p);  broadcast Theta_p
-        """
-        part, step = await syncer.next_due()
-        learners = await syncer.quorum(step)
-        pulled = await syncer.pull(learners, part, step)
-        if not await syncer.begin_merge(pulled):
-            return
-        answers = await syncer.outer_gradients(pulled)
-        nesterov = MergePlan(step=outer.step(Occasion()))
-
-        def merge(deltas: list[Tensor], weights: list[float]) -> None:
-            delta = syncer.mean_of(part, deltas, weights, self._averaging(ctx, part))
-            syncer.take_step(part, delta, nesterov)
-
-        merged = await ctx.compute(self._commit, state, part, answers, merge, ctx.data_weights)
-        del answers  # before the update takes up memory
-        await syncer.publish(pulled, merged, nesterov)
-
-    async def _default_merge(
-        self, ctx: LetterContext, state: SyncerState, syncer: DefaultSyncer
-    ) -> None:
-        """Do one merge of the default rule; `gossamer.decoupled.merging` has the equations."""
-        pulled = await syncer.pull()
-        if not await syncer.begin_merge(pulled):
-            return
-        part = pulled.part
-        answers = await syncer.outer_gradients(pulled)
-        plan = syncer.plan(pulled, answers)
-        merge = partial(syncer.merge, part, plan=plan, how=self._averaging(ctx, part))
-        merged = await ctx.compute(self._commit, state, part, answers, merge, ctx.data_weights)
-        del answers  # before the update takes up memory
-        await syncer.publish(pulled, merged, plan)
-
-    def _commit(
-        self,
-        state: SyncerState,
-        part: Fragment,
-        answers: list[Answer],
-        merge: Callable[[list[Tensor], list[float]], None],
-        shares: Sequence[float] | None = None,
-    ) -> list[tuple[int, int]]:
-        """Merge outer gradients of learners, and take one outer step on the fragment.
-
-        Returns the tokens and steps of each learner that is in the merge.
-
-        Args:
-            merge: merges outer gradients with these weights, and takes the outer step.
-            shares: see `Context.data_weights`.
-        """
-        p = part.index
-        deltas = list[Tensor]()
-        weights = list[float]()
-        merged: dict[int, tuple[int, int]] = {}
-        for answer in answers:
-            learner = answer.sender
-            has_work = token_weight(answer.tokens, answer.steps) > 0
-            # A learner that has not received the last merge it was in would be counted twice.
-            if has_work and answer.version >= int(state.merged_in[p, learner]):
-                deltas.append(answer.payload)
-                share = None if shares is None else shares[learner]
-                weights.append(answer_weight(answer.tokens, answer.steps, share))
-                merged[learner] = answer.tokens, answer.steps
-        if not any(weights):
-            return []
-        for learner, (tokens, _) in merged.items():
-            state.merged_in[p, learner] = state.step
-            state.merged_tokens[p, learner] = tokens
-        merge(deltas, weights)
-        state.versions[p] = state.step
-        return list(merged.values())
+        fragments = self._fragments_in(ctx, state)
+        averagings = [self._averaging(ctx, part) for part in fragments]
+        syncer = DefaultSyncer if rule.due_steps is None else PaperSyncer
+        await syncer(ctx, state, rule, fragments, averagings).run()
 
     def _averaging(self, ctx: Context, part: Fragment) -> Averaging:
         is_direct = [ctx.data_weights is not None or self._is_plain(slot) for slot in part.slots]

@@ -2,7 +2,7 @@
 
 - `learner`: a site's side; with `link_estimates`, and `outage` for a syncer that is away.
 - `syncer`: the syncer's side, in which `merge` reads from the pull to the update.
-- `merge_policy`: when it pulls, and when it stops waiting; `overlap` carries that out, and
+- `merge_policy`: when it pulls, and when it stops waiting; `pulls` carries that out, and
   `catch_up` knows the learners that have missed updates.
 - `message_size`: the measurements that size a merge.
 - `buffer_merges`, `buffer_pulls`: the merges of buffers, and their turns on the links.

@@ -33,6 +33,10 @@ class CatchUp:
         """Return whether a learner is taken to lack a fragment's newest weights."""
         return (learner, fragment) in self._lacking
 
+    def lacking(self, fragment: int) -> set[int]:
+        """Return the learners that are taken to lack them."""
+        return {learner for learner, p in self._lacking if p == fragment}
+
     def learners(self) -> set[int]:
         """Return the learners that lack any fragment."""
         return {learner for learner, _ in self._lacking}

@@ -660,7 +660,7 @@ class DefaultLearner:
         if self._may_be_partial:
             self._tell_capacity(answer.pull, began_s)
         if form is not None:
-            await spend_on_masks(self.ctx, part, payload)
+            await spend_on_masks(self.ctx, partial_merge.num_masked_values(part, payload))
         self._routes.send_answer(answer.pull.sender, replace(answer.message, payload=payload))
         if answer.message.version >= answer.pull.version:  # an older version is never merged
             self.state.residuals[f"{SENT}{record.index}"] = sent

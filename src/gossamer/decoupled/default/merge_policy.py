@@ -4,7 +4,7 @@ A syncer (the server) merges a fragment (a part of the parameters) by sending th
 workers) a request, the *pull*, and averaging their answers. `MergePolicy` decides when the default
 method opens a pull, and when it closes the pull, which ends the wait for answers.
 
-The policy has no clock and no network: `overlap` gives it events, and carries out its actions. Time
+The policy has no clock and no network: `pulls` gives it events, and carries out its actions. Time
 is counted in global steps, which follow the fastest learner, so a pause of all makes nobody late.
 
 - A fragment is pulled when it is due and its last merge is done, even if others are under way. So
@@ -401,13 +401,16 @@ class MergePolicy:
         may_be_apart = unmerged_steps > max(APART_STEPS, self._overdue_after(exchange))
         return exchange.is_last or may_be_apart
 
-    def skips(self, learner: int, fragment: int) -> bool:
-        """Return whether a slow learner is left out of a fragment's next update and pull.
+    def skipped(self, fragment: int) -> set[int]:
+        """Return the slow learners that are left out of a fragment's next update and pull.
 
-        After missed merges it is included with exponential backoff, and at least every 16th time.
+        After missed merges one is included with exponential backoff, and at least every 16th time.
         """
-        misses = self._exchanges[fragment].missed(learner)
-        return misses.bit_count() > 1 and misses % _UPDATE_EVERY_MAX != 0
+        return {
+            int(learner)
+            for learner, misses in self._exchanges[fragment].misses.items()
+            if misses.bit_count() > 1 and misses % _UPDATE_EVERY_MAX != 0
+        }
 
     # ------------------------------------------------------------------------------ the global step
 
@@ -557,7 +560,7 @@ class MergePolicy:
             exchange.pulled = self._now
             exchange.answers = 0
             exchange.age_at_half = None
-            exchange.asked = tuple(m for m in self.learners() if not self.skips(m, p))
+            exchange.asked = tuple(sorted(self._reached.keys() - self.skipped(p)))
             # Without a limit, a learner with a late update would delay its answer past the merge.
             delay_max = self._round_steps // 4 + exchange.usual_delay
             pulls.append(OpenPull(p, self._now, exchange.asked, delay_max))

@@ -6,10 +6,11 @@ values.
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
+from gossamer.codec.partial import PartialFormat
 from gossamer.decoupled.default import merge_policy
 from gossamer.decoupled.default.merge_policy import ClosePull, MergePolicy, OpenPull
 from gossamer.decoupled.default.message_size import MessageSizes
@@ -22,7 +23,7 @@ from gossamer.decoupled.messages import (
     read_all,
     send,
 )
-from gossamer.decoupled.reports import Pulled, Reports
+from gossamer.decoupled.reports import Reports
 from gossamer.decoupled.shards import ByFragment
 from gossamer.decoupled.updates.downlink import SentReply
 from gossamer.mixing.fragments import Fragment
@@ -43,9 +44,23 @@ class _LazySet:
         return self.has(member)
 
 
+class ClosedPull(NamedTuple):
+    """A pull whose answers are no longer awaited.
+
+    Args:
+        learners: those that were asked.
+        form: that of partial answers; None for dense ones.
+    """
+
+    part: Fragment
+    step: int
+    learners: tuple[int, ...]
+    form: PartialFormat | None
+
+
 @dataclass
-class OverlappedPulls:
-    """A syncer's loop that requests model fragments from the learners and collects the answers.
+class Pulls:
+    """Opens a syncer's pulls of fragments, and closes them when their wait is over.
 
     It turns messages into events for `MergePolicy`, and carries out the policy's actions.
     """
@@ -56,27 +71,6 @@ class OverlappedPulls:
     shards: ByFragment
     fragments: Sequence[Fragment]
     sizes: MessageSizes | None = None  # None: all merges are dense
-    repeat_versions: Callable[[int], None] = lambda learner: None
-    follow_owners: Callable[[], Awaitable[None]] | None = None  # None: no fragment moves
-
-    async def next(self, merged_step: int) -> Pulled:
-        """Request fragments as they become due, and return the first that is ready to be merged.
-
-        `merged_step` is the global step of the previous merge.
-        """
-        self.policy.handle(merge_policy.Merged(merged_step))
-        while True:
-            if self.follow_owners is not None:
-                await self.follow_owners()
-            await self.reports.meanwhile()  # even if one merge follows the other without a wait
-            self._pull_due()
-            waiting = self.policy.open_fragments()
-            arrived = set(self.ctx.arrived()) if waiting else set()
-            for p, step in waiting.items():
-                pulled = await self._close_if_complete(self.fragments[p], step, arrived)
-                if pulled and (pulled.answers or self.policy.learners()):  # else no learner is left
-                    return pulled
-            await self.reports.wait()
 
     def follow_weights(self, replies: Sequence[SentReply]) -> None:
         """Tell the policy who has caught up, and who is behind, as these new replies show."""
@@ -95,15 +89,21 @@ class OverlappedPulls:
         fragments = self.fragments
         return _LazySet(lambda p: p < len(fragments) and self.shards.merges(fragments[p]))
 
-    def _pull_due(self) -> None:
+    def read_reports(self) -> list[int]:
+        """Pass the learners' news to the policy; return those whose cut links are back."""
+        returned = []
+        for event in self.reports.collect():
+            for repeat in self.policy.handle(event):
+                assert isinstance(repeat, merge_policy.RepeatVersions)
+                returned.append(repeat.learner)
+        return returned
+
+    def open_due(self) -> None:
+        """Pull the fragments that are due, or of which a learner wants a last merge."""
         ctx = self.ctx
         policy = self.policy
         shards = self.shards
         fragments = self.fragments
-        for event in self.reports.collect():
-            for repeat in policy.handle(event):
-                assert isinstance(repeat, merge_policy.RepeatVersions)
-                self.repeat_versions(repeat.learner)
         in_charge = self._own_fragments()
         for last in read_all(ctx, LastMergeRequest):
             # A learner with an older version asks again when its update has come.
@@ -145,38 +145,50 @@ class OverlappedPulls:
             return False
         return senders == set(ctx.local_peers()).intersection(ctx.connected())
 
-    async def _close_if_complete(
-        self, part: Fragment, step: int, arrived: set[tuple[int, str, int]]
-    ) -> Pulled | None:
-        ctx = self.ctx
-        shards = self.shards
-        p = part.index
-        begun = _LazySet(lambda learner: shards.answer_key(learner, part) in ctx.arriving())
-
-        def has_answered(learner: int) -> bool:
-            key = shards.answer_key(learner, part)
-            # A late answer to an earlier pull has the same key.
-            return key in arrived and ctx.newest_step(key) >= step
-
-        seen = merge_policy.AnswersSeen(
-            p, begun, _LazySet(has_answered), _LazySet(shards.is_beside), ctx.stall_s
-        )
-        for close in self.policy.handle(seen):
-            assert isinstance(close, ClosePull)
-            level = logging.INFO if close.missing else logging.DEBUG
-            _log.log(
-                level, "merge of fragment %d, step %d, closed: %s", p, close.step, close.reason
-            )
-            form = self.sizes.format_of(part) if self.sizes else None
-            taken = [await shards.answer(m, part, close.step, form) for m in close.learners]
-            answers = [answer for answer in taken if answer is not None]
-            steps = {answer.sender: answer.steps for answer in answers}
-            if self._is_cut_off(p, set(steps)):
-                self.policy.withdraw(p)
-                return Pulled(part, close.step, close.learners, [])  # which repeats the version
-            outdated = [own.sender for own in answers if own.version < shards.version(part)]
-            read = merge_policy.AnswersRead(p, steps, begun, form is not None, outdated)
-            (occasion,) = self.policy.handle(read)
-            assert isinstance(occasion, Occasion)
-            return Pulled(part, close.step, close.learners, answers, occasion, form)
+    def close_oldest(self) -> ClosedPull | None:
+        """Return the oldest pull that is not worth waiting for any longer; None if none is."""
+        waiting = self.policy.open_fragments()
+        arrived = set(self.ctx.arrived()) if waiting else set()
+        for p, step in waiting.items():
+            part = self.fragments[p]
+            for close in self.policy.handle(self._seen(part, step, arrived)):
+                assert isinstance(close, ClosePull)
+                level = logging.INFO if close.missing else logging.DEBUG
+                _log.log(level, "merge of fragment %d, step %d, closed: %s", p, step, close.reason)
+                form = self.sizes.format_of(part) if self.sizes else None
+                return ClosedPull(part, step, close.learners, form)
         return None
+
+    def end(self, pull: ClosedPull, answered: Mapping[int, tuple[int, int]]) -> Occasion | None:
+        """End a closed pull, and return its merge's occasion; None if there must be no merge.
+
+        Args:
+            answered: the version and the steps in each learner's answer.
+        """
+        part = pull.part
+        if self._is_cut_off(part.index, set(answered)):
+            self.policy.withdraw(part.index)
+            return None
+        steps = {m: count for m, (_, count) in answered.items()}
+        outdated = [m for m, (base, _) in answered.items() if base < self.shards.version(part)]
+        is_partial = pull.form is not None
+        read = merge_policy.AnswersRead(part.index, steps, self._begun(part), is_partial, outdated)
+        (occasion,) = self.policy.handle(read)
+        assert isinstance(occasion, Occasion)
+        return occasion
+
+    def _begun(self, part: Fragment) -> _LazySet:
+        return _LazySet(lambda m: self.shards.answer_key(m, part) in self.ctx.arriving())
+
+    def _seen(
+        self, part: Fragment, step: int, arrived: set[tuple[int, str, int]]
+    ) -> merge_policy.AnswersSeen:
+        def has_answered(learner: int) -> bool:
+            key = self.shards.answer_key(learner, part)
+            # A late answer to an earlier pull has the same key.
+            return key in arrived and self.ctx.newest_step(key) >= step
+
+        local = _LazySet(self.shards.is_beside)
+        return merge_policy.AnswersSeen(
+            part.index, self._begun(part), _LazySet(has_answered), local, self.ctx.stall_s
+        )
