@@ -26,6 +26,7 @@ from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.utils.checkpoint_folders import FolderLock, complete, seal
 from harnesses.launching import PATIENCE_S, PROGRAM
+from harnesses.notices import Notices
 from harnesses.polling import wait_for
 
 ASKED = ["--method", "diloco:inner_steps=1", "--workers", "2", "--rounds", "6"]
@@ -344,9 +345,34 @@ def test_each_worker_on_this_machine_has_gpus_of_its_own(
     seen = [program.variables(None)["CUDA_VISIBLE_DEVICES"] for program in programs]
     assert seen == ["4,5", "6,7"]
 
-    turns = Needs(3, device="auto")  # workers of a recipe, which use one GPU each
-    with resources_of("local", turns, ClusterSettings(), tmp_path) as places:
-        assert [places.devices(place) for place in range(3)] == ["4", "5", "6"]
+
+@pytest.mark.parametrize(
+    ("visible", "ranks", "seen"),
+    [
+        ("4,5,6,7", 1, ["4", "5", "6"]),
+        ("4,5,6,7", None, ["4,5", "6,7"]),
+        ("4,5", 1, ["4", "5", "4"]),
+        ("4,5,6,7", 2, ["4,5", "6,7", "4,5"]),
+        ("4,5", 2, [None, None]),
+        ("4,5", 1, [None]),
+        ("-1", 1, [None, None]),
+    ],
+)
+def test_workers_divide_the_gpus_of_this_machine(
+    visible: str,
+    ranks: int | None,
+    seen: list[str | None],
+    *,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    notices: Notices,
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    needs = Needs(len(seen), device="auto", ranks=ranks)
+    with resources_of("local", needs, ClusterSettings(), tmp_path) as places:
+        assert [places.devices(worker) for worker in range(len(seen))] == seen
+    told = [f"worker 1 sees GPU {seen[1]}" in text for text in notices.texts("gpus")]
+    assert told == ([True] if any(seen) else [])
 
 
 @pytest.mark.extended

@@ -591,10 +591,17 @@ def test_the_agent_of_a_vanished_launcher_keeps_no_port(
 
 @LEAVES_FILES_OPEN
 @pytest.mark.parametrize(
-    ("gpus", "visible", "seen"),
-    [(None, None, ["0,1", "2"]), (2, None, ["0,1", "2,3"]), (1, "5,3,1", ["5", "3"])],
+    ("hosts", "gpus", "visible", "seen"),
+    [
+        ("a slots=2,b slots=4,a slots=1", None, None, ["0,1", "2"]),
+        ("a slots=2,b slots=4,a slots=1", 2, None, ["0,1", "2,3"]),
+        ("a slots=2,b slots=4,a slots=1", 1, "5,3,1", ["5", "3"]),
+        ("a,b,a", None, "5,3,1,0", ["5,3", "1,0"]),
+    ],
 )
 def test_two_sites_on_one_host_do_not_share_their_gpus(
+    hosts: str,
+    *,
     gpus: int | None,
     visible: str | None,
     seen: list[str],
@@ -604,8 +611,7 @@ def test_two_sites_on_one_host_do_not_share_their_gpus(
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     if visible:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    hosts = parse_hosts("a slots=2,b slots=4,a slots=1")
-    record = HostsRecord(directory=Path(), hosts=hosts, indices=[0, 1, 2], gpus=gpus)
+    record = HostsRecord(directory=Path(), hosts=parse_hosts(hosts), indices=[0, 1, 2], gpus=gpus)
     for node, expected in zip(nodes_of(record)[1::2], seen, strict=True):
         folder = site.with_name(node.name)
         code_copy.prepare(folder, "")

@@ -127,10 +127,21 @@ def test_ray_reserves_the_gpu_of_a_recipe_for_workers_only(
     device: str, given: int | None, in_cluster: int, reserved: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ray = MagicMock()
-    ray.cluster_resources.return_value = {"GPU": float(in_cluster)} if in_cluster else {}
+    node = {"Alive": True, "NodeManagerAddress": "here", "Resources": {"GPU": float(in_cluster)}}
+    ray.nodes.return_value = [node]
     monkeypatch.setattr(ray_backend, "ray_cluster", lambda: nullcontext(ray))
     needs = Needs(2, syncers=1, gpus=given, device=device)
     with resources_of("ray", needs, ClusterSettings(), Path()) as places:
         places.starter(MagicMock(), "127.0.0.1:7700")
     (bundles,) = ray.util.placement_group.call_args.args
     assert [bundle.get("GPU", 0) for bundle in bundles] == [reserved, reserved, 0]
+
+
+@pytest.mark.parametrize(("nodes", "reserved"), [([4], 2), ([2, 0, 2], 2), ([3, 1], 0), ([], 0)])
+def test_ray_reserves_a_gpu_for_each_rank_if_the_nodes_have_them(
+    nodes: list[int], reserved: int
+) -> None:
+    ray = MagicMock()
+    alive = [{"Alive": True, "Resources": {"GPU": float(n)} if n else {}} for n in nodes]
+    ray.nodes.return_value = [*alive, {"Alive": False, "Resources": {"GPU": 8.0}}]
+    assert ray_backend.gpus_for(ray, "auto", at_once=2, ranks=2) == reserved

@@ -266,7 +266,12 @@ def test_the_agent_needs_no_installed_package(work: Path) -> None:
         ({"words": ("torchrun", "a.py"), "gpus": 4}, "localhost uses 4 of 4", ["gpus_taken"]),
         ({"words": ("torchrun", "a.py"), "gpus": 3}, "localhost uses 3 of 4", []),
         ({"words": ("torchrun", "a.py"), "gpus": 8}, "uses 4 of 4", ["gpus_missing", "gpus_taken"]),
-        ({"hosts": "localhost,localhost"}, "site-1 uses 4 of 4", ["gpus_shared", "gpus_taken"]),
+        ({"hosts": "localhost,localhost"}, "site-1 uses 2 of 4 (GPU 2,3)", ["gpus_taken"]),
+        (
+            {"hosts": "localhost,localhost", "words": ("torchrun", "--nproc-per-node=3", "a.py")},
+            "site-1 uses 3 of 4 (GPU 3,0,1)",
+            ["gpus_shared", "gpus_taken"],
+        ),
     ],
 )
 def test_the_check_counts_gpus_and_warns_of_idle_and_taken_ones(

@@ -79,8 +79,8 @@ GpusOption = Annotated[
     typer.Option(
         metavar="N",
         min=0,
-        help="Number of GPUs of each worker; default: the workers share those of the machine, and "
-        "on Ray each worker of a recipe gets the one that train.device asks for.",
+        help="Number of GPUs of each worker; default: the workers on one machine get different "
+        "ones, if there are enough.",
     ),
 ]
 CpusOption = Annotated[

@@ -24,6 +24,7 @@ from gossamer.events import Failed
 from gossamer.launch.program_method import method_to_store
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.launch.programs import NOT_ATTACHED, Program, RecipeProgram, SiteProgram
+from gossamer.launch.rank_launchers import ranks_started_by
 from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
 from gossamer.launch.resources import Needs, On, Resources, resources_of
 from gossamer.launch.results import RunResults, export_newest, write_results
@@ -270,6 +271,14 @@ def run_program(
     asked = plan.asked
     folder = plan.folder
     recipe, _ = asked.resolved()
+    needs = Needs(
+        asked.workers,
+        recipe.method.num_syncers,
+        cpus=asked.cpus,
+        gpus=asked.gpus,
+        device="auto",
+        ranks=ranks_started_by(asked.words),
+    )
     lock = FolderLock(folder)
     try:
         if plan.ended is not None:
@@ -277,12 +286,7 @@ def run_program(
         return follow(
             f"{recipe.method.name}, {format_workers(asked.workers)}",
             folder,
-            resources_of(
-                asked.on,
-                Needs(asked.workers, recipe.method.num_syncers, cpus=asked.cpus, gpus=asked.gpus),
-                recipe.cluster,
-                folder,
-            ),
+            resources_of(asked.on, needs, recipe.cluster, folder),
             lambda resources, view: ProgramSession(plan, resources, view),
             metrics,
             verbose=verbose,

@@ -116,14 +116,16 @@ def address_among(ray: Any) -> str | None:
     return None if len(nodes) < 2 else str(ray.util.get_node_ip_address())
 
 
-def gpus_for(ray: Any, device: str, *, at_once: int) -> int:
+def gpus_for(ray: Any, device: str, *, at_once: int, ranks: int = 1) -> int:
     """Return how many GPUs Ray must reserve for a process with this `train.device`.
 
-    "auto" asks for one if the cluster has enough for `at_once` processes, which would otherwise
-    wait for ever. Ray numbers the GPUs of each process from 0, so "cuda:1" takes two.
+    "auto" asks for one for each of its `ranks` if the nodes have enough for `at_once` processes,
+    which would otherwise wait for ever. Ray numbers the GPUs of each process from 0, so "cuda:1"
+    takes two.
     """
     if device == "auto":
-        return int(ray.cluster_resources().get("GPU", 0) >= at_once)
+        counts = (node["Resources"].get("GPU", 0) for node in ray.nodes() if node["Alive"])
+        return ranks if sum(count // ranks for count in counts) >= at_once else 0
     kind, _, index = device.partition(":")
     return int(index or 0) + 1 if kind == "cuda" else 0
 

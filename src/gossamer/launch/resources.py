@@ -14,7 +14,9 @@ from gossamer.cluster.net.certs import is_private, issue
 from gossamer.cluster.net.local_users import can_tell_users
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.errors import ConfigError
+from gossamer.launch.ssh.host.gpus import VISIBLE, names_in, share_of
 from gossamer.launch.supervisor import Programs, Starter, start_here
+from gossamer.notices import notify
 from gossamer.utils.cgroups import usable_cores
 
 On = Literal["local", "ray"]
@@ -28,9 +30,10 @@ class Needs:
     Args:
         workers, syncers: how many of each.
         cpus: number of CPUs that Ray reserves for each process.
-        gpus: the GPU count of each worker; None: all share the available ones.
-        device: `train.device` of a recipe. Without `gpus`, Ray reserves the GPU that it names, and
-            on one machine "auto" and "cuda" take the GPUs in turn.
+        gpus: the GPU count of each worker; None: `device` and `ranks` decide.
+        device: `train.device` of a recipe; "auto" for a program. With "auto" and "cuda", workers
+            get different GPUs if there are enough. Ray reserves the GPU that any other names.
+        ranks: the processes of each worker; None if its command does not show that.
     """
 
     workers: int
@@ -38,6 +41,7 @@ class Needs:
     cpus: int = 1
     gpus: int | None = None
     device: str = "cpu"
+    ranks: int | None = 1
 
     def of(self, peer_id: int) -> Mapping[str, int]:
         """Return what Ray reserves for a peer id."""
@@ -85,7 +89,8 @@ def resources_of(
 
     with ray_cluster() as ray:
         if needs.gpus is None:
-            needs = replace(needs, gpus=gpus_for(ray, needs.device, at_once=needs.workers))
+            gpus = gpus_for(ray, needs.device, at_once=needs.workers, ranks=needs.ranks or 1)
+            needs = replace(needs, gpus=gpus)
         listen = cluster.coordinator
         own = address_among(ray)
         if own is not None and is_loopback(split_address(listen)[0]):
@@ -129,21 +134,35 @@ def _certificates(
 
 
 def _assign_gpus(needs: Needs) -> Devices:
-    """Return which GPUs of this machine each worker sees. Raises `ConfigError` for too few."""
+    """Return which GPUs of this machine each worker sees, and tell the user.
+
+    Raises `ConfigError` if there are too few for `needs.gpus`.
+    """
     if needs.gpus is None and needs.device not in ("auto", "cuda"):
         return lambda peer_id: None
+    present, each, workers = _present_gpus(), needs.gpus, range(needs.workers)
+    if each is None:
+        shares = [share_of(present, worker, needs.workers, needs.ranks) for worker in workers]
+    elif each * needs.workers <= len(present):
+        shares = [present[worker * each : (worker + 1) * each] for worker in workers]
+    else:
+        raise ConfigError(
+            f"--gpus {each}: {needs.workers} workers need {each * needs.workers}, and this machine "
+            f"has {len(present)}; ask for fewer, or leave it out, and they share what there is"
+        )
+    if each is None and shares[0] == present:
+        return lambda peer_id: None
+    visible = [",".join(share) for share in shares]
+    if any(visible):
+        named = (f"worker {worker} sees GPU {gpus}" for worker, gpus in enumerate(visible))
+        notify("gpus", f"GPUs: {', '.join(named)}", severity="info")
+    return visible.__getitem__
+
+
+def _present_gpus() -> list[str]:
+    """Return this machine's GPUs that the run may use, as CUDA_VISIBLE_DEVICES names them."""
+    if (visible := os.environ.get(VISIBLE)) is not None:
+        return names_in(visible)
     import torch
 
-    seen = os.environ.get("CUDA_VISIBLE_DEVICES")
-    numbers = range(torch.cuda.device_count())
-    devices = [str(n) for n in numbers] if seen is None else [d for d in seen.split(",") if d]
-    if needs.gpus is None:
-        return lambda peer_id: devices[peer_id % len(devices)] if len(devices) > 1 else None
-    each = needs.gpus
-    wanted = needs.gpus * needs.workers
-    if wanted > len(devices):
-        raise ConfigError(
-            f"--gpus {each}: {needs.workers} workers need {wanted}, and this machine has "
-            f"{len(devices)}; ask for fewer, or leave it out, and they share what there is"
-        )
-    return lambda peer_id: ",".join(devices[peer_id * each : (peer_id + 1) * each])
+    return [str(number) for number in range(torch.cuda.device_count())]

@@ -44,7 +44,9 @@ def _check_pytorch(site: Node) -> None:
 
 
 def _share(use: gpus.GpuUse) -> str:
-    return f"uses {len(use['used'])} of {len(use['present'])}" if use["present"] else "has none"
+    used, present = use["used"], use["present"]
+    which = f" (GPU {','.join(used)})" if 0 < len(used) < len(present) else ""
+    return f"uses {len(used)} of {len(present)}{which}" if present else "has none"
 
 
 def _warn_of_missing(site: Node, use: gpus.GpuUse) -> None:
@@ -68,7 +70,7 @@ def _warn_of_host(host: str, uses: list[gpus.GpuUse]) -> None:
     shared = [gpu for gpu, count in sites_by_gpu.items() if count > 1]
     if shared:
         problem = f"{host}: its sites share GPU {', '.join(shared)}"
-        notify("gpus_shared", f"{problem}; give each its own with --gpus")
+        notify("gpus_shared", f"{problem}; give it fewer sites, or each site fewer processes")
     for run in dict.fromkeys(taken[gpu] for gpu in sites_by_gpu if gpu in taken):
         contested = ", ".join(gpu for gpu in sites_by_gpu if taken.get(gpu) == run)
         problem = f"{host}: the run {run} already has GPU {contested}"

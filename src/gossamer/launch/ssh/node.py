@@ -175,7 +175,14 @@ class Node:
             torchrun_default = len(positions) if positions else 1
             count = ranks_started_by(self.record.words, torchrun_default=torchrun_default)
         visible = self.record.passed_variables().get(gpus.VISIBLE)
-        return gpus.GpuRequest(positions=positions, count=count, visible=visible)
+        sites = self.record.sites_beside(self.index)
+        return gpus.GpuRequest(
+            positions=positions,
+            place=sites.index(self.index),
+            sites=len(sites),
+            count=count,
+            visible=visible,
+        )
 
     def _coordinator_words(self) -> list[str]:
         words = [f"--name={_name_on_pages(self.host, self.name)}"]  # also that of its syncer

@@ -197,14 +197,18 @@ class HostsRecord(BaseModel):
                 del unclaimed[own[0]]
         return kept
 
+    def sites_beside(self, index: int) -> list[int]:
+        """Return the sites on a site's host, with itself, in the order of the hosts."""
+        name = self.sites[index].name
+        return [site for site in self.indices if self.sites[site].name == name]
+
     def gpus_of(self, index: int) -> list[int] | None:
-        """Return the positions of a site's GPUs among those of its host; None: it sees all."""
-        own = self.sites[index]
-        count = self._gpu_count(own)
+        """Return the positions of a site's GPUs among its host's; None: no number is given."""
+        count = self._gpu_count(self.sites[index])
         if count is None:
             return None
-        earlier = self.hosts[: self.indices.index(index)]
-        first = sum(self._gpu_count(host) or 0 for host in earlier if host.name == own.name)
+        sites = self.sites_beside(index)
+        first = sum(self._gpu_count(self.sites[site]) or 0 for site in sites[: sites.index(index)])
         return list(range(first, first + count))
 
     def _gpu_count(self, host: Host) -> int | None:

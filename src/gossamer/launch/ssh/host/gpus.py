@@ -29,12 +29,15 @@ class GpuRequest(TypedDict):
     """A site's wish for GPUs.
 
     Args:
-        positions: of those that it sees, among the host's; None: all.
+        positions: of those that it sees, among the host's; None: its `share_of` them.
+        place, sites: its number among the host's sites, and how many these are.
         count: how many of them its command uses; None: all.
         visible: the value of CUDA_VISIBLE_DEVICES that the user has passed with --env.
     """
 
     positions: list[int] | None
+    place: int
+    sites: int
     count: int | None
     visible: str | None
 
@@ -55,6 +58,21 @@ class GpuFailure(TypedDict):
     error: str
 
 
+def names_in(visible: str) -> list[str]:
+    """Return the GPUs in a value of CUDA_VISIBLE_DEVICES."""
+    return [name for name in visible.split(",") if name not in ("", "-1")]
+
+
+def share_of(gpus: list[str], place: int, sites: int, ranks: int | None) -> list[str]:
+    """Return the GPUs of one of a machine's sites, if the user has given no number.
+
+    The sites get equal parts, and at least one GPU for each of their `ranks`, if that number is
+    known. With too few GPUs for that, they take them in turn.
+    """
+    each = min(len(gpus), max(len(gpus) // sites, ranks or 1))
+    return [gpus[(place * each + number) % len(gpus)] for number in range(each)]
+
+
 def survey(request: GpuRequest, own_run: str) -> GpuUse:
     """Return how a site of a run, PROJECT/RUN, would use this host's GPUs."""
     taken: dict[str, str] = {}
@@ -68,10 +86,12 @@ def survey(request: GpuRequest, own_run: str) -> GpuUse:
 
 def take(folder: Path, request: GpuRequest) -> dict[str, str]:
     """Note the GPUs that a site uses, and return the variables that confine it."""
-    write_private(folder / _TAKEN, json.dumps(_used(request, _present(request))))
+    present = _present(request)
+    write_private(folder / _TAKEN, json.dumps(_used(request, present)))
     positions = request["positions"]
     if positions is None:
-        return {}
+        seen = _seen(request, present)
+        return {} if seen == present else {VISIBLE: ",".join(seen)}
     allowed = _allowed(request)
     seen = list(map(str, positions)) if allowed is None else _at(positions, allowed)
     return {
@@ -124,9 +144,7 @@ def _nvidia_smi(*options: str) -> str:
 def _allowed(request: GpuRequest) -> list[str] | None:
     """Return the GPUs to which the user or the host's settings confine all sites; None: none do."""
     visible = os.environ.get(VISIBLE) if request["visible"] is None else request["visible"]
-    if visible is None:
-        return None
-    return [name for name in visible.split(",") if name not in ("", "-1")]
+    return None if visible is None else names_in(visible)
 
 
 def _present(request: GpuRequest) -> list[str]:
@@ -137,9 +155,14 @@ def _present(request: GpuRequest) -> list[str]:
     return [str(number) for number in range(count)]
 
 
+def _seen(request: GpuRequest, present: list[str]) -> list[str]:
+    if request["positions"] is None:
+        return share_of(present, request["place"], request["sites"], request["count"])
+    return _at(request["positions"], present)
+
+
 def _used(request: GpuRequest, present: list[str]) -> list[str]:
-    seen = present if request["positions"] is None else _at(request["positions"], present)
-    return seen[: request["count"]]
+    return _seen(request, present)[: request["count"]]
 
 
 def _at(positions: list[int], gpus: list[str]) -> list[str]:
