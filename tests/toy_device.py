@@ -1,8 +1,9 @@
 """A second torch device in pure Python: what runs on it has no tensor left behind on the CPU.
 
-Tensors report the device "toy:0" and keep their values in CPU tensors of their own. An operation on
-tensors of both devices raises, as it does on a GPU; `to`, `cpu`, `copy_` and `item` are the only
-ways across. Results have the bits of the CPU. Works in every thread.
+Tensors report the device "toy:0" or "toy:1" and keep their values in CPU tensors of their own. An
+operation on tensors of two devices raises, as it does on a GPU; `to`, `cpu`, `copy_` and `item` are
+the only ways across. Results have the bits of the CPU. Works in every thread. A backward pass on
+"toy:1" needs `torch.autograd.set_multithreading_enabled(False)`, as PyTorch counts one such device.
 
     register()                  # before the process's first backward pass
     model = build().to("toy")
@@ -62,6 +63,13 @@ staged: list[int] = []
 """The bytes of each copy that `pin_memory` has made."""
 
 
+def _index_of(device: Any) -> int:
+    """Return the index of a device, of its name, or of a number; 0 if it has none."""
+    if device is None or isinstance(device, int):
+        return device or 0
+    return torch.device(device).index or 0
+
+
 class Stream:
     """A queue of the device's work.
 
@@ -72,13 +80,14 @@ class Stream:
 
     def __init__(self, device: object = None, priority: int = 0) -> None:
         self.number = next(_stream_numbers)
-        self.stream_id, self.device_index, self.device_type = self.number, 0, 0  # FSDP2 reads them
+        self.stream_id, self.device_type = self.number, 0  # FSDP2 reads them
+        self.device_index = _index_of(device)
         self.users: set[str] = set()
         self.is_done = True
 
     @property
     def device(self) -> torch.device:
-        return torch.device("toy", 0)
+        return torch.device("toy", self.device_index)
 
     def queue(self) -> None:
         self.users.add(threading.current_thread().name)
@@ -136,10 +145,22 @@ class Event:
 
 
 default_stream = Stream()
+_default_streams = default_stream, Stream(1)
 
 
-def _current_stream() -> Stream:
-    return getattr(_thread, "stream", default_stream)
+def _streams() -> list[Stream]:
+    """Return this thread's current stream of each device."""
+    return vars(_thread).setdefault("streams", list(_default_streams))
+
+
+def _current_stream(device: Any = None) -> Stream:
+    return _streams()[_index_of(device)]
+
+
+def _stream_of(*values: Any) -> Stream:
+    """Return the current stream of the first tensor among the values that is on a device."""
+    devices = (own.device for own in tree_leaves(values) if isinstance(own, ToyTensor))
+    return _current_stream(next(devices, None))
 
 
 class Module:
@@ -157,18 +178,19 @@ class Module:
         return "toy"
 
     def set_stream(self, stream: Stream) -> None:
-        _thread.stream = stream
+        _streams()[stream.device_index] = stream
 
     def current_stream(self, device: object = None) -> Stream:
-        return _current_stream()
+        return _current_stream(device)
 
     @contextmanager
     def stream(self, stream: Stream) -> Iterator[None]:
-        before, _thread.stream = _current_stream(), stream
+        before = _current_stream(stream.device)
+        self.set_stream(stream)
         try:
             yield
         finally:
-            _thread.stream = before
+            self.set_stream(before)
 
     def is_initialized(self) -> bool:
         return True
@@ -191,7 +213,7 @@ class Module:
             _thread.is_set = before
 
     def device_count(self) -> int:
-        return 1
+        return len(_default_streams)
 
     def manual_seed_all(self, seed: int) -> None:
         """Its random numbers come from the CPU's generator."""
@@ -246,7 +268,7 @@ def with_storages() -> Iterator[None]:
     """
 
     def set_(tensor: ToyTensor, *place: Any) -> ToyTensor:
-        return ToyTensor(tensor.raw.set_(*place))
+        return ToyTensor(tensor.raw.set_(*place), tensor.device)
 
     def untyped_storage(tensor: ToyTensor) -> torch.UntypedStorage:
         return tensor.raw.untyped_storage()
@@ -285,11 +307,23 @@ def _pinned(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-def _is_pinned(tensor: torch.Tensor) -> bool:
-    """Return whether a tensor lies in pinned memory, by its address, as CUDA does."""
+def _pinned_block(tensor: torch.Tensor) -> torch.UntypedStorage | None:
+    """Return the pinned memory in which a tensor lies, by its address, as CUDA finds it."""
     address = tensor.untyped_storage().data_ptr() if tensor.is_cpu else -1
     storages = filter(None, (reference() for reference in _pinned_storages.valuerefs()))
-    return any(0 <= address - own.data_ptr() < own.nbytes() for own in storages)
+    return next((own for own in storages if 0 <= address - own.data_ptr() < own.nbytes()), None)
+
+
+def _is_pinned(tensor: torch.Tensor) -> bool:
+    return _pinned_block(tensor) is not None
+
+
+def _as_copied(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a tensor's values; for a pinned one, a view that keeps only its block alive."""
+    if (block := _pinned_block(tensor)) is None:
+        return _raw(tensor)
+    offset = (tensor.data_ptr() - block.data_ptr()) // tensor.itemsize
+    return tensor.new_empty(0).set_(block, offset, tensor.shape, tensor.stride())
 
 
 def _pin_memory(tensor: torch.Tensor) -> torch.Tensor:
@@ -314,9 +348,10 @@ def _launch(name: str, read: Any, written: Any = (), *, waits: bool = False) -> 
             [own.raw for own in tree_leaves(each) if isinstance(own, ToyTensor)]
             for each in (read, written)
         )
-        _sanitizer.launch(_current_stream().number, name, *tensors)
+        stream = _stream_of(read, written)
+        _sanitizer.launch(stream.number, name, *tensors)
         if waits:
-            _current_stream().synchronize()
+            stream.synchronize()
 
 
 def _launch_operation(func: Any, args: Any, options: Any, result: Any) -> None:
@@ -344,10 +379,16 @@ def _copy_from(
     if isinstance(source, ToyTensor) == to_host:
         crossings.append(target.nbytes)
         if _sanitizer and non_blocking and _is_pinned(target if to_host else source):
-            stream = _current_stream().number
-            _sanitizer.copy_later(stream, _raw(source), _raw(target), to_host=to_host)
+            stream = _stream_of(source, target).number
+            _sanitizer.copy_later(stream, _as_copied(source), _raw(target), to_host=to_host)
             return target
         waits = to_host or not non_blocking or target.nbytes > _STAGED_BYTES
+    elif source.device != target.device:  # CUDA orders such a copy in the streams of both
+        _stream_of(source).wait_stream(_stream_of(target))
+        _launch("copy", source, target)
+        _stream_of(target).wait_stream(_stream_of(source))
+        _raw(target).copy_(_raw(source))
+        return target
     _launch("copy", source, target, waits=waits and target.numel() > 0)
     _raw(target).copy_(_raw(source))
     return target
@@ -355,7 +396,8 @@ def _copy_from(
 
 def _making(overload: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
     def make(*args: Any, **options: Any) -> torch.Tensor:
-        return ToyTensor(overload(*args, **{**options, "device": CPU, "pin_memory": False}))
+        raw = overload(*args, **{**options, "device": CPU, "pin_memory": False})
+        return ToyTensor(raw, options.get("device"))
 
     return make
 
@@ -367,14 +409,14 @@ class ToyTensor(torch.Tensor):
     left = False  # its `data` was set to a CPU tensor, which moves a parameter there
 
     @staticmethod
-    def __new__(cls, raw: torch.Tensor) -> ToyTensor:
+    def __new__(cls, raw: torch.Tensor, device: Any = None) -> ToyTensor:
         tensor: ToyTensor = torch.Tensor._make_wrapper_subclass(
             cls, raw.size(), strides=raw.stride(), storage_offset=raw.storage_offset(),
-            dtype=raw.dtype, device=torch.device("toy", 0),
+            dtype=raw.dtype, device=torch.device("toy", _index_of(device)),
         )  # fmt: skip
         tensor.raw = raw
         if _sanitizer:
-            _sanitizer.allocated(_current_stream().number, raw)
+            _sanitizer.allocated(_current_stream(device).number, raw)
         return tensor
 
     __torch_function__ = torch._C._disabled_torch_function_impl
@@ -387,7 +429,7 @@ class ToyTensor(torch.Tensor):
 
     @property
     def data(self) -> ToyTensor:
-        return ToyTensor(self.raw.detach())
+        return ToyTensor(self.raw.detach(), self.device)
 
     @data.setter
     def data(self, other: torch.Tensor) -> None:
@@ -401,7 +443,7 @@ class ToyTensor(torch.Tensor):
 
     def tolist(self) -> Any:
         _launch("tolist", self)
-        _current_stream().synchronize()
+        _current_stream(self.device).synchronize()
         crossings.append(self.nbytes)
         return self.raw.tolist()
 
@@ -421,8 +463,9 @@ def _raw(value: Any) -> Any:
 
 
 def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
+    stream = _stream_of(args)
     if not func.is_view:
-        _current_stream().queue()
+        stream.queue()
     if func is aten.copy_.default:
         return _copy_from(args[1], args[0], *args[2:], **options)
     if func is aten._local_scalar_dense.default:  # item()
@@ -434,6 +477,13 @@ def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
     if options.get("generator") is not None:
         raise RuntimeError(f"{func}: expected a 'toy' generator, but found 'cpu'")
     device = options.get("device")
+    if (
+        func is aten._to_copy.default
+        and _is_toy(device)
+        and _index_of(device) != stream.device_index
+    ):
+        dtype = options.get("dtype") or args[0].dtype
+        return _copy_from(args[0], ToyTensor(torch.empty_like(args[0].raw, dtype=dtype), device))
     known: dict[int, ToyTensor] = {}  # arguments by their values
 
     def raw(value: Any) -> Any:
@@ -453,7 +503,7 @@ def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
             return value
         own = known.get(id(value))  # of an operation in place
         if own is None:
-            own = ToyTensor(value)
+            own = ToyTensor(value, device or stream.device)
             own.left = device is None and True in places
         return own
 
@@ -464,6 +514,8 @@ def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
     places = {tensor.left for tensor in known.values()}
     if len(places) > 1:
         raise RuntimeError(f"{func}: all tensors expected on one device; got toy:0 and cpu")
+    if any(tensor.device != stream.device for tensor in known.values()):
+        raise RuntimeError(f"{func}: all tensors expected on one device; got toy:0 and toy:1")
     result = func(*values, **given)
     if device is None or _is_toy(device):
         result = wrapped(result)

@@ -33,12 +33,13 @@ TESTS = Path(__file__).parents[1]
 
 @pytest.mark.extended
 @pytest.mark.processes
-def test_everything_that_trains_on_another_device(pytestconfig: pytest.Config) -> None:
-    """In a process of its own, as a device cannot be taken back; see `on_toy_device.py`."""
+@pytest.mark.parametrize("file", ["on_toy_device.py", "on_two_toy_devices.py"])
+def test_everything_that_trains_on_another_device(file: str, pytestconfig: pytest.Config) -> None:
+    """In a process of its own, as a device cannot be taken back."""
     command = [
         sys.executable,
         TESTS / "toy_device.py",
-        Path(__file__).with_name("on_toy_device.py"),
+        Path(__file__).with_name(file),
         "--tier=full" if tier_of(pytestconfig) == "full" else "--tier=ci",
     ]
     done = subprocess.run(command, capture_output=True, text=True, env=os.environ, check=False)

@@ -69,6 +69,9 @@ class StepFigures:
     def take_tokens(self) -> Tensor | int | None:
         """Return the tokens of the step; None if the model was given no `input_ids`."""
         tokens, self._tokens = self._tokens, []
+        # `DataParallel` calls the model, and so the hook, on each of its GPUs.
+        device = next((count.device for count in tokens if isinstance(count, Tensor)), None)
+        tokens = [count.to(device) if isinstance(count, Tensor) else count for count in tokens]
         return sum(tokens[1:], tokens[0]) if tokens else None
 
     def take_loss(self) -> Tensor | None:

@@ -31,7 +31,7 @@ class PinnedBlocks:
         has_free = any(len(block) >= num_bytes for block in self._free.copy())
         if num_bytes < BYTES_LEAST or has_free or self._bytes >= bytes_max:
             return
-        size = round(num_bytes * _SLACK)
+        size = 1 << (round(num_bytes * _SLACK) - 1).bit_length()  # as PyTorch would round it
         block = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True)
         self._free.append(block.numpy())
         self._bytes += size

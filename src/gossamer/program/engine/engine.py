@@ -28,6 +28,7 @@ from gossamer.program.engine.proxy import EngineProxy
 from gossamer.program.engine.queries import Queries
 from gossamer.program.engine.sample_counts import SampleCounts
 from gossamer.program.engine.setup import EngineSetup
+from gossamer.program.engine.step_rates import StepRates
 from gossamer.program.engine.weight_sync import WeightSync
 from gossamer.program.ranks.commands import (
     CallEvaluate,
@@ -128,6 +129,7 @@ class UserEngine:
         self._has_all_losses = True  # since the last `LossSpan`
         self._first_loss: FirstLoss | None = None  # in the run's first steps
         self._samples = SampleCounts()
+        self._rates = StepRates(self.replica)
         self._steps = TurnSteps(Train(num_steps=0))
         self.state = WorkerState()
         self.rounds_completed = 0
@@ -302,11 +304,8 @@ class UserEngine:
     def _add_rate(self, optimizer: UserOptimizer, loss: Tensor | float | None) -> None:
         """Add a step's learning rate to the round's sum."""
         replica = self.replica
-        next_rate = optimizer.learning_rate  # a scheduler has set it by now
-        rate = replica.learning_rate or next_rate
         replica.step_factor, replica.outer_gain_max = self._scaling.stepped(loss)
-        replica.rate_sum += rate * replica.step_factor
-        replica.learning_rate = next_rate
+        self._rates.add(optimizer.learning_rate, replica.step_factor)  # a scheduler has set it
         optimizer.stepped()
 
     def _add_loss(self, loss: Tensor | float | None) -> None:
@@ -534,7 +533,7 @@ class UserEngine:
         if steps.goes_on and not is_overwritten:
             self._handoff.answer(Stopped())
             return
-        self._correct_samples(steps.num_samples)
+        self._correct_estimates(steps.num_samples)
         # First, because the model's own process group may time out if one process is much later.
         loss, num_samples, num_overwritten, num_with_moved_zeros = self.site.sum(
             [float(steps.loss_sum), steps.num_samples, is_overwritten, self._moved_zeros.judge()]
@@ -554,11 +553,12 @@ class UserEngine:
         steps.gradients = ()
         self._answer(Stopped() if steps.is_stopped else trained)
 
-    def _correct_samples(self, spare: int) -> None:
-        """Replace estimated sample counts with the true ones, which waits for the device.
+    def _correct_estimates(self, spare: int) -> None:
+        """Replace estimated sample counts and rates by the true ones, which waits for the device.
 
         At most `spare` samples are subtracted.
         """
+        self._rates.correct(waits=True)
         correction = self._samples.correction(spare, waits=True)
         self._steps.num_samples += correction
         self.replica.samples_completed += correction

@@ -52,7 +52,10 @@ class Exchange:
     Args:
         behind: indices of the parameters that are newer in the model than in the flat vector. All
             other parameters are read and written in the flat vector.
-        device: the model's device; its queued work must have ended before `finish` is called.
+        device: the model's device.
+
+    Attributes:
+        devices: those whose queued work must have ended before `finish` is called.
     """
 
     def __init__(
@@ -62,6 +65,7 @@ class Exchange:
         self._site = site
         self._behind = behind
         self._device = device
+        self.devices = {device}
         self._by_slot = values.tensors()
         self._masters = values.master_tensors()
         self._later: list[Callable[[], object]] = []
@@ -77,6 +81,7 @@ class Exchange:
                 pinned_blocks.provide(values.nbytes, bytes_max=self._values.flat.nbytes // 2)
         for batch, given in self._batches(parts, values):
             shapes = tuple(batch.shapes)
+            self.devices.update(source.device for source in batch.sources[:1])
             if not batch.sources:
                 pieces = given.to(self._values.device).split_with_sizes(batch.sizes)
                 (torch._foreach_copy_ if replaces else torch._foreach_add_)(batch.flats, pieces)

@@ -273,7 +273,7 @@ class TurnEngine(UserEngine):
             exchange.finish()
             return float(loss)
 
-        finish_all = self._deferred_wait(finish_own)
+        finish_all = self._deferred_wait(finish_own, exchange.devices)
         size = self.site.size
 
         def finish() -> Losses:
@@ -286,16 +286,16 @@ class TurnEngine(UserEngine):
             return super()._as_answer(value)
         findings = self._findings
         self._findings = None
-        return Answer(value, self._deferred_wait(lambda: 0.0), findings)
+        return Answer(value, self._deferred_wait(lambda: 0.0, {self._device}), findings)
 
-    def _deferred_wait(self, then: Callable[[], float]) -> Callable[[], float]:
+    def _deferred_wait(
+        self, then: Callable[[], float], devices: set[torch.device]
+    ) -> Callable[[], float]:
         """Return a function by which the network thread waits for all ranks' queued device work.
 
         The function then calls `then` on each rank, and returns the sum of the results.
         """
-        events = [
-            mark_queued(device) for device in dict.fromkeys((self._device, self.values.device))
-        ]
+        events = [mark_queued(device) for device in devices | {self.values.device}]
 
         def wait() -> float:
             for event in filter(None, events):
@@ -404,7 +404,7 @@ class TurnEngine(UserEngine):
         self._unread = loss + steps.loss_sum, num_steps + steps.num_done
         if self.replica.rounds_passed != turn.rounds_passed:
             told = turn.told_samples * self.setup.ranks_per_batch
-            self._correct_samples(steps.num_samples - told)
+            self._correct_estimates(steps.num_samples - told)
         (num_samples,) = self.site.sum([steps.num_samples])
         report = turn.report(steps.num_done, self._count_turn(num_samples))
         self._handoff.answer(Stopped() if steps.is_stopped else report)

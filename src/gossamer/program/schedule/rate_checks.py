@@ -79,8 +79,8 @@ class DriftCheck:
         """
         if self.is_over or self._optimizer is None:
             return None
-        rate = self._optimizer.learning_rate
-        began, earlier, first_rate = self._first = self._first or (position, own_steps, rate)
+        rate = self._optimizer.learning_rate  # read only where it decides, as a GPU's needs a wait
+        began, earlier, first_rate = self._first = self._first or (position, own_steps, float(rate))
         own_steps -= earlier
         is_near = abs(position - began - own_steps) <= DRIFT_SHARE * length.num_steps
         if is_near or own_steps < 3:  # fewer do not show how the loop steps its schedulers
@@ -89,7 +89,7 @@ class DriftCheck:
             culprit = " and ".join(self._schedule.unmoved())
         else:  # without tokens, a rate that the loop computes may go by `steps_completed`
             has_scheduler = any(map(_has_scheduler, layers_of(self._optimizer.optimizers[0])))
-            is_off = rate != first_rate and (has_scheduler or length.tokens is not None)
+            is_off = (has_scheduler or length.tokens is not None) and float(rate) != first_rate
             culprit = "its learning-rate schedule" if is_off else ""
         if not culprit:
             return None

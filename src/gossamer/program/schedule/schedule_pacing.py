@@ -262,7 +262,8 @@ class PacedSchedule:
                 watched.note_arguments(given[0])
                 self._undo = None
             elif not any(other.uncounted for other in self._watched):
-                self._undo = self._schedule.state(), [other.count.made for other in self._watched]
+                made = [other.count.made for other in self._watched]
+                self._undo = self._schedule.snapshot(), made
             self._call(watched, call)
             watched.uncounted += 1
             if is_late:

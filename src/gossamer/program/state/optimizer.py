@@ -88,9 +88,10 @@ class UserOptimizer:
         self._has_compared = False  # the ranks' states; done rarely, as it waits for the device
 
     @property
-    def learning_rate(self) -> float:
+    def learning_rate(self) -> Tensor | float:
         """Return the first parameter group's learning rate; 0 if the optimizer chooses its own."""
-        return float(self.optimizers[0].param_groups[0].get("lr") or 0.0)
+        rate = self.optimizers[0].param_groups[0].get("lr")
+        return 0.0 if rate is None else rate
 
     def has_trained(self) -> bool:
         """Return whether any optimizer has state from earlier steps.
@@ -482,10 +483,17 @@ class UserSchedule:
 
         Values that JSON cannot hold, such as functions, are left out.
         """
+        return self._state(Tensor.item)
+
+    def snapshot(self) -> dict[str, Any]:
+        """Return a `state` for this process's own `load`, without waiting to read a GPU's rates."""
+        return self._state(lambda scalar: scalar.detach().reshape(()).clone())
+
+    def _state(self, of_scalar: Callable[[Tensor], Any]) -> dict[str, Any]:
         groups = groups_of(self._optimizers)
         scheduled = [{name: group[name] for name in SCHEDULED if name in group} for group in groups]
-        states = [plain_part(scheduler.state_dict()) for scheduler in self.schedulers]
-        return {"schedulers": states, "groups": plain_part(scheduled)}
+        states = [plain_part(scheduler.state_dict(), of_scalar) for scheduler in self.schedulers]
+        return {"schedulers": states, "groups": plain_part(scheduled, of_scalar)}
 
     def load(self, given: Mapping[str, Any]) -> None:
         """Load scheduler states and parameter group values that another worker's `state` returned.
@@ -532,19 +540,19 @@ def _regrouped(state: Any, count: int, key: str = "") -> Any:
     return [_regrouped(part, count) for part in state]
 
 
-def plain_part(value: Any) -> Any:
-    """Return a nested value reduced to what JSON can hold.
+def plain_part(value: Any, of_scalar: Callable[[Tensor], Any] = Tensor.item) -> Any:
+    """Return a nested value reduced to what JSON can hold, with `of_scalar` of each such tensor.
 
     Other values are dropped from dicts, and become None in lists.
     """
     if value is None or type(value) in (int, bool, float, str):  # fast path: runs in each step
         return value
     if isinstance(value, Tensor) and value.numel() == 1:
-        return value.item()
+        return of_scalar(value)
     if isinstance(value, list | tuple):
-        return [plain_part(part) for part in value]
+        return [plain_part(part, of_scalar) for part in value]
     if isinstance(value, Mapping):
-        named = {key: plain_part(part) for key, part in value.items() if isinstance(key, str)}
+        named = {k: plain_part(part, of_scalar) for k, part in value.items() if isinstance(k, str)}
         return {key: part for key, part in named.items() if part is not None}
     return value if is_plain(value) else None
 
