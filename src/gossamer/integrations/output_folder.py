@@ -1,13 +1,15 @@
 """The `output_dir` of a Hugging Face Trainer, which the sites on one disk share.
 
-Sites write in turn, and the first one to reach a step saves its checkpoint. So the folder looks as
-after training alone, whichever site is lost.
+Sites write in turn, and the first one to reach a step saves its checkpoint. Only that site's
+callbacks hear of it, within the same turn. So the folder looks as after training alone, whichever
+site is lost.
 """
 
 import json
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import IO, Any
@@ -41,12 +43,16 @@ class OutputFolder:
         self._trainer = trainer
         self._args = trainer.args
         self._has_turn = False
+        self._until_callbacks_end: ExitStack | None = None
+        self._has_skipped = False  # the checkpoint that was due last
         self._earlier: set[tuple[int, int]] = set()
         self._keeps_best = self._args.metric_for_best_model is not None
         self._path = Path(self._args.output_dir)
         for name in ("save_model", "save_metrics", "save_state", "create_model_card"):
             wrap(trainer, name, self._in_turn)
+        wrap(trainer, "_maybe_log_save_evaluate", self._keeping_turn)
         wrap(trainer, "_save_checkpoint", self._save_checkpoint)
+        wrap(trainer.callback_handler, "on_save", self._on_save)
         if is_site(run):
             HubUploads(TrainerSite(run), trainer)
         # Each site has its own best checkpoint, which another site's rotation would delete.
@@ -83,13 +89,41 @@ class OutputFolder:
                 shutil.rmtree(partitions)
             return True
 
-        with self._turn():
-            if self._on_leader(make_room):
-                with self._run.writing_for_trainer() if is_site(self._run) else nullcontext():
-                    save(*given, **named)
+        with ExitStack() as own:
+            (self._until_callbacks_end or own).enter_context(self._turn())
+            self._has_skipped = not self._on_leader(make_room)
+            if not self._has_skipped:
+                self._write(partial(save, *given, **named))
                 self._trainer.accelerator.wait_for_everyone()
             elif self._args.push_to_hub:
                 self._push_saved()
+
+    def _write(self, save: Callable[[], None]) -> None:
+        if not is_site(self._run):
+            save()
+            return
+        with self._run.writing_for_trainer() as attempt:
+            if self._args.world_size == 1:
+                attempt(save)
+            else:  # one rank cannot repeat what all do together
+                save()
+
+    def _keeping_turn(self, work: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        """Let the turn of a checkpoint that `work` saves last through the callbacks after it."""
+        try:
+            with ExitStack() as self._until_callbacks_end:
+                return work(*given, **named)
+        finally:
+            self._until_callbacks_end = None
+            self._has_skipped = False
+
+    def _on_save(
+        self, tell: Callable[..., Any], args: Any, state: Any, control: Any, **named: Any
+    ) -> Any:
+        if not self._has_skipped:
+            return tell(args, state, control, **named)
+        control.should_save = False
+        return control
 
     def _push_saved(self) -> None:
         """Upload the checkpoint that another site has saved here, if this site is to upload."""

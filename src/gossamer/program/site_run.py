@@ -6,6 +6,7 @@ training method and talks to the coordinator and the other sites. The two thread
 """
 
 import contextlib
+import operator
 import sys
 import threading
 import warnings
@@ -23,6 +24,7 @@ from torch import Tensor, nn
 from gossamer.cluster.coordinator.reservations import free_port
 from gossamer.cluster.coordinator.run_settings import with_syncers_of
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.disk_keeper import Attempt
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.step_timer import StepTimer, TimedTraining
@@ -424,10 +426,10 @@ class SiteRun(Run):
             self.held_out_copy.renew()
             self._raise_failure()
 
-    def writing_for_trainer(self) -> contextlib.AbstractContextManager[None]:
+    def writing_for_trainer(self) -> contextlib.AbstractContextManager[Attempt]:
         """Return the context in which a Trainer saves a checkpoint, for which it makes room."""
         if self._process is None:
-            return contextlib.nullcontext()
+            return contextlib.nullcontext(operator.call)
         return self._process.writing_for_trainer()
 
     def _whole_model(self) -> nn.Module:

@@ -1,8 +1,13 @@
 """Processes keep within their host's budget, on a disk of a given size."""
 
+import os
 import shutil
+import subprocess
+from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -50,6 +55,7 @@ class Disk:
         room.expect(needs, self.root / "out" if program else None, takes_turns=takes_turns)
         keeper = DiskKeeper(room, checkpoints)
         checkpoints.admit = keeper.admit
+        checkpoints.finds_quota = room.finds_quota
         keeper.begin(may_refuse=True)
         return checkpoints, keeper
 
@@ -57,6 +63,17 @@ class Disk:
 @pytest.fixture
 def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     return Disk(tmp_path, monkeypatch)
+
+
+@pytest.fixture
+def quota(disk: Disk) -> Iterator[Disk]:
+    """A disk that takes 16 units and a few small files, and reports vastly more."""
+    mount = ["mount", "-t", "tmpfs", "-o", f"size={17 * UNIT}", "tmpfs", disk.root]
+    if os.geteuid() != 0 or subprocess.run(mount, check=False).returncode:
+        pytest.skip("needs to mount a file system")
+    disk.units = 10**6
+    yield disk
+    subprocess.run(["umount", "--lazy", disk.root], check=True)
 
 
 def snapshot(number: int, units: int = 4) -> Snapshot:
@@ -167,6 +184,61 @@ def test_room_for_a_trainer_costs_only_obsolete_checkpoints(disk: Disk) -> None:
     disk.fill()
     with keeper.writing_for_trainer(10 * UNIT):
         assert checkpoints.numbers() == (2, 3, 4, 5)  # milestones, the best and the newest
+
+
+def test_a_checkpoint_that_meets_a_quota_is_written_in_the_room_of_obsolete_ones(
+    quota: Disk,
+) -> None:
+    checkpoints, keeper = quota.worker()
+    checkpoints.retention = Retention(5)
+    neighbour = DiskRoom(quota.root / "syncer-000", RUN)
+    for number in range(1, 7):
+        checkpoints.write(snapshot(number))
+    assert (keeper.allowed, checkpoints.numbers()) == (3, (4, 5, 6))
+    neighbour.refit()
+    assert 3 * UNIT < neighbour.free_bytes() < 4 * UNIT
+
+
+@pytest.mark.parametrize("is_seen_before", [True, False])
+def test_a_trainer_gets_its_room_under_a_quota(
+    is_seen_before: bool, quota: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.cluster.process.disk_keeper.SMALL_FILES_BYTES", 0)
+    if not is_seen_before:  # as on a file server that cannot allocate
+        monkeypatch.setattr("gossamer.cluster.storage.disk_room._allocate", lambda *_: None)
+    checkpoints, keeper = quota.worker(program=6)
+    checkpoints.retention = Retention(5)
+    for number in range(1, 4):
+        checkpoints.write(snapshot(number))
+    weights = quota.root / "out/checkpoint-1/weights"
+    weights.parent.mkdir(parents=True)
+    save = Mock(side_effect=lambda: weights.write_bytes(bytes(6 * UNIT)))
+    with keeper.writing_for_trainer(6 * UNIT) as attempt:
+        attempt(save)
+    assert save.call_count == (1 if is_seen_before else 2)
+    assert weights.stat().st_size == 6 * UNIT
+    assert checkpoints.numbers() == ((2, 3) if is_seen_before else (3,))  # beside half a file
+
+
+def test_under_a_quota_the_runs_end_leaves_room_for_the_programs_own_save(quota: Disk) -> None:
+    checkpoints, keeper = quota.worker()
+    keeper.room.revise(replace(keeper.room.needs, final_save=5 * UNIT))
+    checkpoints.retention = Retention(5)
+    for number in range(1, 4):
+        checkpoints.write(snapshot(number))
+    with keeper.writing_result():
+        (checkpoints.root / "result").write_bytes(bytes(UNIT))
+    (quota.root / "own model").write_bytes(bytes(5 * UNIT))
+    assert checkpoints.numbers() == (2, 3)
+
+
+def test_another_failure_is_no_quota_and_is_not_repeated(disk: Disk) -> None:
+    disk.units = 10**6
+    _, keeper = disk.worker(program=1)
+    save = Mock(side_effect=RuntimeError("cannot pickle"))
+    with pytest.raises(RuntimeError, match="pickle"), keeper.writing_for_trainer(UNIT) as attempt:
+        attempt(save)
+    assert save.call_count == 1 and not keeper.room.has_quota
 
 
 def test_only_an_error_on_a_full_disk_prevents_a_restart(disk: Disk) -> None:

@@ -220,7 +220,8 @@ class Checkpointer:
             return None
         checkpoints.admit = lambda _: None  # which would keep the program's model in memory
         self._folder.stays_locked = True
-        return LastCheckpoint(saver.last, checkpoints, self._folder.copies)
+        assert self._folder.disk is not None
+        return LastCheckpoint(saver.last, checkpoints, self._folder.copies, self._folder.disk.room)
 
     async def close(self) -> None:
         """Wait for a checkpoint that is being written, and free the memory of its copy."""

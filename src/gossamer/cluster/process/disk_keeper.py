@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from safetensors import SafetensorError
 
@@ -28,6 +28,15 @@ from gossamer.notices import notify
 from gossamer.runtime.host_budget import SMALL_FILES_BYTES, Budget, checkpoints_wanted
 from gossamer.utils.run_files import UPDATE_LOG
 from gossamer.utils.units import format_bytes
+
+_WRITE_ERRORS = (OSError, RuntimeError, SafetensorError)  # as each library says it
+
+
+class Attempt(Protocol):
+    """A function that calls `write`, and once more with more room if it has met a quota."""
+
+    def __call__[T](self, write: Callable[[], T], /) -> T:
+        """Return the result of `write`."""
 
 
 class _Saved(NamedTuple):
@@ -153,6 +162,8 @@ class DiskKeeper:
     def _make_room(self, size: int) -> None:
         """Remove obsolete files until `size` bytes are free, for something that is worth more."""
         with self._lock, suppress(OSError):  # the write then says what is wrong
+            if self.room.has_quota:  # the files so far were admitted without knowing of it
+                size = max(size, self.room.owed_bytes())
             if self.room.free_bytes() >= size:
                 return
             saved = [old for old in self._saved() if not old.is_milestone]
@@ -164,13 +175,26 @@ class DiskKeeper:
                 if self.room.free_bytes() < size:
                     remove()
 
+    def _attempt[T](self, size: int, write: Callable[[], T]) -> T:
+        try:
+            return write()
+        except _WRITE_ERRORS:
+            if not self.room.finds_quota(size):
+                raise
+        self.refit()
+        self._make_room(size)
+        return write()
+
     @contextmanager
-    def writing_result(self) -> Iterator[None]:
+    def writing_result(self) -> Iterator[Attempt]:
         """Give a block the result's room. Raises `DiskFull` if it fails for the disk."""
+        needs = self.room.needs
         try:
             with self.room.released():
-                self._make_room(self.room.needs.result)
-                yield
+                # The program's own save follows, which nobody could repeat.
+                self.room.look_for_quota(self.room.owed_bytes() + needs.worker_checkpoint)
+                self._make_room(needs.result)
+                yield partial(self._attempt, needs.result)
         except OSError as error:
             raise DiskFull(
                 f"the trained model is not saved: {error}. Make room for "
@@ -179,13 +203,15 @@ class DiskKeeper:
             ) from None
 
     @contextmanager
-    def writing_for_trainer(self, size: int) -> Iterator[None]:
+    def writing_for_trainer(self, size: int) -> Iterator[Attempt]:
         """Make room for a Trainer's checkpoint. Raises `DiskFull` if it fails for lack of that."""
-        self._make_room(size + SMALL_FILES_BYTES)
+        needed = size + SMALL_FILES_BYTES
+        self.room.look_for_quota(needed)  # as the ranks of a site cannot try again
+        self._make_room(needed)
         try:
-            yield
-        except (OSError, RuntimeError, SafetensorError) as error:  # as each library says it
-            if self.room.free_bytes() >= size:
+            yield partial(self._attempt, needed)
+        except _WRITE_ERRORS as error:
+            if self.room.free_bytes() >= size and not self.room.finds_quota(size):
                 raise
             full = DiskFull(
                 f"the Trainer cannot save its checkpoint, as the disk of {self.room.root.parent} "
@@ -201,7 +227,8 @@ class DiskKeeper:
         try:
             yield
         except OSError as error:
-            if self.room.free_bytes() >= SMALL_FILES_BYTES:
+            has_room = self.room.free_bytes() >= SMALL_FILES_BYTES
+            if has_room and not self.room.finds_quota(SMALL_FILES_BYTES):
                 raise
             raise DiskFull(
                 f"the disk of {self.room.root.parent} is full ({error}). Make room there; "

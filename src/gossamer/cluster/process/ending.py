@@ -15,7 +15,6 @@ All sites, and all ranks of a site, take the steps in the same order, as most ar
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -268,8 +267,10 @@ class Ending:
         """Write files of the result into their reserved room. Raises `DiskFull`."""
 
         def in_room() -> T:
-            with nullcontext() if self.disk is None else self.disk.writing_result():
+            if self.disk is None:
                 return write()
+            with self.disk.writing_result() as attempt:
+                return attempt(write)
 
         return await self.member.in_thread(_WRITING, in_room)
 

@@ -50,6 +50,7 @@ class ProcessFolder:
         self.keeper = Keeper(rounds, self.copies)
         self.disk = DiskKeeper(DiskRoom(self.root, rounds.run_id), rounds, self.updates, emit)
         self.checkpoints.admit = self.disk.admit
+        self.checkpoints.finds_quota = self.disk.room.finds_quota
         client.kept = self.keeper.kept
         client.on_verdict = self.keeper.take_verdict
 

@@ -7,14 +7,14 @@ exit waits for it. A failure is a warning, as the run's model is safe.
 """
 
 import concurrent.futures.thread  # noqa: F401 - its exit handler must run after this module's
-import shutil
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from contextvars import copy_context
 from pathlib import Path
 
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
+from gossamer.cluster.storage.disk_room import DiskRoom
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.errors import GossamerError
 from gossamer.notices import notify
@@ -38,8 +38,14 @@ class LastCheckpoint:
     """
 
     def __init__(
-        self, copy: Snapshot, checkpoints: WorkerCheckpoints, uploads: UrlCopy | None
+        self,
+        copy: Snapshot,
+        checkpoints: WorkerCheckpoints,
+        uploads: UrlCopy | None,
+        room: DiskRoom,
     ) -> None:
+        self._free_bytes = room.free_bytes
+        room.root = room.root.absolute()
         checkpoints.root = checkpoints.root.absolute()  # the program may change its directory
         checkpoints.has_other_writer = True  # `run.keep_model()`
         self.root = checkpoints.root
@@ -102,10 +108,7 @@ class LastCheckpoint:
 
     def _leaves_room(self, copy: Snapshot) -> bool:
         """Return whether the program could still save its model itself; if not, that goes first."""
-        with suppress(OSError):  # the write says what is wrong
-            needed = copy.num_bytes + copy.tensors["parameters"].nbytes
-            return shutil.disk_usage(self.root).free >= needed
-        return True
+        return self._free_bytes() >= copy.num_bytes + copy.tensors["parameters"].nbytes
 
 
 def finish_last_checkpoints(root: Path | None = None) -> None:

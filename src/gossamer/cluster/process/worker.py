@@ -7,6 +7,7 @@ evaluates. This module puts its parts in order; the package's docstring lists th
 
 import asyncio
 import logging
+import operator
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
@@ -30,7 +31,7 @@ from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.checkpointer import Checkpointer
 from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.data_order import DataOrder
-from gossamer.cluster.process.disk_keeper import DiskKeeper
+from gossamer.cluster.process.disk_keeper import Attempt, DiskKeeper
 from gossamer.cluster.process.early_ending import EarlyEnding
 from gossamer.cluster.process.ending import Ending, ends_with_average, state_digest
 from gossamer.cluster.process.equal_work import EqualWorkWatch
@@ -201,11 +202,11 @@ class WorkerProcess(Process, Worker):
         """The keeper of this worker's part of the host's budget; None without a folder."""
         return self._folder.disk
 
-    def writing_for_trainer(self) -> AbstractContextManager[None]:
+    def writing_for_trainer(self) -> AbstractContextManager[Attempt]:
         """Return the context in which a Trainer saves a checkpoint; see `DiskKeeper`."""
         sizes = self._program.sizes
         if self.disk is None or sizes is None or not self.disk.room.needs.program:
-            return nullcontext()
+            return nullcontext(operator.call)
         return self.disk.writing_for_trainer(sizes.trainer_checkpoint)
 
     @property

@@ -228,6 +228,7 @@ class Checkpoints:
         self.settings: Mapping[str, Any] = {}  # the run's configuration, saved with each
         self.data_weights: tuple[float, ...] | None = None  # likewise the sites' shares
         self.admit: Callable[[Snapshot], None] = lambda _: None  # makes room, or raises `OSError`
+        self.finds_quota: Callable[[int], bool] = lambda _: False  # see `DiskRoom`
         self.generation = 0  # of those that are saved from now on
         self.has_other_writer = False  # a thread of this process, whose incomplete files must stay
         self._documents: dict[int, dict[str, Any] | None] = {}  # None: damaged
@@ -446,6 +447,16 @@ class Checkpoints:
         if is_large:
             snapshot = snapshot.without_copies()
         self.admit(snapshot)
+        try:
+            return self._write_admitted(snapshot, is_large=is_large)
+        except OSError as error:
+            is_interrupted = isinstance(error.__context__, FileNotFoundError)
+            if is_interrupted or not self.finds_quota(snapshot.num_bytes):
+                raise
+        self.admit(snapshot)
+        return self._write_admitted(snapshot, is_large=is_large)
+
+    def _write_admitted(self, snapshot: Snapshot, *, is_large: bool) -> Path:
         number = snapshot.number
         folder = self._folder(number)
         document = self.labelled(snapshot)

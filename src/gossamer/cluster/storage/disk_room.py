@@ -3,12 +3,17 @@
 The processes of a run on one disk find each other's needs in their folders, add them up, and so
 come to the same budget. A worker also holds the room of its result with a file of that size, so
 that a disk which something else fills still gets the model. Both files go when the process ends.
+
+A file system may hide a quota, and report its server's free space. A write that fails shows it.
+The process then measures the room by filling it, and tells the others the limit with its needs.
 """
 
 import ctypes
+import errno
 import os
 import shutil
 import socket
+import tempfile
 import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -24,6 +29,7 @@ from gossamer.runtime.memory import free_host_bytes
 from gossamer.utils.run_files import NEEDS, PROGRAM_MODEL, RESERVED, folders_here
 
 _TRAINER_FILES = ("checkpoint-*", "worker-*/checkpoint-*", "*.ckpt")
+_MEASURING_STEPS = 64
 
 
 class RoomClaim(BaseModel, frozen=True):
@@ -33,6 +39,7 @@ class RoomClaim(BaseModel, frozen=True):
         program_folder: has a Trainer's own checkpoints, if these are on the same disk.
         takes_turns: Trainers that share this folder save each checkpoint only once.
         awaits_result: it is a worker that has yet to write its result.
+        limit: the most bytes that the run's folders can hold, if it has found a quota.
     """
 
     run_id: str
@@ -40,6 +47,7 @@ class RoomClaim(BaseModel, frozen=True):
     program_folder: Path | None = None
     takes_turns: bool = True
     awaits_result: bool = False
+    limit: int | None = None
     machine: str = socket.gethostname()
 
 
@@ -48,6 +56,7 @@ class DiskRoom:
 
     The disk's room is the most that was ever free or held by the run. So a disk that fills up later
     makes a checkpoint fail, and does not shrink the budget, which would cost the newest one.
+    Only a quota that is found does.
     """
 
     def __init__(self, root: Path, run_id: str) -> None:
@@ -56,6 +65,9 @@ class DiskRoom:
         self._claim = RoomClaim(run_id=run_id)
         self._host = Needs()
         self._disk = 0
+        self._limit: int | None = None
+        self._program_folders: set[Path] = set()
+        self._allocates_at_once = False
         self._memory = free_host_bytes()
         self._lock = threading.RLock()
         self._is_published = False
@@ -128,6 +140,11 @@ class DiskRoom:
     def _add_up(self) -> None:
         claims = self._claims()
         self._host = total(claim.needs for claim in claims.values())
+        self._program_folders |= {c.program_folder for c in claims.values() if c.program_folder}
+        limits = [claim.limit for claim in claims.values() if claim.limit is not None]
+        if limits and (self._limit is None or min(limits) < self._limit):
+            self._limit = min(limits)
+            self._disk = 0
         free = self.free_bytes()
         self._disk = max(self._disk, free)
         if self._disk < self._host.disk:  # else there is no need to walk through the folders
@@ -165,7 +182,36 @@ class DiskRoom:
     # ----------------------------------------------------------------------------------- free space
 
     def free_bytes(self) -> int:
-        """Return the free bytes of the disk; those of a vast one if it does not say."""
+        """Return the free bytes of the disk, within a quota that is known."""
+        reported = self._reported_bytes()
+        if self._limit is None:
+            return reported
+        return max(0, min(reported, self._limit - self._held_bytes()))
+
+    @property
+    def has_quota(self) -> bool:
+        """True if a process of the run has found a limit that the disk does not report."""
+        return self._limit is not None
+
+    def finds_quota(self, size: int) -> bool:
+        """Return whether `size` bytes do not fit although they seem to; the budget then shrinks."""
+        if self._reported_bytes() < size or not hasattr(os, "posix_fallocate"):  # not Linux
+            return False
+        measured = _room_up_to(size, self.root)
+        if measured < size:
+            self._publish({"limit": self._held_bytes() + measured})
+        return measured < size
+
+    def look_for_quota(self, size: int) -> None:
+        """Call `finds_quota` before a write, if that takes no time, and no room from others."""
+        if self._allocates_at_once and self._reported_bytes() > 4 * (size + self._host.disk):
+            self.finds_quota(size)
+
+    def _held_bytes(self) -> int:
+        return bytes_in([*folders_here(self.root.parent), *self._program_folders])
+
+    def _reported_bytes(self) -> int:
+        """Return the free bytes that the disk reports; those of a vast one if it does not say."""
         with suppress(OSError):  # a write then says what is wrong
             usage = shutil.disk_usage(_existing(self.root))
             if usage.total:  # some FUSE file systems report no size
@@ -197,6 +243,7 @@ class DiskRoom:
             if self._holds_reserve and 0 < missing <= self.free_bytes():
                 with suppress(OSError):
                     _allocate(self.root / RESERVED, self.needs.result)
+                self._allocates_at_once |= (self.root / RESERVED).exists()
 
     @contextmanager
     def released(self) -> Iterator[None]:
@@ -264,6 +311,22 @@ def _overwrite(path: Path, text: str) -> None:
     with path.open("r+b", buffering=0) as file:
         file.write(text.encode())
         file.truncate()
+
+
+def _room_up_to(size: int, folder: Path) -> int:
+    """Return how many of `size` bytes a file in a folder can take; all if it cannot be tried."""
+    step = size // _MEASURING_STEPS + 1
+    taken = 0
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            while taken < size:
+                os.posix_fallocate(file.fileno(), taken, step)
+                os.fsync(file.fileno())  # a file server may refuse only now
+                taken += step
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            return taken
+    return size
 
 
 def _allocate(path: Path, size: int) -> None:
