@@ -1,13 +1,24 @@
 """Notices within a process: printing, repeats and limits."""
 
+import io
 import logging
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from gossamer.notices import NOTICES_KEPT, TEXTS_SHOWN, Channel, NoticeRecord, details_to, notify
+from gossamer.notices import (
+    CONSOLE_VARIABLE,
+    NOTICES_KEPT,
+    TEXTS_SHOWN,
+    Channel,
+    NoticeRecord,
+    details_to,
+    notify,
+)
 from harnesses.notices import Notices
 
 
@@ -29,6 +40,32 @@ def test_a_notice_is_printed_once_with_or_without_a_handler(
     notify("wait", "waiting", severity="info")
     notify("loss", "5% \x1b[2J", severity="error")
     assert capsys.readouterr().err == printed
+
+
+@pytest.mark.parametrize("setup", ["plain", "filter", "level", "disabled", "file only"])
+def test_a_launched_programs_logging_neither_hides_nor_doubles_a_notice(
+    setup: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture, request: Any
+) -> None:
+    root, logger = (
+        logging.RootLogger("ERROR" if setup == "level" else "WARNING"),
+        logging.Logger(""),
+    )
+    logger.parent, logger.disabled = root, setup == "disabled"
+    console, file = logging.StreamHandler(sys.stdout), logging.StreamHandler(io.StringIO())
+    console.addFilter(lambda record: setup != "filter")
+    root.handlers = [file] if setup == "file only" else [console, file]
+    monkeypatch.setattr("gossamer.notices._log", logger)
+    monkeypatch.setenv(CONSOLE_VARIABLE, "1")
+    notify("plan", "advice", severity="info")
+    assert tuple(capsys.readouterr()) == ("", "advice\n")
+    assert file.stream.getvalue() == ("" if setup in ("level", "disabled") else "advice\n")
+
+    own = logging.getLogger("gossamer")  # whose level is a wish about Gossamer's lines
+    request.addfinalizer(partial(own.setLevel, own.level))
+    own.setLevel("ERROR")
+    logger.disabled = True
+    notify("plan", "advice", severity="info")
+    assert not capsys.readouterr().err
 
 
 def test_a_flood_is_counted_and_a_lasting_problem_is_shown_again(

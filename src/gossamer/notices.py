@@ -5,7 +5,8 @@ for which the calling code runs. From there it reaches the journal and the run's
 `warnings.warn` is only for a misuse of the API, as scripts switch Python's warnings off.
 
 The severity alone decides what a console shows. Under `gossamer launch` and `gossamer start`, a
-"detail" goes to the process's log file instead, unless the user has given `--verbose`.
+"detail" goes to the process's log file instead, unless the user has given `--verbose`. There the
+console is the launcher's, so a program's `logging` cannot hide a notice from it.
 """
 
 import functools
@@ -28,6 +29,7 @@ Level = Literal["detail", Severity]  # outside its process, a detail has the sev
 Notify = Callable[[str, str], None]  # takes a code and a text
 
 DETAILS_VARIABLE = "GOSSAMER_DETAILS"  # the file for details; without one they are shown
+CONSOLE_VARIABLE = "GOSSAMER_CONSOLE"  # set for a program whose output a launcher shows
 QUIET_S = 60.0  # for so long after a problem was shown, its repeats are only counted
 TEXTS_SHOWN = 20  # of one code in that time; further texts count as repeats
 FLUSH_EVERY_S = 10.0
@@ -254,10 +256,29 @@ def log_notice(code: str, text: str, severity: Level = "warning") -> None:
         show_detail(text, lambda _: None)
         return
     level = _LEVELS.get(severity, logging.INFO)
-    if _log.isEnabledFor(max(level, logging.WARNING)):  # the default level must hide no wait
-        label = "" if severity == "info" else f"{severity}: "
-        extra = {"notice_code": code, "notice_label": label}
-        text = printable(text, keep="\n\t")
-        record = _log.makeRecord(_log.name, level, __file__, 0, text, (), None, extra=extra)
+    has_launcher = bool(os.environ.get(CONSOLE_VARIABLE))
+    least = max(level, logging.WARNING)  # the default level must hide no wait
+    is_logged = _log.isEnabledFor(least)
+    label = "" if severity == "info" else f"{severity}: "
+    extra = {"notice_code": code, "notice_label": label}
+    text = printable(text, keep="\n\t")
+    record = _log.makeRecord(_log.name, level, __file__, 0, text, (), None, extra=extra)
+    if has_launcher and least >= (_log.level or logging.getLogger("gossamer").level):
+        with bars_cleared():
+            _STDERR.handle(record)
+        for handler in _handlers_off_console(_log) if is_logged else ():
+            if level >= handler.level:
+                handler.handle(record)
+    elif is_logged:
         with bars_cleared():
             (_log if _log.hasHandlers() else _STDERR).handle(record)
+
+
+def _handlers_off_console(logger: logging.Logger) -> Iterator[logging.Handler]:
+    """Yield the handlers of a logger's records, without those that would print them again."""
+    console = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    for handler in logger.handlers:
+        if not (isinstance(handler, logging.StreamHandler) and handler.stream in console):
+            yield handler
+    if logger.propagate and logger.parent is not None:
+        yield from _handlers_off_console(logger.parent)

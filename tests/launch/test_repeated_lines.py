@@ -107,6 +107,18 @@ def test_a_trouble_is_not_hidden_by_one_with_other_numbers(nodes: list[Node], ca
     assert len(shown(nodes, f"1 {trouble} 3\n2 {trouble} 17", capsys)) == 2
 
 
+def test_a_warnings_source_line_is_shown_only_with_it(nodes: list[Node], capsys) -> None:
+    again = " 50%|# | 1/2 [00:01<00:01, 1.0it/s]/a/train.py:7: UserWarning: old"
+    warnings = [(2, again), (1, again), (1, again), (3, "b.py:1: UserWarning: new"), (2, again)]
+    output = "\n".join(f"{n} {text}\n{n}   warnings.warn(" for n, text in warnings)
+    assert shown(nodes, output, capsys) == [
+        f"a | {again}",
+        "a |   warnings.warn(",
+        "c | b.py:1: UserWarning: new",
+        "c |   warnings.warn(",
+    ]
+
+
 def test_a_hosts_own_repeats_stay_and_verbose_shows_all(nodes: list[Node], capsys) -> None:
     output = "1 saving\n2 saving\n2 saving\n1 saving"
     assert shown(nodes, output, capsys) == ["a | saving"] * 2

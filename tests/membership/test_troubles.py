@@ -121,6 +121,25 @@ def test_a_lost_site_keeps_its_name_with_or_without_the_store() -> None:
     assert run.row()[:3] == ["gpu-1", "worker 1", "lost"]
 
 
+def test_a_resumed_run_calls_no_site_lost_until_it_trains_without_that() -> None:
+    run = Watched()
+    for worker in range(2):
+        run.kill(worker)
+    run.restart()
+    run.watch = TroubleWatch({})
+    for _ in range(60):
+        run.now += 1
+        run.members.tick(run.now)
+        run.watch.look(run.members, note_of(run.members), run.now)
+        assert [trouble.kind for trouble in run.watch.troubles(run.now)] == ["waiting"]
+
+    run = Watched()
+    run.kill(1)
+    run.restart()
+    run.watch = TroubleWatch({1: run.now - 100})
+    assert run.after(1) == [("worker 1 (gpu-1) is lost, and the others train on", 101)]
+
+
 def test_a_run_that_stands_still_repeats_its_trouble_and_shows_the_end_of_it() -> None:
     lines, position = ProgressLines(), ProgressPoint(3, 10, 90, 0.3, None, None)
     shown = {}

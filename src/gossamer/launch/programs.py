@@ -13,7 +13,12 @@ from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.outcome import OUTCOME_VARIABLE
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE, of_command
 from gossamer.launch.rank_launchers import with_free_port
-from gossamer.notices import DETAIL_CODES_VARIABLE, DETAILS_VARIABLE, hides_details
+from gossamer.notices import (
+    CONSOLE_VARIABLE,
+    DETAIL_CODES_VARIABLE,
+    DETAILS_VARIABLE,
+    hides_details,
+)
 from gossamer.utils.signals import GRACE_VARIABLE, UNLIMITED
 
 if TYPE_CHECKING:
@@ -99,6 +104,7 @@ class SiteProgram:
         search = os.pathsep.join([tools, *filter(None, [os.environ.get("PATH")])])
         settings = placed.variables() | _visible(self.devices) | _grace(self) | {SITE_MARK: "1"}
         settings |= {} if self.outcome is None else {OUTCOME_VARIABLE: str(self.outcome)}
+        settings[CONSOLE_VARIABLE] = "1"
         settings[DETAILS_VARIABLE] = str(self.log) if self.is_quiet else ""
         if self.is_quiet and self.routine_codes:
             inherited = os.environ.get(DETAIL_CODES_VARIABLE, "").split()

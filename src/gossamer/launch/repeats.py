@@ -4,7 +4,8 @@ The coordinator's lines are shown at once, and so are those of one site, the *le
 other site waits a moment, and is then left out if another site prints lines of its *form*, which is
 its text without the numbers. If it is shown, as its site is far ahead, it stands for the lead's
 next line of that form. A text that several nodes print is shown once. Errors are always shown, and
-a warning is left out only for an equal one.
+a warning is left out only for an equal one. The indented lines below a warning, such as its source
+code, are shown or left out with it.
 """
 
 import re
@@ -45,11 +46,20 @@ def _form_of(line: str) -> str:
     return _NUMBER.sub("0", _BAR.sub("a bar", _text_of(line))).strip()
 
 
+@dataclass
+class _Warning:
+    """The fate of a warning, None while it waits, and the indented lines that wait with it."""
+
+    is_shown: bool | None = None
+    below: list[str] = field(default_factory=list)
+
+
 class _Waiting[N: Hashable](NamedTuple):
     node: N
     line: str
     is_repeat: bool
     since_s: float
+    warning: _Warning | None = None
 
 
 @dataclass
@@ -84,20 +94,32 @@ class RepeatFilter[N: Hashable]:
         self._texts: dict[str, _Counts[N]] = {}
         self._forms: dict[str, _Form[N]] = {}
         self._waiting: deque[_Waiting[N]] = deque()
+        self._warnings: dict[N, _Warning] = {}  # of the nodes whose last line belongs to one
 
     def add(self, node: N, line: str, now_s: float, *, leads: bool) -> list[tuple[N, str]]:
         """Take a line; `leads` is True for the coordinator and for the lead."""
+        above = self._warnings.get(node)
         if _ERROR.search(line):
             return self.add_error(node, [line], now_s)
+        if above and line.startswith("  ") and not _BAR.search(line):
+            if above.is_shown is None:
+                above.below.append(line)
+            return [(node, line)] if above.is_shown else []
+        self._warnings.pop(node, None)
+        if _WARNING.search(line):
+            self._warnings[node] = _Warning()
+        warning = self._warnings.get(node)
         printed = self._counts_of(line).printed
         printed[node] = 1 if _BAR.search(line) else printed[node] + 1  # a bar is drawn again
         if leads:
-            return self._add_leading(node, line, now_s)
-        self._waiting.append(_Waiting(node, line, self._has_form(node, line, now_s), now_s))
+            return _with_lines_below(warning, node, self._add_leading(node, line, now_s))
+        is_repeat = self._has_form(node, line, now_s)
+        self._waiting.append(_Waiting(node, line, is_repeat, now_s, warning))
         return []
 
     def add_error(self, node: N, lines: list[str], now_s: float) -> list[tuple[N, str]]:
         """Take the lines of an error, which follow those that the node has waiting."""
+        self._warnings.pop(node, None)
         before = [waiting for waiting in self._waiting if waiting.node == node]
         self._waiting = deque(waiting for waiting in self._waiting if waiting.node != node)
         shown = [pair for waiting in before for pair in self._decide(waiting, now_s)]
@@ -121,7 +143,7 @@ class RepeatFilter[N: Hashable]:
         return self._unless_shown(node, line)
 
     def _decide(self, waiting: _Waiting[N], now_s: float) -> list[tuple[N, str]]:
-        node, line, is_repeat, _ = waiting
+        node, line, is_repeat, _, warning = waiting
         if (is_repeat or self._has_form(node, line, now_s)) and not _WARNING.search(line):
             self.num_hidden += 1
             return []
@@ -129,7 +151,7 @@ class RepeatFilter[N: Hashable]:
         if shown:
             num_ahead = self._recent_form(node, line, now_s).num_ahead
             self._keep_form(line, _Form(node, now_s, num_ahead + 1))
-        return shown
+        return _with_lines_below(warning, node, shown)
 
     def _unless_shown(self, node: N, line: str) -> list[tuple[N, str]]:
         counts = self._counts_of(line)
@@ -162,6 +184,16 @@ class RepeatFilter[N: Hashable]:
         self._forms.pop(key, None)
         self._forms[key] = form
         _drop_oldest(self._forms)
+
+
+def _with_lines_below[N: Hashable](
+    warning: _Warning | None, node: N, shown: list[tuple[N, str]]
+) -> list[tuple[N, str]]:
+    """Note whether a line is `shown`, if it is a warning, and add the lines that wait with it."""
+    if warning is None:
+        return shown
+    warning.is_shown = bool(shown)
+    return shown and shown + [(node, line) for line in warning.below]
 
 
 def _drop_oldest[N: Hashable](kept: dict[str, _Counts[N]] | dict[str, _Form[N]]) -> None:

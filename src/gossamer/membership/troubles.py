@@ -33,6 +33,7 @@ class TroubleWatch:
             peer_id: _Finding("lost", "", at_s) for peer_id, at_s in lost_at_s.items()
         }
         self._looked_s, self._woke_s = math.inf, -math.inf
+        self._met: set[int] = set()  # the processes that have reached this coordinator
 
     def look(self, membership: Membership, note: str, now_s: float) -> None:
         """Renew the findings; `note` says what the run waits for."""
@@ -41,13 +42,17 @@ class TroubleWatch:
         self._looked_s = now_s
         has_slept = now_s - self._woke_s < SILENT_S  # then the silence may be the coordinator's
         found: dict[int | None, _Finding] = {}
+        self._met.update(record.worker for record in membership.seats if record.attached)
+        is_running = any(r.phase == "running" and r.worker in self._met for r in membership.seats)
         # Syncers first: a line has room for few troubles, and theirs concern all sites.
         for record in sorted(membership.seats, key=lambda record: record.role != "syncer"):
             if has_slept and record.alive and record.worker not in self._found:
                 continue
             if finding := _finding(record, membership, now_s):
                 text = f"{record.label(membership.plan)} {finding.text}"
-                found[record.worker] = finding._replace(text=text)
+                # At a resume it is only starting, and `note` says that the run waits for it.
+                is_told = is_running or record.worker in self._met
+                found[record.worker] = finding._replace(text=text if is_told else "")
         if note:
             found[None] = _Finding("waiting", note, now_s)
         self._found = {
