@@ -184,7 +184,10 @@ def test_a_full_disk_costs_one_warning(tmp_path: Path, disk: Disk, notices: Noti
 def test_on_a_tight_disk_the_program_saves_first(
     tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(last_checkpoint, "shutil", Mock(disk_usage=lambda _: Mock(free=1)))
+    monkeypatch.setattr(
+        "gossamer.cluster.process.checkpointer.LastCheckpoint",
+        lambda *given: last_checkpoint.LastCheckpoint(*given[:-1], Mock(free_bytes=lambda: 1)),
+    )
     disk.is_open.set()
     (site,) = train(tmp_path, rounds=2)
     site.run._process.last_checkpoint._thread.join(0.3)
