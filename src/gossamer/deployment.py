@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,9 +13,8 @@ from gossamer.cluster.settings import USER_TASK, CoordinatorSettings, known_rate
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import DEADLINE_S, SharedSettings
 from gossamer.methods.auto_outer import is_auto, outer_note
-from gossamer.migrations.tasks import task_as_released
 from gossamer.outer.rule import outer_values_in
-from gossamer.recipe.loading import Recipe, recipe_tables, with_outer_values, with_stored_task
+from gossamer.recipe.loading import Recipe, recipe_tables, with_outer_values
 from gossamer.tasks.site_data import build_task, has_site_data
 from gossamer.utils.class_loading import reference_to
 from gossamer.utils.files import digest_of_files
@@ -57,13 +54,7 @@ def job_of(recipe: Recipe) -> Job:
         about_task=_about_task(recipe),
         tape=recipe.run.tape,
         recipe={name: tables[name] for name in ("seed", "task", "train")},
-        for_stored_task=partial(_job_for_stored_task, recipe),
     )
-
-
-def _job_for_stored_task(recipe: Recipe, stored: Mapping[str, Any]) -> Job | None:
-    kept = with_stored_task(recipe, stored)
-    return None if kept is recipe else job_of(kept)
 
 
 def line_of(recipe: Recipe, rate: str | None) -> tuple[float | None, float]:
@@ -93,10 +84,6 @@ def _about_task(recipe: Recipe) -> dict[str, Any]:
     has_weighted_data = recipe.train.data_weights and is_users_task and "data" in files
     if is_own or has_weighted_data:
         about["data"] = "each site's own"
-    if recipe.task.name == "causal_lm":
-        about.pop("all_files", None)  # the digests say which files are read
-    if about.get("revision") == 1:
-        return task_as_released(about)
     return about
 
 
@@ -121,9 +108,6 @@ def coordinator_of(
     """
     cluster = recipe.cluster
     before = {} if begin_again else stored_configuration(store)
-    kept = with_stored_task(recipe, before.get("task"))
-    if kept is not recipe:
-        configuration = {**configuration, "task": _about_task(kept)}
     stored = before.get("method")
     has_rounds = configuration.get("task") != USER_TASK or "rounds" in configuration["train"]
     lacks_outer_values = not has_rounds and outer_values_in(stored or {}) is None

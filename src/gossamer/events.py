@@ -134,7 +134,7 @@ class Round(TypedDict):
     samples_total: int
     bytes_sent_total: int
     totals: NotRequired[dict[str, Any]]
-    site_time: NotRequired[dict[str, float]]  # up to 0.8.0
+    site_time: NotRequired[dict[str, float]]  # only in stored journals
     logged: NotRequired[dict[str, float | None]]
 
 

@@ -45,7 +45,6 @@ from gossamer.cluster.storage.selection import (
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.comm.state import below
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.migrations.outside_parameters import FOLDERS
 from gossamer.mixing.anchored_average import RECORD
 from gossamer.mixing.data_weights import shares_among
 from gossamer.mixing.merge import mean_of
@@ -53,7 +52,8 @@ from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.identity.description import SETTINGS, program_tensors_in
 from gossamer.sim.best_model import read_best
-from gossamer.sim.checkpoint import VERSIONS
+from gossamer.stored.checkpoints import VERSIONS
+from gossamer.stored.programs import FOLDERS
 from gossamer.tasks.data.tokenizer import FILE as TOKENIZER
 from gossamer.tasks.data.tokenizer import Tokenizer
 from gossamer.tasks.models.portable import make_portable
@@ -79,7 +79,7 @@ from gossamer.utils.run_files import (
 )
 from gossamer.utils.stored_tensors import StoredTensors
 
-_OF_THE_DATA = ("data", "all_files", "column", "answers_only", "hub_subset", "hub_split")
+_OF_THE_DATA = ("data", "column", "answers_only", "hub_subset", "hub_split")
 _SHIPPED_DATA_WILL_DO = ("text", "causal_lm")  # their models do not depend on the data
 # In [train]:
 _OF_THE_TASK = ("workers", "rounds", "batch_size", "accumulate", "sequence_length", "data_weights")

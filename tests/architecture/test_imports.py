@@ -39,7 +39,7 @@ TRAINING_INTERFACE = {
     f"gossamer.training.{name}"
     for name in ("buffers", "layout", "replica", "settings", "step_factor", "task")
 }
-FOUNDATION = {f"gossamer.{name}" for name in ("errors", "migrations", "notices", "settings")} | {
+FOUNDATION = {f"gossamer.{name}" for name in ("errors", "stored", "notices", "settings")} | {
     f"gossamer.utils.{name}" for name in ("class_loading", "seeding", "units")
 }
 
@@ -58,9 +58,9 @@ MAY_IMPORT = {
         "gossamer.mixing",
         "gossamer.outer",
     },
-    "migrations": PURE
-    | {"json", "pathlib", "safetensors", "torch"}
-    | {"gossamer.errors", "gossamer.migrations", "gossamer.notices"},
+    "stored": PURE
+    | {"json", "pathlib", "re", "safetensors", "torch"}
+    | {"gossamer.errors", "gossamer.stored", "gossamer.notices"},
 }
 
 # The layers of a package, lowest first. A part imports only parts of the layers before its own.
@@ -68,7 +68,7 @@ LAYERS = {
     "gossamer": [
         {"errors", "events", "printing", "version"},
         {"notices", "metrics"},
-        {"migrations"},
+        {"stored"},
         {"utils"},
         {"settings", "tracking", "sharding"},
         {"training"},

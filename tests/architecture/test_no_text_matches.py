@@ -105,7 +105,7 @@ def test_text_matches_are_recognised(code: str, count: int) -> None:
 @pytest.mark.extended
 def test_no_decision_depends_on_our_own_messages() -> None:
     """Migrations alone know the messages of earlier releases."""
-    paths = (path for path in PACKAGE.rglob("*.py") if path.parent.name != "migrations")
+    paths = (path for path in PACKAGE.rglob("*.py") if path.parent.name != "stored")
     trees = {path.relative_to(PACKAGE).as_posix(): ast.parse(path.read_text()) for path in paths}
     constants = {name for tree in trees.values() for name in sentence_constants(tree)}
     shared = {name for name in constants if not name.startswith("_")}

@@ -17,7 +17,6 @@ EXCEPTIONS = {
     ("program/engine/closure.py", "optimizer._opt_called"),
     # Gossamer's own classes, from other modules.
     ("sim/clock.py", "handle._callback"),
-    *(("tasks/causal_lm.py", f"task.{name}") for name in ("_split", "_eval_batches", "_newcomers")),
 }
 _MAY_WRITE = (ast.Attribute, ast.Subscript, ast.AugAssign, ast.Call)  # `match` is slow
 

@@ -164,11 +164,6 @@ def test_auto_beside_a_value_is_refused(recipe: Path) -> None:
         load_recipe(recipe, ["method.outer=auto", "method.outer_momentum=0.5"])
 
 
-def test_the_first_release_s_gasloc_can_be_set_over_auto(recipe: Path) -> None:
-    method = load_recipe(recipe, ["method.name=gasloc", "method.eta=0.7"]).method
-    assert (method.name, method.inner_steps) == ("gasloc_accelerated", 2)
-
-
 def test_a_command_line_replaces_the_recipe_and_says_so(
     recipe: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

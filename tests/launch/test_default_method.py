@@ -12,7 +12,6 @@ from gossamer.launch.program_method import method_to_store
 from gossamer.launch.program_session import new_run
 from gossamer.methods import PRESETS, RECOMMENDED, build_method
 from gossamer.methods.auto_outer import outer_note
-from gossamer.migrations.defaults import with_former_defaults
 from gossamer.recipe.loading import (
     load_recipe,
     split_method,
@@ -96,26 +95,6 @@ def test_a_given_interval_or_outer_value_is_kept(setting: str, merge_every: str)
 
     assert {(own.merge_every, own.step_factor) for own in methods} == {(merge_every, "auto")}
     assert variant(recipe, f"{written},merge_every=auto").method.merge_every == "auto"
-
-
-def test_a_run_of_the_former_preset_keeps_it_with_or_without_its_store(tmp_path: Path) -> None:
-    then = f"{RECOMMENDED}:merge_every=round,step_factor=off,former_fragments=24"
-    then += ",former_rules=true,codec=int8,codec_down=int8"
-    old, new = (
-        deployment.coordinator_of(*_coordinated(None, method, 2, 40, []), store=tmp_path / "store")
-        for method in (then, RECOMMENDED)
-    )
-    stored = old.configuration["method"]
-    assert stored.keys().isdisjoint(
-        {"merge_every", "step_factor", "former_fragments", "former_rules"}
-    )
-    assert stored["outer_momentum"] > new.configuration["method"]["outer_momentum"]
-
-    recipe, _ = _coordinated(None, RECOMMENDED, 2, 40, [])
-    assert with_outer_values(recipe, stored).method.identity() == stored
-    assert with_former_defaults(new.method, stored).identity() == stored  # from a checkpoint
-    assert new.with_former_defaults(old.configuration).method.identity() == stored
-    assert with_former_defaults(new.method, new.configuration["method"]) is new.method
 
 
 def test_outer_values_are_named_only_where_the_preset_has_any() -> None:

@@ -45,7 +45,7 @@ def test_the_preset_sends_few_bits_and_keeps_errors(settings: str, rounds: int, 
     "setting",
     [
         *("codec=none", "codec=int4", "codec=topk:0.5", "codec_down=none"),
-        *("error_feedback=true", "error_feedback=false", "codec_differences=false"),
+        *("error_feedback=true", "error_feedback=false"),
         *("quorum=2", "waits=true", "due_steps=1", "grace=0.5", "merge=rda", "blend=0.5"),
         "syncers=2,syncers_divide=learners",
     ],

@@ -116,11 +116,6 @@ def test_the_gain_is_kept_where_workers_lack_a_common_point(
     assert coded > 0.95 * plain > 0.5
 
 
-@pytest.mark.parametrize("name", ["factored_gossip", "gasloc", "decoupled_diloco"])
-def test_rounded_weights_lose_the_gain(name: str) -> None:
-    assert gain(run(name, "int8", {"codec_differences": False})) < 0
-
-
 def test_a_sparse_update_carries_over_what_it_leaves_out() -> None:
     def gain_with(**settings: Any) -> float:
         return gain(

@@ -7,10 +7,8 @@ from typing import Any
 import pytest
 
 from gossamer import cli
-from gossamer.cluster.changes import changes_between
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
-from gossamer.migrations.defaults import former_defaults_in, with_former_defaults
 from gossamer.mixing.schedule import Schedule
 
 STORED = Path(__file__).parents[1] / "releases/stored/6e1ad2e7/launch-decoupled-int8"
@@ -33,19 +31,6 @@ def test_any_number_of_fragments_is_spread_over_a_cycle(count: int, period: int)
     due = [Schedule(count, period).all_due(step) for step in range(3, 3 + period)]
     assert sorted(p for together in due for p in together) == list(range(count))
     assert max(map(len, due)) - min(map(len, due)) <= 1
-
-
-def test_stored_settings_keep_their_count_through_changes_of_the_steps() -> None:
-    stored = DecoupledDiLoCo(inner_steps=10).identity()
-    assert with_former_defaults(DecoupledDiLoCo(), stored).num_fragments(1e3) == 1
-    del stored["former_fragments"]  # as up to 0.5.0
-    for steps in 3, 50, 10:
-        given = DecoupledDiLoCo(inner_steps=steps)
-        method = with_former_defaults(given, former_defaults_in(stored))
-        assert method.num_fragments(1e3) == 10
-        assert list(changes_between(stored, method.identity())) == ["inner_steps"]
-        stored = method.identity()
-        assert with_former_defaults(given, stored).identity() == stored  # at the next resume
 
 
 @pytest.mark.extended

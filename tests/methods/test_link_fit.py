@@ -12,7 +12,6 @@ from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import Method, build_method
 from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.migrations.defaults import former_defaults_in, with_former_defaults
 from gossamer.plan.estimate import estimate
 from gossamer.plan.question import build_question
 from gossamer.report.over_seeds import over_seeds
@@ -157,15 +156,6 @@ def test_joiners_keep_the_global_weights_of_the_others(name: str) -> None:
 def test_a_run_resumes_anywhere(tmp_path: Path) -> None:
     sliced = partial(run, preset("factored_gossip-auto"), rounds=4)
     assert_same(stopped_again_and_again(sliced, tmp_path), sliced())
-
-
-@pytest.mark.parametrize("name", PRESETS)
-def test_a_stored_run_without_the_setting_keeps_its_rounds(name: str) -> None:
-    stored = preset(name, merge_every="round", began_with="0.8.0").identity()
-    assert "merge_every" not in stored
-    for known in stored, former_defaults_in(stored):
-        assert with_former_defaults(preset(name), known).identity() == stored
-    assert with_former_defaults(preset(name), preset(name).identity()) == preset(name)
 
 
 def test_given_settings_of_a_round_are_not_overruled() -> None:

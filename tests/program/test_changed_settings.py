@@ -191,15 +191,6 @@ def test_more_tokens_move_the_schedule_back(tmp_path: Path) -> None:
     assert rates[0] > 0.007  # a sixth of the cosine, not two thirds
 
 
-def test_a_lost_store_keeps_the_former_rule_of_slow_links(tmp_path: Path) -> None:
-    given: dict[str, Any] = {"inner_steps": 2, "local_steps": "by_time"}
-    session(tmp_path, gm.GASLoC(**given, overlaps_slow_links=False), 1, 0.01)
-    for file in tmp_path.glob("run.sqlite*"):
-        file.unlink()
-    _, changes = session(tmp_path, gm.GASLoC(**given), 2, 0.01)
-    assert set(changes) == {"train.rounds", "scheduler.T_max"}
-
-
 @pytest.mark.parametrize(
     ("method", "name", "is_finished"),
     [

@@ -190,7 +190,7 @@ def test_a_run_that_began_with_fixed_parts_of_a_stream_keeps_them():
     site = Learner(DataLoader(Counting(), 2), site=1)
     site.enter([7, 8])
     site.queue.settings = replace(site.queue.settings, has_cursor=True, read=4)
-    assert site.loader.former_cursor and next(iter(site.loader)).tolist() == [9, 11]
+    assert site.loader.fixed_cursor and next(iter(site.loader)).tolist() == [9, 11]
 
 
 def alone(make, steps):

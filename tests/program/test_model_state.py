@@ -1,6 +1,5 @@
 """The state of users' models under `gm.join`: frozen, constant, sparse, sharing memory."""
 
-import json
 import threading
 import warnings
 from collections.abc import Callable
@@ -120,8 +119,6 @@ def test_a_moving_average_continues_after_a_restart_as_in_plain_pytorch(tmp_path
     assert torch.equal(early["teacher.0.weight"], first.teacher[0].weight)
     saved = load_file(tmp_path / "worker-000/round-000004/worker.safetensors")
     assert not any("base" in name for name in saved)
-    state = json.loads((tmp_path / "worker-000/round-000004/state.json").read_text())
-    assert state["schema_version"] >= 3  # which an older release refuses, as it would lose them
 
 
 @pytest.mark.extended

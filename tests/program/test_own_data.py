@@ -51,7 +51,7 @@ def test_an_epoch_is_the_sum_of_own_datasets_and_each_site_reads_on(tmp_path, no
     assert second == [[n % size for n in range(20, 44)] for size in (10, 38)]
     assert not {"state_unchanged", "own_data_behind", "shards_changed"} & {*notices.codes}
     label = read_label(max(complete(worker_folder(tmp_path, 0)).values()))
-    assert label["schema_version"] == 8 and len(json.dumps(label["schedule"]["order"])) < 1000
+    assert len(json.dumps(label["schedule"]["order"])) < 1000
 
 
 class Seeking(IterableDataset):

@@ -12,7 +12,6 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.errors import ConfigError, TooLate
-from gossamer.program.schedule.loop_rates import LoopRates
 from gossamer.program.schedule.program_schedules import ProgramSchedules
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled
@@ -209,24 +208,6 @@ def test_other_forms_end_with_the_run_or_say_so(tmp_path, notices, kind, form, s
     else:
         assert 0 < program.rates[-1][1] < 0.003 < program.rates[-5][1]
         assert not of_schedules(notices)
-
-
-@pytest.mark.extended
-def test_a_run_of_an_earlier_release_keeps_its_schedule(tmp_path, notices, monkeypatch):
-    with monkeypatch.context() as former:
-        state = LoopRates.state
-        former.setattr(LoopRates, "pace", lambda *_: None)
-        former.setattr(
-            LoopRates, "state", lambda *a: {k: v for k, v in state(*a).items() if k != "is_former"}
-        )
-        together(tmp_path, [Program("cycle", form="used") for _ in "ab"], (9, 9))
-    plain = Program("cycle").train().rates
-    for crash_at in (29, -1):  # by then the former checkpoints are gone
-        program, _ = together(
-            tmp_path, [Program("cycle", form="used") for _ in "ab"], [crash_at] * 2
-        )
-        assert all(step and rate == plain[step][1] for step, rate in program.rates)
-    assert "cut short" in notices.texts("schedule_length")[0]
 
 
 @pytest.mark.extended

@@ -236,11 +236,11 @@ class Site:
 
         self.loaders = on_ranks(program.ranks * degree, prepare)
 
-    def batches(self, loader, step=0, last_step=None, version=1):
+    def batches(self, loader, step=0, last_step=None):
         """Return a rank's batches, from a step to the end of its epoch."""
         batching, batches = loader.batching(), []
         settings = QueueSettings(
-            division=replace(Division.of(batching), version=version), site=self.index, step=step,
+            division=Division.of(batching), site=self.index, step=step,
             size=loader.site_batch, last_step=last_step or 2 * batching.epoch_steps, inner_steps=5,
         )  # fmt: skip
         self.queue = StepQueue(settings, lambda _: Grant())
@@ -360,11 +360,6 @@ def test_a_sampler_over_the_ranks_of_all_sites_is_divided_once(kind):
         return flat(Site(make, Program(ranks=2), site, 2).steps())
 
     assert sorted(rows_of(0) + rows_of(1)) == list(range(SIZE))
-
-
-def test_a_run_of_an_earlier_release_keeps_its_division_with_a_warning(notices):
-    site = Site(DIVIDED["subset"], Program(ranks=2, batch=2), 0, 2, began_with="0.6.0")
-    assert site.steps(version=0)[0] == [0, 4, 9, 13] and notices.codes == ["rank_parts_divided"]
 
 
 def test_parts_are_found_in_examples_of_any_class():

@@ -112,11 +112,10 @@ def test_optimizers_whose_steps_have_a_known_length_get_a_factor(build, factor):
     assert steps.outer_gain_max == pytest.approx(8 / factor if factor > 1 else math.inf)
 
 
-def test_a_stored_run_raises_only_adams_rate():
-    parameter = weight()
-    optimizer = torch.optim.Adafactor([parameter], RATE)
-    scaled(optimizer).load({"safe_rate": 5 * RATE, "rates": []})
-    assert factor_of(optimizer.step, parameter) == 1
+def test_a_stored_scaling_without_a_rate_for_tables_takes_that_of_the_other_weights():
+    steps = scaled(torch.optim.SparseAdam([weight()], RATE))
+    steps.load({"safe_rate": 5 * RATE, "rates": []})
+    assert steps.safe_of_tables == 5 * RATE
 
 
 def test_the_opening_line_names_the_groups_whose_peak_stays():

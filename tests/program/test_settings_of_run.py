@@ -8,7 +8,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,12 +18,10 @@ import torch
 
 import gossamer as gm
 from gossamer.cluster.coordinator.run_settings import (
-    fetch_settings,
     method_of,
     settings_to_share,
     with_syncers_of,
 )
-from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.commands.processes import user_loops_of
@@ -32,7 +30,6 @@ from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.membership.protocol import RunSettings, decode, encode
 from gossamer.methods import METHODS, PRESETS
-from gossamer.migrations.releases import NEWEST
 from gossamer.utils.signals import signals_call
 from harnesses.joining import PATIENCE_S, serving
 from harnesses.polling import wait_until
@@ -95,7 +92,7 @@ def trained(settings: CoordinatorSettings, **given: Any) -> tuple[Any, list[floa
         *METHODS,
         *PRESETS,
         "diloco:outer=auto,codec=int8,update_guard=false",
-        "gasloc:local_steps=by_time,overlaps_slow_links=false,topology=erdos_renyi",
+        "gasloc:local_steps=by_time,topology=erdos_renyi",
         "decoupled_diloco:syncers=2,outer=auto",
     ],
 )
@@ -165,30 +162,13 @@ def test_the_run_of_a_recipe_is_named(tmp_path: Path) -> None:
         _job_of_run(received(settings), None, None, None, [])
 
 
-def test_a_continued_run_has_its_former_defaults_and_its_changes(tmp_path: Path) -> None:
+def test_a_continued_run_has_its_outer_values_and_its_changes(tmp_path: Path) -> None:
     method = "gasloc:outer=auto,local_steps=by_time,inner_steps="
-    former = planned(tmp_path, f"{method}2,overlaps_slow_links=false", workers=1)
+    former = planned(tmp_path, f"{method}2", workers=1)
     trained(former, folder=tmp_path)
     run, _ = trained(planned(tmp_path, f"{method}3", workers=1, rounds=4), folder=tmp_path)
     assert run.method.identity() == former.configuration["method"] | {"inner_steps": 3}
     assert run.steps_completed == 2 * 2 + 2 * 3
-
-
-def test_a_run_of_0_5_keeps_its_release_through_every_restart(tmp_path: Path) -> None:
-    settings = planned(tmp_path, "diloco")
-
-    def release_after_start() -> str:
-        with serving(settings) as address:
-            return asyncio.run(fetch_settings(address, None, None)).began_with
-
-    assert release_after_start() == NEWEST
-    with closing(Store(settings.store)) as store:
-        document = store.load()
-        assert document is not None
-        del document["began_before_0_6"]  # as 0.5.0 stored it
-        store.save(0, document)
-    # The second start reads what the first has stored.
-    assert [release_after_start(), release_after_start()] == ["0.5.0", "0.5.0"]
 
 
 def test_a_late_coordinator_is_waited_for(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -265,7 +265,7 @@ def test_ranks_that_train_an_outside_parameter_apart_end_equal(tmp_path: Path, c
 def test_a_run_that_began_without_outside_parameters_resumes_so(
     tmp_path: Path, caplog: Any
 ) -> None:
-    with patch("gossamer.cluster.coordinator.server.Coordinator._began_with", new="0.5.0"):
+    with patch("gossamer.program.reservation.Reservation.ask_checkpoint", return_value=True):
         at_two_sites(tmp_path, DILOCO, with_head, rounds=1)
     (tmp_path / "run.sqlite").unlink()
     caplog.clear()

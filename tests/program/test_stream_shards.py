@@ -5,7 +5,6 @@ import gc
 import os
 import threading
 from collections import Counter
-from dataclasses import replace
 from statistics import mean
 from types import SimpleNamespace
 
@@ -15,7 +14,6 @@ from torch.utils.data import DataLoader, default_collate
 
 import gossamer as gm
 from gossamer.cluster.process.position import DataPlan, Position, reads_by_cursor
-from gossamer.order.division import Division
 from gossamer.order.ledger import DataLedger, Sites
 from gossamer.program.loaders import LoaderRun, prepared_loader
 from harnesses import sharded_streams
@@ -34,7 +32,7 @@ STEPS = len(ALL) // (2 * BATCH)
 class Site:
     """A learner's loop, with a direct line to the ledger in the place of `DataClaims`."""
 
-    def __init__(self, run, worker, state, *, skipped=0, is_of_0_5=False):
+    def __init__(self, run, worker, state, *, skipped=0, has_fixed_parts=False):
         self.run, self.worker, self.has_news = run, worker, threading.Event()
         view = LoaderRun(
             seed=3, site=worker, sites=2, rank=0, ranks=1, queue=lambda: self.position.queue,
@@ -45,11 +43,11 @@ class Site:
             batching=loader.batching(), size=loader.site_batch, prefetched=loader.prefetched_steps,
             steps=run.steps, rounds=run.steps // H, inner_steps=H, is_by_epochs=False,
             is_asynchronous=True, shares_data=True, shards=loader.dealt_shards,
-            former_cursor=loader.former_cursor, former_shards_max=loader.former_shards_max,
+            fixed_cursor=loader.fixed_cursor,
             examples_per_place=loader.examples_per_place,
         )  # fmt: skip
         self.position = Position(
-            data_plan.by_cursor() if is_of_0_5 else data_plan, lambda told: told()
+            data_plan.by_cursor() if has_fixed_parts else data_plan, lambda told: told()
         )
         self.round, step, schedule = state
         self.replica = SimpleNamespace(
@@ -201,21 +199,6 @@ def test_a_resumed_run_says_so_if_its_stream_is_now_read_whole(make, notices, mo
     assert resumed.train().keys() == ALL.keys() and "data_changed" in notices.codes
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("make", ["datasets", "webdataset"], indirect=True)
-@pytest.mark.parametrize("in_group", [4, 100], ids=["larger groups", "read whole"])
-def test_a_run_of_0_6_keeps_its_groups_of_shards(make, in_group, notices, monkeypatch):
-    measure, first = "gossamer.program.loaders.shard_loader.measure_group_size", Division.of
-    with monkeypatch.context() as former:
-        former.setattr(Division, "of", lambda *given: replace(first(*given), version=0))
-        former.setattr(measure, lambda *_: 2)
-        run = Run(make)
-        kept, state = run.train(25).copy(), run.sites[0].save()
-    monkeypatch.setattr(measure, lambda *_: in_group)
-    assert kept + Run(make, state=state).train() == ALL
-    assert "former_shards" in notices.codes and "data_changed" not in notices.codes
-
-
 def test_sites_of_unequal_speed_keep_the_order_of_an_unshuffled_stream():
     stream = pytest.importorskip("datasets").Dataset.from_dict({"n": [*ALL]}).to_iterable_dataset
     trained = Run(lambda: DataLoader(stream(50), BATCH)).train(40)
@@ -257,7 +240,7 @@ def test_passes_follow_each_other_and_the_account_stays_small(make):
 
 
 def test_a_run_that_began_with_cursors_keeps_them(make):
-    run = Run(make, is_of_0_5=True)
+    run = Run(make, has_fixed_parts=True)
     before, state = run.train(20).copy(), run.sites[0].save()
     assert before + Run(make, state=state).train(20) == run.train(20)
     assert reads_by_cursor({"schedule": state[2]})

@@ -12,7 +12,6 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.integrations import GossamerCallback, LightningCallback
-from gossamer.program.reservation import Reservation
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.tiers import scheduled
 
@@ -106,11 +105,3 @@ def test_two_sites_have_every_other_rate(tmp_path, notices, monkeypatch, fit, fo
     assert at_two_sites(tmp_path, fit, form) == pytest.approx(alone[::2])
     assert fit is lightning or "  Num Epochs = 2" in logged
     assert not [text for text in notices.problems if "schedule" in text]
-
-
-@pytest.mark.parametrize(("fit", "warmup"), [(hugging_face, 3), *scheduled((lightning, 5))])
-def test_a_run_of_an_earlier_release_keeps_its_warmup(tmp_path, monkeypatch, fit, warmup):
-    read, old = Reservation.settings, {"began_with": "0.5.0"}
-    monkeypatch.setattr(Reservation, "settings", lambda run: read(run).model_copy(update=old))
-    rates = at_two_sites(tmp_path, fit, "planned")
-    assert rates[1] == pytest.approx(0.1 / warmup) and rates[-1] < 0.013

@@ -1,6 +1,5 @@
 """`gm.join(state=...)`: the data of a restarted worker goes on where it was."""
 
-import json
 import os
 import random
 import shutil
@@ -146,8 +145,6 @@ def test_a_resumed_worker_reads_the_batches_of_an_uninterrupted_loop(
         # The eleventh step is in no checkpoint. The second start saves again before any step.
         seen = start(11)[:10] + start(0) + start(99)
     assert seen == list(islice(batches(LOADERS[kind](tmp_path)), 24))
-    label = json.loads((tmp_path / "worker-000/round-000012/state.json").read_text())
-    assert label["schema_version"] == 4
 
 
 @pytest.mark.extended

@@ -15,7 +15,7 @@ trained = nn.Linear(4, 1)
 average = copy.deepcopy(trained).requires_grad_(False)
 model = nn.ModuleDict({"trained": trained, "average": average})
 optimizer = torch.optim.AdamW(trained.parameters(), lr=0.05)
-method = gm.DecoupledDiLoCo(inner_steps=4, syncers=2)
+method = gm.DecoupledDiLoCo(inner_steps=4, syncers=2, due_steps=2)
 with gm.join(method=method, model=model, optimizer=optimizer) as run:
     print(f"from step {run.steps_completed} with the average {average.bias.item()!r}")
     while not run.over:

@@ -11,6 +11,7 @@ import sys
 import tarfile
 import tempfile
 import time
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -295,8 +296,8 @@ def store_large_runs(release: Release, target: Path) -> None:
     )
     for name in worlds:
         run = shutil.copytree(release.work / name, release.work / "kept" / name, ignore=UNWANTED)
-        for folder in filter(Path.is_dir, run.iterdir()):
-            for checkpoint in sorted([*folder.glob("round-*"), *folder.glob("merge-*")])[:-1]:
+        for folder, kind in product(filter(Path.is_dir, run.iterdir()), ("round-*", "merge-*")):
+            for checkpoint in sorted(folder.glob(kind))[:-1]:
                 shutil.rmtree(checkpoint)
         with tarfile.open(target / f"{name}.tar.zst", "w:zst", level=15) as archive:
             archive.add(run, name)

@@ -1,4 +1,4 @@
-"""Runs that each release has stored go on, and end where that release's uninterrupted ones end."""
+"""Runs that each release has stored go on, to where that release's own ones end, or near it."""
 
 import asyncio
 import json
@@ -22,7 +22,6 @@ from gossamer.cluster.net.revocations import read_editions
 from gossamer.cluster.program_fingerprint import changes_since, of_command, recorded_program
 from gossamer.cluster.storage.abandoned import newest_record
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.deployment import coordinator_of, job_of
 from gossamer.launch.ssh import keys
 from gossamer.recipe.loading import load_recipe
@@ -53,40 +52,35 @@ def stored(pattern: str) -> list[tuple[str, str]]:
     return sorted((run.parent.name, run.name) for run in STORED.glob(f"{pattern}/"))
 
 
-OF_REMOVED_METHOD = set(stored("dc24eb6f/train-gasloc-b*"))
-SIMULATIONS = set(stored("*/train-*")) - OF_REMOVED_METHOD
+def has_other_rules(release: str, name: str) -> bool:
+    """Return whether today's rules differ from those with which a run has begun."""
+    has_rounded_weights = release == "6e1ad2e7" and re.search("(gossip|gasloc)-int8", name)
+    has_other_method = re.search("decoupled|default|by-time|gasloc-b", name)
+    return release != "d4bc2208" and bool(has_rounded_weights or has_other_method)
+
+
+def assert_ends_as_expected(run: Path, release: str, name: str) -> None:
+    parameters, then = load_file(run / "workers.safetensors")["parameters"], expected(release, name)
+    if has_other_rules(release, name):
+        before = load_file(STORED / release / name / "workers.safetensors")["parameters"]
+        assert parameters.dist(then) < 0.7 * before.dist(then)
+    else:
+        torch.testing.assert_close(parameters, then)
+
+
+SIMULATIONS = set(stored("*/train-*"))
 PAUSED = ("dc24eb6f", "train-decoupled")  # its later checkpoints changed the run; today's do not
 
 
 @pytest.mark.standard
 @pytest.mark.parametrize(("release", "name"), sorted(SIMULATIONS - {PAUSED}))
-def test_a_simulation_goes_on(release: str, name: str, tmp_path: Path) -> None:
+def test_a_simulation_goes_on(release: str, name: str, tmp_path: Path, notices: Notices) -> None:
     run = copy(release, name, tmp_path)
     assert cli.run(["train", "--resume", str(run), "--set", "train.rounds=5"]) == 0
-    parameters = load_file(run / "workers.safetensors")["parameters"]
-    then = expected(release, name)
-    if release != "d4bc2208" and re.search("decoupled|default|by-time", name):  # with other rules
-        before = load_file(STORED / release / name / "workers.safetensors")["parameters"]
-        assert parameters.dist(then) < 0.7 * before.dist(then)
-    else:
-        torch.testing.assert_close(parameters, then)
+    assert_ends_as_expected(run, release, name)
+    assert notices.codes.count("todays_rules") == 1
     events = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
     assert [event["round"] for event in events if event["kind"] == "round"] == [1, 2, 3, 4, 5]
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("method", ["gossip", "gasloc", "decoupled"])
-def test_a_run_that_rounds_its_weights_names_the_correction(
-    method: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    name, correction = f"train-{method}-int8", "method.codec_differences=true"
-    run = copy("6e1ad2e7", name, tmp_path)
-    resume = ["train", "--resume", str(run), "--set"]
-    assert cli.run([*resume, "train.rounds=5"]) == 0
-    assert cli.run([*resume, "train.rounds=8", "--set", correction]) == 0
-    assert capsys.readouterr().err.count(f"--set {correction}") == 1
-    kinds = json.loads((run / "summary.json").read_text())["bytes_by_kind"]
-    assert {"gossip": "mix1_marks", "gasloc": "origin", "decoupled": "exact"}[method] in kinds
 
 
 def test_a_simulation_with_syncers_goes_on_from_the_pause_of_its_checkpoint(tmp_path: Path) -> None:
@@ -110,8 +104,7 @@ def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
 def test_a_launched_run_goes_on(release: str, name: str, tmp_path: Path) -> None:
     run = copy(release, name, tmp_path)
     assert cli.run(["launch", "--resume", str(run), "--rounds", "5"]) == 0
-    parameters = load_file(run / "workers.safetensors")["parameters"]
-    torch.testing.assert_close(parameters, expected(release, name))
+    assert_ends_as_expected(run, release, name)
 
 
 @pytest.mark.extended
@@ -122,10 +115,6 @@ def test_a_launched_run_with_codecs_in_both_directions_goes_on(tmp_path: Path) -
     assert cli.run(["launch", "--resume", str(run), "--rounds", "5"]) == 0
     assert SyncerCheckpoints(run / "syncer-000").numbers()[-1] > merges
     assert WorkerCheckpoints(run / "worker-000").about(5)["steps_completed"] == 20
-    correction = ["--set", "method.codec_differences=true"]
-    assert cli.run(["launch", "--resume", str(run), "--rounds", "7", *correction]) == 0
-    settings = WorkerCheckpoints(run / "worker-000").about(7)["settings"]
-    assert settings["method"]["codec_differences"]
 
 
 @pytest.mark.extended
@@ -167,7 +156,7 @@ def test_site_files_start_a_run_from_its_rollback_with_its_loader(
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
-def test_a_launched_run_changes_what_it_is_told_and_keeps_its_rule(tmp_path: Path) -> None:
+def test_a_launched_run_changes_what_it_is_told(tmp_path: Path) -> None:
     run = copy("4d306f81", "launch-gasloc-by-time", tmp_path)
     was = load_recipe(run / "config.toml")
     changes = ["--set", "method.inner_steps=7", "--set", "train.learning_rate=0.0001"]
@@ -175,7 +164,6 @@ def test_a_launched_run_changes_what_it_is_told_and_keeps_its_rule(tmp_path: Pat
     saved = WorkerCheckpoints(run / "worker-000").about(5)
     assert saved["steps_completed"] == 3 * was.method.inner_steps + 2 * 7
     assert saved["learning_rate"] <= 0.0001
-    assert "overlaps_slow_links" not in saved["settings"]["method"]
     events = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
     (event,) = (event for event in events if event["kind"] == "settings_changed")
     assert event["round"] == 3
@@ -247,7 +235,7 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool
         (run / "coordinator.sqlite").unlink()
     average = load_file(run / "worker-000/model/model.safetensors")["average.bias"].item()
     address = reserve_address()
-    method = "decoupled_diloco:inner_steps=4,syncers=2"
+    method = "decoupled_diloco:inner_steps=4,syncers=2,due_steps=2"
     settings = f"--method {method} --workers 1 --rounds 5".split()
     servers = [["coordinator", "--listen", address, "--store", str(run / "coordinator.sqlite")]]
     servers += (["syncer", "--join", address, "--index", i, "--out", str(run)] for i in "01")
@@ -262,8 +250,6 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool
             stderr=subprocess.STDOUT,
         )
     assert f"from step 12 with the average {average!r}" in printed
-    due_steps = settings_in(run / "worker-000").configuration["method"]["due_steps"]
-    assert due_steps == 2
     assert "optimizer." not in printed and "method." not in printed  # as changed
     assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
 

@@ -119,10 +119,7 @@ def run_threaded(job: Job, folder: Path) -> Tensor:
         vars(ctx._trainer)["gradient"] = own_gradient
         ctx._in_thread = in_thread
         ctx.needed_ahead = lambda: chance.choice([0, 0, 0, 1 << 20])
-        if hasattr(ctx, "rules"):
-            ctx.rules = replace(ctx.rules, takes_means_early=True)
-        else:
-            vars(ctx)["takes_means_early"] = True
+        ctx.rules = replace(ctx.rules, takes_means_early=True)
         return part(taped, ctx, beside=True, **about)
 
     fails = not isinstance(job.method, Racing)

@@ -148,13 +148,14 @@ def test_a_resumed_simulation_drops_the_same_updates(tmp_path: Path) -> None:
     assert resumed.summary["trace_hash"] == whole.summary["trace_hash"]
 
 
-def test_a_run_of_an_earlier_release_continues_without_the_guard_unless_it_is_asked_for() -> None:
+def test_a_run_of_an_earlier_release_gets_the_guard() -> None:
     layout = ParameterLayout.of(Quadratic().build())
     replica = Replica(0, layout, torch.zeros(16), torch.zeros(0), torch.zeros(0), None)
     assert is_guarded(gm.DiLoCo(), replica)
-    set_progress(replica, {"steps_completed": 1, "samples_completed": 1, "learning_rate": 0.1})
-    assert not is_guarded(gm.DiLoCo(), replica)
-    assert is_guarded(gm.DiLoCo(update_guard=True), replica)
+    saved = {"steps_completed": 1, "samples_completed": 1, "learning_rate": 0.1}
+    set_progress(replica, saved | {"update_history": {"is_off": True, "peak": 2.0}})
+    assert is_guarded(gm.DiLoCo(), replica) and replica.update_history == {"peak": 2.0}
+    assert not is_guarded(gm.DiLoCo(update_guard=False), replica)
 
 
 def test_one_value_of_a_long_vector_counts_however_large() -> None:

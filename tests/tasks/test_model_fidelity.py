@@ -93,7 +93,6 @@ def test_the_loss_is_the_models_own(values: dict[str, Any], lora: LoRA | None) -
         plain = torch.nn.functional.cross_entropy(own.logits[:, :-1].mT, ids[:, 1:])
         torch.testing.assert_close(prediction_loss(task, model, ids), plain)
         check_parts(task, model, ids, 4)  # train.accumulate is not refused
-        torch.testing.assert_close(task.of_first_revision().loss(model, ids), plain)
 
 
 def test_padding_is_not_in_the_balance_of_experts() -> None:

@@ -13,14 +13,7 @@ import pytest
 import torch
 from pyarrow import parquet
 
-import gossamer as gm
-from gossamer import cli
-from gossamer.cluster.process.continuing import task_in
-from gossamer.commands.processes import load_cluster_recipe
-from gossamer.deployment import coordinator_of, job_of
 from gossamer.errors import ConfigError
-from gossamer.recipe.loading import load_recipe
-from gossamer.report.run_folder import RunFolder
 from gossamer.tasks.causal_lm import CausalLMTask
 from gossamer.tasks.data.packing import Examples
 from gossamer.tasks.data.token_files import open_answers
@@ -294,53 +287,3 @@ def test_each_text_and_prompt_has_one_start_token() -> None:
 
 
 # --------------------------------------------------------------------------------- stored runs
-
-RECIPE = """
-task = { name = "causal_lm", model = "base", data = "rows.jsonl", eval_sequences = 2 }
-train = { workers = 2, rounds = 2, batch_size = 1, sequence_length = 64, schedule = "constant" }
-method = { name = "diloco", inner_steps = 1 }
-"""
-CALLS = [{"messages": calling(json.dumps({"pier": n}))} for n in range(30)]
-
-
-def test_the_first_revision_has_its_tokens() -> None:
-    assert text_of(make([{"text": "a</s>"}], revision=1)) == "a</s></s>"
-    assert r'"{\"pier\": 0}"' in text_of(make(CALLS, revision=1))
-
-
-@pytest.mark.extended
-def test_a_simulation_of_the_first_revision_resumes_as_it_began() -> None:
-    task = make(CALLS, batch_size=1, sequence_length=64, eval_sequences=2)
-    task.eval_batches()
-    Path("r.toml").write_text(RECIPE)
-    first = ["train", "r.toml", "--set=task.revision=1"]
-    assert cli.run([*first, "--out=whole"]) == 0
-    assert cli.run([*first, "--out=old", "--set=train.rounds=1"]) == 0
-    stored, expected = Path("old/config.toml"), RunFolder(Path("whole")).averaged_model()
-    stored.write_text(stored.read_text().replace("revision = 1\n", ""))
-    assert load_recipe(stored).task.model_dump()["revision"] == 1
-    for name, given in {"a": "r.toml", "b": "--set=train.rounds=2"}.items():
-        assert cli.run(["train", given, "--resume", shutil.copytree("old", name)]) == 0
-        torch.testing.assert_close(RunFolder(Path(name)).averaged_model(), expected, rtol=0, atol=0)
-    recipe = load_recipe(Path("r.toml"))
-    result = gm.simulate(
-        method=recipe.method, task=task, training=recipe.train, resume="old/checkpoints"
-    )
-    torch.testing.assert_close(result.averaged, expected, rtol=0, atol=0)
-
-
-def test_processes_take_the_revision_of_a_stored_run() -> None:
-    make(CALLS)
-    (path := Path("r.toml")).write_text(RECIPE)
-    recipe, old = load_recipe(path), job_of(load_recipe(path, ["task.revision=1"])).configuration
-    assert not {"revision", "answers_only"} & set(old["task"])
-    job = job_of(recipe)
-    engine = job.build_engine()
-    for stored in (old["task"], task_in({}, Path(), job)):
-        assert job.with_stored_task(stored, engine).configuration == old
-        assert isinstance(engine.task.train_batch(0, 0), torch.Tensor)
-    assert job.with_stored_task(job.configuration["task"], engine) is job
-    without_store = coordinator_of(recipe, job.configuration, store=Path("lost.db"))
-    assert without_store.with_former_defaults(old).configuration == old
-    make([row | {"label": True} for row in CALLS])  # which a new run refuses
-    assert load_cluster_recipe(path, [], lambda: [old]).task.model_dump()["revision"] == 1

@@ -147,10 +147,6 @@ def test_a_latency_that_looks_like_milliseconds_is_kept_with_a_warning(
     assert 'read as 30 seconds; write "30ms"' in caplog.messages[0]
 
 
-def test_a_rate_in_quotes_of_the_first_release_is_read() -> None:
-    assert load_recipe(Path("digits"), ['network.bandwidth="1e6"']).network.bandwidth == 1e6
-
-
 def test_other_numbers_that_lack_their_unit_are_warned_of(caplog: pytest.LogCaptureFixture) -> None:
     assert Network(latency=30).latency == 30
     PlannedSite(gpus="8xTPU", flops=275, memory=32)

@@ -9,13 +9,6 @@ from typing import Any
 from gossamer.errors import ConfigError
 from gossamer.methods import METHODS
 from gossamer.methods.auto_outer import OuterMethod
-from gossamer.migrations.defaults import (
-    DIFFERENCES,
-    FRAGMENTS,
-    compresses_weights,
-    former_fragments_in,
-)
-from gossamer.migrations.releases import BEGAN_WITH, MARKS, release_in
 from gossamer.settings import Scope, Settings, keys_with
 from gossamer.training.settings import Training
 
@@ -63,22 +56,8 @@ def changes_between(old: Mapping[str, Any], new: Mapping[str, Any], prefix: str 
     changes: Changes = {}
     for key in sorted({*old, *new}, key=lambda key: (key != "name", key)):
         default = PER_SITE.get(key) if prefix == "train." else None
-        if key == DIFFERENCES:
-            if new.get(key) and not compresses_weights(old):
-                continue  # it comes with the codec
-            default = not compresses_weights(new if key in old else old)
-        if key in MARKS:
-            releases = [release_in(old), release_in(new)]
-            if None not in releases and releases[0] != releases[1]:
-                changes[prefix + BEGAN_WITH] = releases
-            continue
         before = old.get(key, default)
         after = new.get(key, default)
-        if key == FRAGMENTS:
-            before = former_fragments_in(old)
-            after = former_fragments_in(new)
-            if None in (before, after):
-                continue  # the setting that decides instead has changed
         if isinstance(before, Mapping) and isinstance(after, Mapping):
             changes |= changes_between(before, after, f"{prefix}{key}.")
         elif before != after:

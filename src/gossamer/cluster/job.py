@@ -208,9 +208,6 @@ class Work(Protocol):
     def build_engine(self) -> StepEngine:
         """Return the engine that trains the model. Raises `ConfigError`."""
 
-    def with_stored_task(self, stored: Mapping[str, Any], engine: StepEngine) -> Work:
-        """Return the job that continues a run with this `[task]`, and give `engine` its task."""
-
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Write the trained model to a worker's folder."""
 
@@ -273,7 +270,6 @@ class Job:
         about_task: the task's settings that must be equal on all hosts, as JSON.
         tape: each process writes an event tape, for a replay.
         recipe: the tables from which an export builds the model, with this machine's paths.
-        for_stored_task: returns the job that continues a run with this `[task]`, if it is another.
     """
 
     method: Method
@@ -286,9 +282,6 @@ class Job:
     about_task: Mapping[str, Any] = field(default_factory=dict)
     tape: bool = True
     recipe: Mapping[str, Any] = field(default_factory=dict, compare=False)
-    for_stored_task: Callable[[Mapping[str, Any]], Job | None] | None = field(
-        default=None, compare=False, repr=False
-    )
 
     result = FINAL  # what the trained model is called in a worker's folder
     starts_differ = False  # unless their libraries do; see `View.has_one_start`
@@ -346,18 +339,6 @@ class Job:
             steps = self.training.rounds * self.method.inner_steps
             batches = math.ceil(steps / self.training.batch_divisor)
             self.task.prepare(num_workers=self.training.workers, seed=self.seed, num_steps=batches)
-
-    def with_stored_task(self, stored: Mapping[str, Any], engine: StepEngine) -> Job:
-        """Return the job that continues a run with this `[task]`, and give `engine` its task."""
-        if self.for_stored_task is None:
-            return self
-        job = self
-        if (kept := self.for_stored_task(stored)) is not None:
-            job = replace(kept, method=self.method, training=self.training, settings=self.settings)
-            job.prepare_task()
-        if isinstance(engine, Engine):
-            engine.task = job.task
-        return job
 
     def _engine(self, *, trains: bool) -> Engine:
         total_steps = self.training.rounds * self.method.inner_steps

@@ -27,8 +27,8 @@ from gossamer.errors import (
     TooLate,
     Undelivered,
 )
-from gossamer.migrations.endings import current_outcome
 from gossamer.notices import notify
+from gossamer.stored.endings import current_outcome
 
 OUTCOME_VARIABLE = "GOSSAMER_OUTCOME"
 LAUNCHED_VARIABLE = "GOSSAMER_LAUNCH_OUTCOME"  # the same under `gossamer launch`

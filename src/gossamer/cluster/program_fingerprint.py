@@ -135,7 +135,7 @@ def record_outputs(words: Sequence[str], outcome: Path | None, began_s: float) -
 
 
 def recorded_program(outcome: Path | str | None) -> ProgramFingerprint | None:
-    """Return the fingerprint beside an outcome file; releases up to 0.6.0 wrote none."""
+    """Return the fingerprint beside an outcome file, if there is one."""
     with suppress(OSError, ValueError):
         if outcome:
             return ProgramFingerprint.model_validate_json(Path(f"{outcome}.program").read_bytes())

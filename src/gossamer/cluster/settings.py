@@ -14,12 +14,10 @@ from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_beh
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
 from gossamer.methods.auto_outer import resolve_outer
-from gossamer.migrations.defaults import former_defaults_in, with_former_defaults
-from gossamer.migrations.tasks import task_as_released
 from gossamer.outer.rule import outer_values_in
 from gossamer.settings import Scope
 from gossamer.tracking import TrackerName
-from gossamer.utils.fingerprint import fingerprint, first_difference
+from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
 from gossamer.utils.text_files import find_file
 from gossamer.utils.units import Duration, parse_rate
@@ -218,12 +216,6 @@ class CoordinatorSettings(FoundingSettings):
         return outer_values_in(method) if isinstance(method, dict) else None
 
     @property
-    def former_defaults(self) -> dict[str, int | str]:
-        """Return the method's settings that were once defaults, for processes that set none."""
-        method = self.configuration.get("method")
-        return former_defaults_in(method) if isinstance(method, dict) else {}
-
-    @property
     def has_given_rounds(self) -> bool:
         """Return whether the user has set the rounds, which then decide the run's length."""
         return self.rounds is not None and not self.derives_rounds
@@ -331,20 +323,6 @@ class CoordinatorSettings(FoundingSettings):
         check_changes(old, self.configuration, has_syncers=has_syncers, is_finished=is_finished)
         if difference := first_difference(stored["syncers"], self.syncers, "syncers"):
             raise ConfigError(difference)
-
-    def with_former_defaults(self, given: dict[str, Any]) -> CoordinatorSettings:
-        """Return the settings with the former defaults in a process's configuration.
-
-        A coordinator without its store learns in this way that an earlier release began the run.
-        """
-        configuration = dict(self.configuration)
-        method = with_former_defaults(self.method, given["method"])
-        if method is not self.method:
-            configuration["method"] = method.identity()
-        task = task_as_released(configuration["task"])
-        if fingerprint(task) == fingerprint(given["task"]):
-            configuration["task"] = task
-        return self.model_copy(update={"configuration": configuration, "method": method})
 
 
 def _with_checkpoints(stored: list[dict[str, Any]]) -> list[MemberRecord]:

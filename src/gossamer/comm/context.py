@@ -214,10 +214,6 @@ class Context(Outlet, Protocol):
         """Return the facts about this runtime; in a replay, those of the taped run."""
 
     @property
-    def takes_means_early(self) -> bool:
-        """Return `rules.takes_means_early`, under its name of release 0.3.0."""
-
-    @property
     def transfers(self) -> Transfers:
         """Return the process's transfers of weights, for `gossamer.comm.transfers.announced`."""
 

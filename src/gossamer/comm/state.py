@@ -9,8 +9,8 @@ from torch import Tensor
 
 from gossamer.comm.context import MethodState
 from gossamer.errors import ConfigError
-from gossamer.migrations.defaults import WITHOUT_GUARD
 from gossamer.sharding import ShardedTensor
+from gossamer.stored.states import open_progress
 from gossamer.training.devices import to_device
 from gossamer.training.replica import Replica
 from gossamer.utils.forks import has_loop, private
@@ -110,12 +110,6 @@ def _fields(state: MethodState) -> dict[str, Any]:
     }
 
 
-def has_optional_fields(state: MethodState) -> bool:
-    """Return whether a state uses a field that is `OPTIONAL`."""
-    used = _fields(state)
-    return any("optional" in f.metadata and f.name in used for f in dataclasses.fields(state))
-
-
 def with_tensors[S: MethodState](
     kind: type[S], tensors: dict[str, Tensor], scalars: dict[str, Any]
 ) -> S:
@@ -199,7 +193,7 @@ def progress_of(replica: Replica) -> dict[str, Any]:
 
 def set_progress(replica: Replica, saved: Mapping[str, Any]) -> None:
     """Restore a replica's progress from the result of `progress_of`."""
-    saved = {**WITHOUT_GUARD, "recent_steps": {}, **saved}
+    saved = open_progress(saved)
     for name in PROGRESS:
         setattr(replica, name, saved[name])
 

@@ -88,10 +88,7 @@ def _writer_of(run: Path) -> Writer:
     window = int(about["sequence_length"])
     if about["task"] == "causal_lm":
         is_chat = about.get("chat", False)
-        revision = folder.settings().get("task.revision", 1)
-        return exported_writer(
-            folder.exported, about["model"], window, is_chat=is_chat, revision=revision
-        )
+        return exported_writer(folder.exported, about["model"], window, is_chat=is_chat)
     if about["task"] != "text":
         raise ConfigError(f"{str(run)!r} holds a model for {about['task']}; only text is sampled")
     model = Llama(SHAPES[about["model"]])

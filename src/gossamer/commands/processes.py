@@ -10,8 +10,7 @@ import math
 import os
 import socket
 import threading
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -393,9 +392,7 @@ def _coordinated(
         return checked
     if method is not None or workers is not None or rounds is not None:
         raise ConfigError("--method, --workers and --rounds are for runs without a RECIPE")
-    loaded = load_cluster_recipe(
-        recipe, changes, lambda: [stored_configuration(store)] if store else []
-    )
+    loaded = load_cluster_recipe(recipe, changes)
     restarts = None if is_supervised() else unlaunched(loaded)
     for note in filter(None, (unmeasured(loaded), restarts, unplayed(loaded))):
         notify("setting_unused", note, severity="info")
@@ -591,9 +588,7 @@ def prepare_process(path: Path, changes: list[str], *, out: Path) -> Recipe:
     set_up_process(out)
     import torch
 
-    from gossamer.cluster.storage.folder_settings import configurations_in
-
-    recipe = load_cluster_recipe(path, changes, partial(configurations_in, out))
+    recipe = load_cluster_recipe(path, changes)
     for note in filter(None, (of_the_coordinator(changes), unplayed(recipe))):
         notify("setting_unused", note, severity="info")
     if recipe.run.threads is not None:
@@ -745,28 +740,13 @@ def log_with_times() -> None:
 # ---------------------------------------------------------------------------------------- helpers
 
 
-def load_cluster_recipe(
-    path: Path, changes: list[str], stored: Callable[[], Iterable[dict[str, Any]]] = tuple
-) -> Recipe:
-    """Load a recipe, and check it for the cluster runtime. Raises `ConfigError`.
-
-    Args:
-        stored: returns the configurations of runs that it may continue. One of an earlier release
-            continues even with data that a new run refuses.
-    """
-    from gossamer.recipe.loading import load_recipe, with_stored_task
+def load_cluster_recipe(path: Path, changes: list[str]) -> Recipe:
+    """Load a recipe, and check it for the cluster runtime. Raises `ConfigError`."""
+    from gossamer.recipe.loading import load_recipe
     from gossamer.recipe.validation import prepare
 
     recipe = load_recipe(path, [*changes, "run.world=cluster"])
-    try:
-        prepare(recipe)
-    except ConfigError:
-        for configuration in stored():
-            if (kept := with_stored_task(recipe, configuration.get("task"))) is not recipe:
-                with suppress(ConfigError):
-                    prepare(kept)
-                    return kept
-        raise
+    prepare(recipe)
     return recipe
 
 

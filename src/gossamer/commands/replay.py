@@ -135,7 +135,7 @@ def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Reci
     """Return the run's recipe. Raises `ConfigError` if it or its data differ from the tapes'."""
     from gossamer.cluster.changes import PER_SITE
     from gossamer.deployment import job_of
-    from gossamer.recipe.loading import with_changes, with_outer_values, with_stored_task
+    from gossamer.recipe.loading import with_changes, with_outer_values
     from gossamer.report.run_folder import RunFolder
     from gossamer.utils.fingerprint import first_difference
 
@@ -145,8 +145,8 @@ def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Reci
             f"their recipe after the folder"
         )
     then = parts[-1].process["configuration"]
-    recipe = load_cluster_recipe(path, [], lambda: [then]) if path else RunFolder(run).recipe()
-    recipe = with_outer_values(with_stored_task(recipe, then["task"]), then["method"])
+    recipe = load_cluster_recipe(path, []) if path else RunFolder(run).recipe()
+    recipe = with_outer_values(recipe, then["method"])
     # The replay derives each process's own settings from those of the last one.
     own = {name: then["train"].get(name, default) for name, default in PER_SITE.items()}
     if other := [f"train.{k}={v}" for k, v in own.items() if getattr(recipe.train, k) != v]:

@@ -273,9 +273,8 @@ def _certificates_of(folder: Path) -> Path | None:
     config = folder / "config.toml"
     if os.access(folder / PROGRAM_JSON, os.R_OK):  # which only its owner may
         from gossamer.launch.program_session import LaunchedProgram
-        from gossamer.report.run_folder import read_json_object
 
-        recipe, _ = LaunchedProgram(**read_json_object(folder / PROGRAM_JSON)).resolved()
+        recipe, _ = LaunchedProgram.read(folder).resolved()
         named = recipe.cluster.certificates
     elif config.is_file():  # not loaded as a recipe, which would import PyTorch and the user's code
         try:

@@ -33,7 +33,6 @@ RESUMABLE_CHANGES = (
     "run.threads",
     "run.track",
     "measure.*",
-    "method.codec_differences",
     "train.device",
     "train.compile",
     "train.rounds",  # see `with_other_end`
@@ -151,12 +150,11 @@ def changed_recipe(
         load_recipe,
         with_changes,
         with_outer_values,
-        with_stored_task,
     )
 
     kept = folder.recipe()
     if recipe is not None:
-        asked = with_stored_task(load_recipe(recipe, changes), kept.task.model_dump())
+        asked = load_recipe(recipe, changes)
         if asked.train.schedule_steps is None and kept.train.schedule_steps is not None:
             # A run with another end has its first schedule; see `with_other_end`.
             schedule = {"schedule_steps": kept.train.schedule_steps}

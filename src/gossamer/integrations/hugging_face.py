@@ -35,7 +35,6 @@ from gossamer.integrations.output_folder import read_state
 from gossamer.integrations.rollouts import (
     follow_rollouts,
     has_rollouts,
-    ordered_since,
     prepare_rollouts,
 )
 from gossamer.integrations.trainer_files import hugging_face_files
@@ -150,11 +149,10 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         plain = plains.get(id(loader), loader)
         by_epochs = args.max_steps <= 0 and not part.first_step
         part.data.division.is_offloaded |= has_offloaded_optimizer(trainer)
-        if is_clipped_by_deepspeed(trainer) and not part.began_before("0.9.0"):
+        if is_clipped_by_deepspeed(trainer):
             part.data.division.keep_enough_examples(args.train_batch_size * args.world_size)
         is_left_to_trainer = obstacle or part.data.is_ordered
-        can_order_rollouts = has_rollouts(trainer) and not is_left_to_trainer
-        if can_order_rollouts and not part.began_before(ordered_since(trainer)):
+        if has_rollouts(trainer) and not is_left_to_trainer:
             prepared = prepare_rollouts(part, trainer, plain, by_epochs=by_epochs)
         else:  # the run divides a stream over the ranks itself
             is_stream = isinstance(getattr(plain, "dataset", None), IterableDataset)

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
@@ -27,7 +27,6 @@ from gossamer.integrations.lightning_weights import (
 from gossamer.integrations.trainer_files import lightning_files
 from gossamer.integrations.trainer_schedules import setup_optimizers
 from gossamer.notices import notify
-from gossamer.program.loaders.streams import nodes_of
 from gossamer.program.run import Run
 from gossamer.program.schedule.hyperparameters import values_in, warn_of_restored
 from gossamer.program.trainer_data import shuffle_anew
@@ -98,8 +97,7 @@ class LightningCallback:
             loader = make()
             if part.has_started:
                 return loader
-            allows_rank_parts = not part.began_before("0.7.0")
-            obstacle = _obstacle(trainer, loader, allows_rank_parts=allows_rank_parts)
+            obstacle = _obstacle(trainer)
             adds_sampler = trainer._data_connector._requires_distributed_sampler
             if isinstance(loader, DataLoader) and adds_sampler(loader):
                 part.data.divide_over_ranks()
@@ -146,7 +144,7 @@ class LightningCallback:
         for average in averages_of(trainer):
             part.add_ema(average)
         leave_after_last_hooks(part, trainer)
-        if not (run.is_alone or part.began_before("0.7.0")):  # a stored run keeps its length
+        if not run.is_alone:
             skip_statistics_epoch(trainer)
         last_step, epochs = self._length(trainer)
         tokenizer = getattr(pl_module, "tokenizer", None)
@@ -322,15 +320,11 @@ def _prepared_with_accumulation(
     return prepared
 
 
-def _obstacle(trainer: Any, loader: object, *, allows_rank_parts: bool) -> str | None:
+def _obstacle(trainer: Any) -> str | None:
     """Return the setting by which a Trainer's steps are no fixed parts of one loader's epochs."""
-    dataset = getattr(loader, "dataset", None)
     limit = trainer.limit_train_batches
-    is_stream = isinstance(dataset, IterableDataset) and nodes_of(dataset) == 1
     is_manual = not trainer.lightning_module.automatic_optimization
     ranks = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size)
-    has_own_part = is_stream or not trainer._accelerator_connector.use_distributed_sampler
-    has_rank_parts = ranks > 1 and has_own_part
     found = {
         "`limit_train_batches` is set": isinstance(limit, int) or limit < 1,
         "the loader is reloaded": trainer.reload_dataloaders_every_n_epochs,
@@ -339,7 +333,6 @@ def _obstacle(trainer: Any, loader: object, *, allows_rank_parts: bool) -> str |
             hasattr(callback, "get_accumulate_grad_batches") for callback in trainer.callbacks
         ),
         "several ranks read the same batch": ranks < trainer.world_size,
-        "the program divides its data over the ranks": has_rank_parts and not allows_rank_parts,
     }
     return next((text for text, applies in found.items() if applies), None)
 

@@ -16,7 +16,6 @@ from torch.utils.data import IterableDataset
 
 from gossamer.integrations.hooks import wrapped
 from gossamer.integrations.hugging_face_batch import count_whole_batch, set_arguments
-from gossamer.migrations.releases import Release
 from gossamer.program.loaders import PreparedLoader, SiteLoader
 from gossamer.program.loaders.batch_division import Lowered
 from gossamer.program.trainer_run import TrainerRun
@@ -43,14 +42,6 @@ def has_rollouts(trainer: Any) -> bool:
     if isinstance(trainer.train_dataset, IterableDataset) and not hasattr(trainer, _ROLL_OUT):
         return False  # TRL's experimental Trainers repeat no stream
     return hasattr(trainer, "_buffered_inputs") and hasattr(trainer, "_step")
-
-
-def ordered_since(trainer: Any) -> Release:
-    """Return the first release whose runs divide the prompts of a Trainer that `has_rollouts`."""
-    is_like_grpo = hasattr(trainer, _ROLL_OUT) and hasattr(trainer, "num_iterations")
-    if not is_like_grpo:
-        return "0.10.0"
-    return "0.6.0" if _is_of_trl(_rollout_class(trainer)) else "0.9.0"
 
 
 def _rollout_class(trainer: Any) -> Any:

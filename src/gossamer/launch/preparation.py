@@ -73,7 +73,7 @@ class Preparation:
         needs_stop: a run that is under way takes the changes only after a stop.
         spread_syncers: their number, if the syncers are spread over the sites.
         coordinator_syncers: the indices of the syncers that run beside the coordinator.
-        moves_fragments: see `Method`; not true of a run that has begun before 0.10.0.
+        moves_fragments: see `Method`.
     """
 
     settings: PreparedSettings

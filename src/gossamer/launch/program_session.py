@@ -35,7 +35,6 @@ from gossamer.launch.summary import summary_of
 from gossamer.membership.persistence import stored_status
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
-from gossamer.migrations.defaults import kept_defaults
 from gossamer.notices import hides_details, notify
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.loading import Recipe
@@ -48,6 +47,7 @@ from gossamer.report.run_folder import (
     read_json_object,
 )
 from gossamer.settings import Settings
+from gossamer.stored.settings import open_options
 from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete
 from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
 from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
@@ -84,6 +84,11 @@ class LaunchedProgram(Settings):
         default=None, ge=0, description="GPUs of each worker; if unset: all workers see all GPUs"
     )
     attach: bool = Field(default=False, description="attach to an unedited Hugging Face Trainer")
+
+    @classmethod
+    def read(cls, folder: Path) -> LaunchedProgram:
+        """Return the program of the run in a folder."""
+        return cls(**open_options(read_json_object(folder / PROGRAM_JSON)))
 
     def resolved(self) -> tuple[Recipe, dict[str, Any]]:
         """Return the run's recipe, and the configuration that all workers must share."""
@@ -155,7 +160,7 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
             f"the workers of {str(folder)!r} run a recipe, not a program; continue the run "
             f"with: {how_to_resume(folder)}"
         )
-    kept = LaunchedProgram(**read_json_object(folder / PROGRAM_JSON))
+    kept = LaunchedProgram.read(folder)
     if recorded := next(configurations_in(folder), None):
         kept = _with_values_of(kept, recorded["method"])
     _, old = kept.resolved()
@@ -241,14 +246,15 @@ def _start_without_checkpoints(folder: Path) -> tuple[str, int] | None:
 
 
 def _with_values_of(asked: LaunchedProgram, stored: Mapping[str, Any]) -> LaunchedProgram:
-    """Return a program whose method names the outer values and former defaults that a resume keeps.
+    """Return a program whose method names the outer values and the merge rule that a resume keeps.
 
     Args:
         stored: the method's settings in the run so far; empty for a new run.
     """
     recipe, _ = asked.resolved()
     method = recipe.method
-    pairs = [f"{name}={value}".lower() for name, value in kept_defaults(method, stored).items()]
+    keeps_rule = stored.get("due_steps") is not None and getattr(method, "due_steps", 0) is None
+    pairs = [f"due_steps={stored['due_steps']}"] if keeps_rule else []
     if is_auto(method):
         most = recipe.cluster.max_workers or asked.workers
         chosen = asked.rounds and method.outer_up_to(asked.workers, most, asked.rounds)

@@ -26,6 +26,7 @@ from gossamer.cluster.net.tls_diagnosis import ForeignPeer
 from gossamer.errors import ConfigError, UnknownVersion
 from gossamer.launch.later_runs import run_folder, stamp_in
 from gossamer.recipe.overrides import apply_overrides
+from gossamer.stored.settings import open_options
 from gossamer.utils.files import write_atomically
 from gossamer.utils.fingerprint import fingerprint
 
@@ -228,7 +229,7 @@ def read_site_file(path: Path, *, may_be_expired: bool = False) -> SiteFile:
     """Return a file's content. Raises `ConfigError` if it is missing, damaged or expired."""
     content = _checked_content(path)
     try:
-        file = SiteFile.model_validate(content)
+        file = SiteFile.model_validate(open_options(content))
         end = min(identity_of(pem).end for pem in _public_certificates(file))
     except KeyError, ValueError:
         raise _damaged(path) from None

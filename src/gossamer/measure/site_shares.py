@@ -36,7 +36,7 @@ class SiteWork(BaseModel):
 
     @classmethod
     def of(cls, event: Mapping[str, Any]) -> SiteWork:
-        """Return the work in an event that was checked; none in one from before 0.5.0."""
+        """Return the work in an event that was checked, if it has any."""
         return _NONE.model_copy(update=event.get("work"))
 
     def __add__(self, later: SiteWork) -> SiteWork:

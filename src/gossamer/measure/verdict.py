@@ -22,12 +22,12 @@ class Verdict(BaseModel):
         trained: of the planned examples; those that were trained again count once.
         machine_hours: the sum of the sites' times.
         alone_s: an estimate for the fastest site alone, at its speed in this run.
-        alone_least_s, alone_most_s: the range of that time; see `measure.alone`. Since 0.10.0.
-        alone_unknown: why that range is too wide for one figure. Since 0.11.0.
+        alone_least_s, alone_most_s: the range of that time; see `measure.alone`.
+        alone_unknown: why that range is too wide for one figure.
         alone_share: the share of the examples that the program would train in that time.
         total_s, total_machine_hours: with the setup, the start and the download of the results, if
             a launcher has counted them.
-        download_s, download_bytes: of that download. Since 0.11.0.
+        download_s, download_bytes: of that download.
         bytes_sent: by all sites and syncers.
         is_extrapolated: a lost host had the earlier figures. The bytes count from its loss, and
             goodput and the time alone follow from the speeds since then.
@@ -142,7 +142,7 @@ class Verdict(BaseModel):
             return f"about {format_duration(self.alone_s)}"
         if self.alone_unknown:
             return "not measured"
-        # A verdict of 0.10.0 has only its range.
+        # A stored verdict may have only its range.
         return f"between {format_duration(alone.least_s)} and {format_duration(alone.most_s)}"
 
     def _caveat_line(self) -> str:
@@ -165,7 +165,7 @@ def _bill(time_s: float, machine_hours: float) -> str:
 
 
 def lines_in(summary: Mapping[str, Any]) -> list[str]:
-    """Return the lines of the verdict in a summary; those from before 0.9.0 have none."""
+    """Return the lines of the verdict in a summary, if it has one."""
     stored = summary.get("verdict")
     return Verdict.model_validate(stored).lines() if stored else []
 

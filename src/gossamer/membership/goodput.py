@@ -56,7 +56,7 @@ class _Account:
             self.untallied = former.untallied
             self.replanned = former.replanned
             heard_step = former.effort.step
-            if former.effort.workload is None:  # before 0.9.0
+            if former.effort.workload is None:  # its stored account has no sums
                 time_s = max(0.0, self.began_s - self.since_s)
                 self.untallied = SiteTime(useful_s=self.earlier_s, time_s=time_s)
             elif effort.workload is not None:

@@ -20,7 +20,7 @@ from gossamer.membership.resuming import SavedRounds
 from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import status_of, verdict_on
-from gossamer.migrations.endings import current_early_end
+from gossamer.stored.endings import current_early_end
 
 _ASKS_AGAIN = "the coordinator has lost its file, and asks for its checkpoints again"
 
@@ -139,7 +139,7 @@ def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) ->
     membership.go_back(rollbacks_in(saved), now_s)
     if saved["generation"] >= last_generation(membership.rollbacks):
         membership.saved = SavedRounds(dict(saved.get("saved_rounds", ())))
-        for record in () if "saved_rounds" in saved else saved["seats"]:  # up to 0.4.0
+        for record in () if "saved_rounds" in saved else saved["seats"]:
             membership.saved.note(MemberRecord.load(record, now_s), saved["generation"])
 
 

@@ -31,10 +31,10 @@ from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.membership.sent_events import SENT
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S, Interval, StateOn
 from gossamer.metrics import NAMES_MAX
-from gossamer.migrations.releases import NEWEST, Release
 from gossamer.order.messages import Answer, Claim
 from gossamer.printing import printable
 from gossamer.settings import explain
+from gossamer.stored.stores import open_site_data
 
 PROTOCOL = 15  # raised with each release that changes a message
 # By protocol.
@@ -332,11 +332,8 @@ class SiteData(Message):
 
     @model_validator(mode="before")
     @classmethod
-    def _without_checksum(cls, given: Any) -> Any:
-        """Drop the field that stores of 0.5.0 have in place of a `DataSample`."""
-        if not isinstance(given, dict):
-            return given
-        return {name: value for name, value in given.items() if name != "checksum"}
+    def _opened(cls, given: Any) -> Any:
+        return open_site_data(given)
 
 
 class DataSample(Message):
@@ -406,7 +403,7 @@ class Declaration(Message):
     sample: DataSample | None = None  # at `Stage.DATASET`, and of shared data at `Stage.START`
     data: SiteData | None = None
     length: Length | None = None
-    yields_to_rounds: bool = False  # with --rounds it may differ from the others, as up to 0.4.0
+    yields_to_rounds: bool = False  # with --rounds it may differ from the others
     saved: Annotated[tuple[Reached, ...], Field(max_length=SERIES_REPORTED)] = ()
     program: ProgramFingerprint | None = None  # at `Stage.START` or `Stage.PROGRAM`
     former_program: ProgramFingerprint | None = None  # for a coordinator that has lost its store
@@ -623,7 +620,6 @@ class UpdateNorms(Message):
     first_loss: float | None = None
     loss_ratio: float = 0.0  # of its newest loss to its first one
     trial_loss: float = 0.0  # on what may be new data
-    is_off: bool = False
 
 
 class Age(Message):
@@ -679,7 +675,7 @@ class Effort(Message):
     rounds: Counter  # completed at that boundary
     round_s: float  # useful time of the round before it
     tally: Tally = Tally()
-    workload: Workload | None = None  # of a worker, since 0.9.0
+    workload: Workload | None = None  # of a worker
     first_step: Counter = 0  # the run's, when this process began
     step: Counter = 0
 
@@ -1068,8 +1064,6 @@ class Status(Message):
     measure_every: Counter = 0  # rounds between the workers' evaluations
     advice: tuple[Text, ...] = ()  # what has held the run back, and the settings that help
     outer: tuple[float, float] | None = None  # learning rate and momentum, if the method has them
-    former_defaults: dict[str, bool | int | str] = Field(default_factory=dict)  # see `migrations`
-    task: dict[str, Any] | None = None  # of the run's configuration; see `migrations.tasks`
     platforms: dict[Short, tuple[Index, ...]] = Field(default_factory=dict)  # with their peer ids
     prepared: PreparedRun | None = None  # None: `gossamer start` does not run the coordinator
     name: Text = ""  # of the run, and of its folder
@@ -1086,7 +1080,6 @@ class RunSettings(Message):
     method_name: Text
     method: dict[Short, JsonValue] | None  # as its user wrote them; None: it is not built in
     outer: tuple[float, float] | None  # see `Status`
-    former_defaults: dict[str, bool | int | str]
     workers: Counter
     rounds: Counter  # 0 as in `Status`
     has_given_rounds: bool = True  # False: they follow from the programs' length
@@ -1100,7 +1093,6 @@ class RunSettings(Message):
     keepalive_s: Seconds
     rejoin_moments: Literal["donor", "reset", "keep"]
     state_on: StateOn = "auto"
-    began_with: Release = NEWEST  # as far as the coordinator's store shows
     sharing_syncers: Counter = 0  # their number, if fragments move between them
     num_values: Counter = 0  # as in the newest `Declaration` of a start; 0: there was none
 

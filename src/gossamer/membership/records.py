@@ -33,6 +33,7 @@ from gossamer.membership.protocol import (
 )
 from gossamer.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, RunSpec
 from gossamer.printing import with_machine
+from gossamer.stored.stores import open_member
 
 ALIVE = ("waiting", "joining", "running")
 SPOILT = "spoilt"  # cause of a process that has finished, with a result that is not to be trusted
@@ -206,8 +207,7 @@ class MemberRecord:
         """Return a stored record; a live process gets a full lease, and must report again."""
         entry = saved["entry"]
         values = {
-            "retired": (saved["phase"], saved.get("cause")) == ("lost", "drained"),  # up to 0.4.0
-            **saved,
+            **open_member(saved),
             "checkpoint_rounds": tuple(saved["checkpoint_rounds"]),
             "relayed_for": frozenset(saved.get("relayed_for", ())),
             "left_out": tuple(map(tuple, saved.get("left_out", ()))),

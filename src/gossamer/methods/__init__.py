@@ -38,7 +38,6 @@ from gossamer.methods.rivals.slowmo import SlowMo
 from gossamer.methods.rivals.sparseloco import SparseLoCo
 from gossamer.methods.rivals.storm import Storm
 from gossamer.methods.streaming_diloco import StreamingDiLoCo
-from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.subsets import PAPER_SUBSET
 from gossamer.utils.class_loading import load_class
 
@@ -147,7 +146,6 @@ def build_method(name: str, values: dict[str, Any]) -> Method:
 
     Raises `ConfigError` naming the nearest known name, or the faulty hyperparameter.
     """
-    name, values = upgrade_method(name, values)
     kind, preset = find_method(name)
     replaced = replaced_by(values, preset)
     return kind(**{name: own for name, own in preset.items() if name not in replaced} | values)

@@ -11,7 +11,6 @@ from typing import Annotated, Any, ClassVar, Literal, Self, TypeGuard
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from gossamer.methods.base import SHARED, Method, outer_learning_rate, outer_momentum
-from gossamer.migrations.releases import NEWEST, MethodRelease, Release, with_release
 from gossamer.outer.rule import OuterValues, outer_rule, outer_values_in
 from gossamer.settings import Scope
 
@@ -44,19 +43,6 @@ class OuterMethod(Method):
         'high for that, as in training from scratch, which "auto" does only with frequent merges; '
         '"off": use the learning rate as it is',
     )
-    began_with: MethodRelease | None = Field(
-        None,
-        description="set by a resumed run: the release with which it began, whose rules for the "
-        'batch, the fragments, the outer step and the scaling it keeps; "0.6.0" stands for '
-        "earlier ones too; if unset: this release",
-    )
-
-    @property
-    def release(self) -> Release:
-        return self.began_with or NEWEST
-
-    def identity(self) -> dict[str, Any]:
-        return with_release(super().identity(), self.release)
 
     @property
     def scales_steps(self) -> bool:

@@ -16,12 +16,11 @@ from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.manifest import Writing
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.errors import ConfigError
-from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
-from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.mixing.anchored_average import Anchored
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.graphs import MixingGraph, Weights
 from gossamer.mixing.topologies import Topology, mixing_graph
+from gossamer.notices import notify_once
 from gossamer.settings import Scope, Settings
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
@@ -98,17 +97,11 @@ class Method(Settings):
         description="add the compression error to the data that is sent next; if unset: "
         "only with topk; needs a small outer_momentum",
     )
-    codec_differences: Annotated[bool | None, Scope.CHANGEABLE] = Field(
-        None,
-        description="a codec compresses differences of the parameters; false: the parameters "
-        "themselves, which loses small updates; if unset: true, except in a run that was begun "
-        "with such a codec before 0.5.0",
-    )
 
     update_guard: Annotated[bool | None, Scope.CHANGEABLE] = Field(
         None,
         description="a worker drops an update that is ten times as large as its recent ones and "
-        "its peers'; if unset: true, except in a run that was begun before 0.4.0",
+        "its peers'; if unset: true",
         json_schema_extra=SHARED,
     )
     norm_ratio_max: Annotated[float | None, Scope.CHANGEABLE] = Field(
@@ -191,9 +184,10 @@ class Method(Settings):
         """Return whether the method's mixes apply `norm_ratio_max`."""
         return not self.num_syncers
 
-    def guards_updates(self, *, by_default: bool = True) -> bool:
+    @property
+    def guards_updates(self) -> bool:
         """Return whether workers drop their outliers; see `gossamer.runtime.guard`."""
-        return by_default if self.update_guard is None else self.update_guard
+        return self.update_guard is not False
 
     def identity(self) -> dict[str, Any]:
         """Return the method and its settings as JSON: what processes and checkpoints must share.
@@ -203,22 +197,7 @@ class Method(Settings):
         """
         fields = type(self).model_fields
         unused = {name for name in self.since_later if getattr(self, name) == fields[name].default}
-        if self.codec_differences is not False:
-            unused.add(DIFFERENCES)
-        settings = {"name": self.name, **self.model_dump(mode="json", exclude=unused)}
-        # Stored runs without this key have the former rule.
-        if compresses_weights(settings) and settings.pop(DIFFERENCES, True):
-            settings[DIFFERENCES] = True
-        return settings
-
-    @property
-    def release(self) -> Release:
-        """Return the release whose rules the run follows: the one with which it began."""
-        return NEWEST
-
-    def began_before(self, release: Release) -> bool:
-        """Return whether the run keeps the rules from before a release."""
-        return is_before(self.release, release)
+        return {"name": self.name, **self.model_dump(mode="json", exclude=unused)}
 
     def standing_for(self, layout: ParameterLayout, num_values: float) -> Method:
         """Return the method for a simulated model that stands for one of `num_values`."""
@@ -241,7 +220,7 @@ class Method(Settings):
             residuals,
             # Syncers that hold copies would have different errors after a crash.
             feeds_back_down=self._feeds_back(sends.codec_down) and not sends.across,
-            has_points=self._compresses_points and self.codec_differences is not False,
+            has_points=self._compresses_points,
             needs_origin=self.compresses and self.gossips_points,
             keeps_error=sends.keeps_error,
             keeps_error_down=sends.keeps_error_down,
@@ -270,13 +249,6 @@ class Method(Settings):
     def codec_risk(self) -> str | None:
         """Return a warning if a codec may lose what is learned, with a codec that is safe."""
         sends = self.sends or Sends()
-        if self._compresses_points and self.codec_differences is False:
-            return (
-                "this run's codec rounds the weights themselves, as it did up to release 0.4.0, so "
-                "small updates are lost, above all in fine-tuning. For the correction, resume the "
-                "run with `--set method.codec_differences=true`, or with `codec_differences=True` "
-                "among the method's settings"
-            )
         if sends.across and is_sparse(sends.codec_down):
             return (
                 f"codec_down = {sends.codec_down!r}: syncers that divide the learners lose the "
@@ -408,9 +380,8 @@ class Method(Settings):
 
     def logs_updates(self, num_workers: int) -> bool:
         """Return whether its processes keep an update log, from which others catch up."""
-        are_steps = self._compresses_points and self.codec_differences is not False
         has_copies = (self.sends or Sends()).across
-        return self.starts_from_syncers(num_workers) and are_steps and not has_copies
+        return self.starts_from_syncers(num_workers) and self._compresses_points and not has_copies
 
     def syncer_share(self, layout: ParameterLayout, index: int) -> SyncerShare | None:
         """Return all that syncer `index` needs of the model; None: it needs a whole replica.
@@ -613,6 +584,16 @@ def allow_unstable() -> Any:
         description="accept settings with which the workers' parameters drift apart; false: "
         "refuse them",
     )
+
+
+def warn_of_weights(name: str, weights: str) -> None:
+    """Warn of unit weights in a method that has no step size for mixing."""
+    if weights == "laplacian":
+        notify_once(
+            "weights_do_not_average",
+            f'{name} with weights = "laplacian" does not average: pairs swap their parameters, and '
+            f'on denser graphs the workers drift apart; take "metropolis"',
+        )
 
 
 def graph_of(

@@ -88,7 +88,7 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
 """
 
 from dataclasses import replace
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 import torch
 from pydantic import Field, model_validator
@@ -112,8 +112,6 @@ from gossamer.decoupled.syncer import SyncerState
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
-from gossamer.migrations.defaults import has_fragments_by_size, with_fragments_marked
-from gossamer.migrations.releases import Release
 from gossamer.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.mixing.fragments import (
     PAPER_FRAGMENTS,
@@ -174,16 +172,6 @@ class DecoupledDiLoCo(OuterMethod):
         ge=1,
         description="number of model fragments that are merged separately; if unset: by the "
         "model's size; with the paper's rule or a `quorum`, 24, or `inner_steps` if that is less",
-    )
-    former_fragments: int | None = Field(
-        None,
-        ge=0,
-        le=PAPER_FRAGMENTS,
-        description="set by a resumed run that was begun before 0.6.0: the number of fragments "
-        "that it keeps in place of the one for the model's size; 0: none",
-    )
-    former_rules: bool | None = Field(
-        None, description='true: another way to write began_with = "0.6.0"'
     )
     batch_divisor: Annotated[int, Scope.CHANGEABLE] = Field(
         1,
@@ -302,7 +290,6 @@ class DecoupledDiLoCo(OuterMethod):
             and self._due_steps(self.quorum) is None  # then with any number of workers
             and self.syncers_divide == "fragments"
             and self.error_feedback is None
-            and self.codec_differences is not False
         )
 
     @property
@@ -388,19 +375,12 @@ class DecoupledDiLoCo(OuterMethod):
                 "these settings merges come once in a round; give outer_momentum instead"
             )
 
-    def identity(self) -> dict[str, Any]:
-        return with_fragments_marked(super().identity())
-
-    @property
-    def release(self) -> Release:
-        return "0.6.0" if self.former_rules else super().release
-
     def num_fragments(self, num_values: float) -> int:
         """Return the number of fragments of a model of this size that has enough tensors."""
-        if not has_fragments_by_size(dict(self)):
+        if self.fragments or self._due_steps(self.quorum) is not None:
             return self.fragments or min(PAPER_FRAGMENTS, self.inner_steps)
         syncers = self.syncers if self.syncers_divide == "fragments" else 1
-        return self.former_fragments or count_for_size(num_values, syncers)
+        return count_for_size(num_values, syncers)
 
     def standing_for(self, layout: ParameterLayout, num_values: float) -> DecoupledDiLoCo:
         return self.model_copy(update={"fragments": self._count(layout, num_values)})
@@ -408,9 +388,9 @@ class DecoupledDiLoCo(OuterMethod):
     @property
     def splits_tensors(self) -> bool:
         """True under the default rule with plain averages, which treat each value alone."""
-        is_default_rule = has_fragments_by_size(dict(self, fragments=None))
+        is_default_rule = self._due_steps(self.quorum) is None
         is_plain = self.merge == "average" and self.fragmentation == "balanced"
-        return is_default_rule and is_plain and not self.former_fragments
+        return is_default_rule and is_plain
 
     def _count(self, layout: ParameterLayout, num_values: float) -> int:
         unsplit = most_fragments(layout, scheme=self.fragmentation)

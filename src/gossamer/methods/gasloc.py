@@ -62,7 +62,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import reduce
-from typing import Any, ClassVar, Literal, NamedTuple
+from typing import ClassVar, Literal, NamedTuple
 
 from pydantic import Field, model_validator
 from torch import Tensor
@@ -75,7 +75,6 @@ from gossamer.comm.reuse import reusing_memory
 from gossamer.comm.slice_average import SliceState
 from gossamer.comm.slow_links import TimedMix
 from gossamer.methods.base import (
-    Method,
     Sends,
     allow_unstable,
     graph_of,
@@ -84,8 +83,6 @@ from gossamer.methods.base import (
     state_of,
 )
 from gossamer.methods.fitted_gossip import FittedGossip
-from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
-from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.consensus import (
     NesterovGossip,
     check_agreement,
@@ -166,21 +163,7 @@ class GASLoC(FittedGossip):
         'steps; beyond it a straggler takes fewer steps (local_steps = "by_link"), or a slow '
         'link exchanges during training ("by_time")',
     )
-    overlaps_slow_links: bool | None = Field(
-        None,
-        description='with local_steps = "by_time": false is the rule up to 0.3.0, in which both '
-        "ends of a slow link take fewer steps and wait for it; if unset: true, except in a run "
-        "that began with that rule",
-    )
     allow_unstable: bool = allow_unstable()
-
-    def __new__(cls, **values: Any) -> Any:
-        # Settings of the first release's class of this name lead to what it is called now.
-        name, settings = upgrade_method(cls.name, values)
-        if name == cls.name:
-            return super().__new__(cls)
-        kinds: list[type[Method]] = [AcceleratedGASLoC, *AcceleratedGASLoC.__subclasses__()]
-        return next(kind for kind in kinds if kind.name == name)(**settings)
 
     @model_validator(mode="after")
     def _settings_fit_local_steps(self) -> GASLoC:
@@ -190,23 +173,11 @@ class GASLoC(FittedGossip):
                 'round_budget: needs local_steps = "by_link" or "by_time", '
                 f'got "{self.local_steps}"'
             )
-        if self.local_steps != "by_time" and self.overlaps_slow_links is not None:
-            raise ValueError(
-                f'overlaps_slow_links: needs local_steps = "by_time", got "{self.local_steps}"'
-            )
         if self.local_steps != "equal" and self.merge_every == "auto":
             raise ValueError(
                 f'merge_every: "auto" needs local_steps = "equal", got "{self.local_steps}"'
             )
         return self
-
-    def identity(self) -> dict[str, Any]:
-        """Return the settings; those of a run with the former rule are as it has stored them."""
-        settings = super().identity()
-        overlaps = settings.pop("overlaps_slow_links") is not False
-        if overlaps and self.local_steps == "by_time" and type(self) is GASLoC:
-            settings["overlaps_slow_links"] = True
-        return settings
 
     def fixes_workers(self) -> str | None:
         if isinstance(self.topology, EdgeList):

@@ -67,7 +67,7 @@ COMPILED = MergeCosts(encode_s=1.1e-9, decode_s=0.9e-9, step_s=1.5e-9, apply_s=1
 """With the kernels of `gossamer.codec.kernels`."""
 
 NOT_COMPILED = MergeCosts(encode_s=9.5e-9, decode_s=3.5e-9, step_s=16e-9, apply_s=10e-9)
-"""With a codec in plain PyTorch. Tapes from before 0.8.0 need the sum of a learner's two."""
+"""With a codec in plain PyTorch."""
 
 UNCOMPRESSED = MergeCosts(encode_s=1.5e-9, decode_s=8.5e-9, step_s=7e-9, apply_s=2e-9)
 """Without a codec."""

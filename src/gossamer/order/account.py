@@ -34,7 +34,6 @@ def stored_order(saved: Any, batching: Batching, step: int) -> tuple[Division, R
     if old and old.batching.examples == batching.examples:
         return old, Ranges.of(saved["done"])
     new = Division.of(batching)
-    new = replace(new, version=old.version) if old else new
     done = new.due_by(step)
     new = new.again(batching, done, step, rescales=False)
     return new, done | cursors_in(Ranges.of(saved["done"] if saved else ()))

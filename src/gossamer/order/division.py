@@ -63,8 +63,7 @@ class Division:
             began. They fix how an unshuffled dataset is interleaved (`permutation.strided`).
         rest: the positions up to the end of `first_epoch` that were untrained at `first_step`.
         skipped_steps: the number of steps whose data rollbacks had skipped by `first_step`.
-        version: of the rules by which loaders map positions to examples; 0 in runs begun up to
-            0.6.0.
+        version: of the rules by which loaders map positions to examples.
     """
 
     batching: Batching
@@ -74,13 +73,13 @@ class Division:
     first_epoch: int = 0
     skipped_steps: int = 0
     block: int = 1
-    version: int = 0
+    version: int = 1
 
     @classmethod
     def of(cls, batching: Batching) -> Division:
         """Return the division of the data among the sites for a new run, starting at step 0."""
         sizes = batching.sizes
-        return cls(batching, len(sizes), ((0, batching.examples),), block=sizes[0], version=1)
+        return cls(batching, len(sizes), ((0, batching.examples),), block=sizes[0])
 
     def end_of(self, epoch: int) -> int:
         """Return the global step at which an epoch is over."""

@@ -26,11 +26,6 @@ def first_place(shards: int) -> int:
     return -(shards + 1) * STREAM
 
 
-def shards_of(done: Ranges) -> int:
-    """Return the shard count of the stream whose positions are in `done`; 0 if there are none."""
-    return max(0, -(done.spans[0][0] // STREAM) - 1) if done else 0
-
-
 def slot_of(place: int) -> int:
     """Return a stream position's slot (its shard, counted over passes): `pass * shards + n`."""
     return place % STREAM // SLOT

@@ -13,7 +13,6 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import (
     SiteData,
 )
-from gossamer.migrations.releases import NEWEST, Release
 from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.program.ranks.tensor_parallel import data_rank
 
@@ -30,9 +29,6 @@ class AloneSite:
         self.seed = seed
         self.model: nn.Module | None = None  # as the program has given it
         self.division = BatchDivision()
-
-    def began_with(self) -> Release:
-        return NEWEST
 
     @property
     def size(self) -> int:

@@ -7,7 +7,6 @@ from gossamer.membership.protocol import (
     RunSettings,
 )
 from gossamer.methods.base import Method
-from gossamer.migrations.outside_parameters import STAYS_LOCAL, lacks_outside
 from gossamer.program.engine.closure import PlainSgd, PointParameters
 from gossamer.program.engine.setup import Optimizers, Schedulers, UserProgram
 from gossamer.program.options import (
@@ -26,6 +25,7 @@ from gossamer.program.state.models import (
 from gossamer.program.state.parameters import UserParameters
 from gossamer.program.state.state_device import checked_state_on
 from gossamer.program.state.user_state import UserState
+from gossamer.stored.programs import STAYS_LOCAL, lacks_outside
 
 
 def _is_built(model: nn.Module | None) -> bool:
@@ -49,7 +49,7 @@ class GivenProgram:
         self.scheduler: Schedulers = None
         self.state = UserState(site)
         self.ema = Ema()
-        self.lacks_outside = False  # see `gossamer.migrations.outside_parameters`
+        self.lacks_outside = False  # see `gossamer.stored.programs`
         self._outside: list[Tensor] = []  # the engine's trained parameters outside the model
         self._made_program: UserProgram | None = None
 
@@ -104,11 +104,10 @@ class GivenProgram:
     def settle_outside(self, reservation: Reservation) -> None:
         """Discard `program`, to be rebuilt, if its parameters outside the model are out of date.
 
-        The optimizers may have gained such parameters, or the run may date from before 0.6.0, which
-        did not exchange them.
+        The optimizers may have gained such parameters, or the run's checkpoints may lack them.
         """
         found = self._find_outside()
-        if found and reservation.has_layout_of_0_5(lacks_outside):
+        if len(found) > 0 and reservation.ask_checkpoint(lacks_outside, default=False):
             notify_of_site(self._site, "outside_parameters_stay", STAYS_LOCAL)
             self.lacks_outside = True
         if self.lacks_outside or {*found} - {*self._outside}:

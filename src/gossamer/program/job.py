@@ -4,7 +4,7 @@
 does. The functions here save the user's model.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
@@ -22,7 +22,7 @@ from gossamer.cluster.export import (
     save_model,
     saving_failure,
 )
-from gossamer.cluster.job import StepEngine, user_configuration
+from gossamer.cluster.job import user_configuration
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.workload import program_workload
 from gossamer.cluster.program_model import added_parameters, save_program_model, save_weights
@@ -175,10 +175,6 @@ class UserJob:
         """Return the engine. Raises `ConfigError` if the method cannot train the user's model."""
         self.method.validate_for(self.engine.replica.layout, self.training.workers)
         return self.engine
-
-    def with_stored_task(self, stored: Mapping[str, Any], engine: StepEngine) -> UserJob:
-        """Return this job unchanged, as a user's loop has no `[task]` settings to restore."""
-        return self
 
     def check_export(self, engine: EngineProxy) -> None:
         """Check nothing, as the loop's thread has tried that; see `saving_warning`."""

@@ -11,7 +11,6 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import (
     SiteData,
 )
-from gossamer.migrations.releases import NEWEST, Release
 from gossamer.program.loaders import LoaderRun, PreparedLoader, prepared_loader
 from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.program.loop import LoopDriver, Loops
@@ -70,9 +69,6 @@ class Sites(Protocol):
     @property
     def division(self) -> BatchDivision:
         """The sizes of the program's batch that this site lowers."""
-
-    def began_with(self) -> Release:
-        """Return the release with which the run began."""
 
     def data_rank(self) -> tuple[int, int]:
         """Return this process's index among the site's data-parallel ranks, and their number."""
@@ -162,7 +158,6 @@ class Preparation:
             busy=lambda reason: driver.announced(reason, _READING_PAST_S, "overhead"),
             of_all_ranks=self.sites.of_all_ranks,
             compares_ranks=self.inputs.compares_ranks,
-            began_with=self.sites.began_with() if ranks > 1 else NEWEST,
             division=self.sites.division,
             is_alone=self.sites.is_alone,
         )

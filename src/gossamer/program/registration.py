@@ -21,8 +21,6 @@ from gossamer.membership.protocol import (
     Stage,
 )
 from gossamer.methods.base import Method
-from gossamer.migrations.defaults import with_former_defaults
-from gossamer.migrations.releases import Release, is_before
 from gossamer.notices import notify
 from gossamer.order.division import Batching
 from gossamer.program import declaring, own_data
@@ -38,6 +36,7 @@ from gossamer.program.schedule.schedules import check_pace
 from gossamer.program.state.zero_engines import (
     set_accumulation,
 )
+from gossamer.runtime.identity.description import frozen_names
 from gossamer.training.step_plan import StepPlan
 from gossamer.training.whole_batch import RecentParts
 
@@ -76,8 +75,8 @@ class Registration:
         if self._has_step_queue:
             self._declare_length(self._given.program.values.layout.numel)
             if self._inputs.loader is not None and has_folder:
-                has_cursor = self._inputs.loader.cursor or self._reservation.has_layout_of_0_5(
-                    reads_by_cursor
+                has_cursor = self._inputs.loader.cursor or self._reservation.ask_checkpoint(
+                    reads_by_cursor, default=False
                 )
                 self._given.state.add(self._inputs.loader.saved_objects() if has_cursor else {})
             data = self._data_plan()
@@ -89,13 +88,6 @@ class Registration:
         self._warn_of_whole_batch()
         self._begin_counts(plan)
         return position, plan
-
-    def began_with(self) -> Release:
-        return self._reservation.began_with()
-
-    def began_before(self, release: Release) -> bool:
-        """Return whether the run keeps the rules from before `release`."""
-        return is_before(self.began_with(), release)
 
     @property
     def asked_length(self) -> float:
@@ -154,6 +146,12 @@ class Registration:
     def has_given_rounds(self) -> bool:
         return self._reservation.settings().has_given_rounds
 
+    def frozen_in_checkpoint(self) -> list[str]:
+        """Return the parameters that a resumed run does not exchange; called on all ranks."""
+        return self._reservation.ask_checkpoint(
+            lambda label: frozen_names(label.get("model") or {}), default=[]
+        )
+
     @property
     def division(self) -> BatchDivision:
         if self._made_division is None:
@@ -161,15 +159,10 @@ class Registration:
             self._made_division = BatchDivision(
                 run.global_batch,
                 self.planned_sites(),
-                by_default=self._divides_by_default(),
+                by_default=self.method.divides_batch,
                 has_given_length=run.has_given_rounds or run.tokens is not None,
             )
         return self._made_division
-
-    def _divides_by_default(self) -> bool:
-        """Return whether the method divides batches, with the rules of the run's first release."""
-        method = with_former_defaults(self.method, self._reservation.settings().former_defaults)
-        return method.divides_batch and not self.began_before("0.8.0")
 
     def give_accumulation(self, model: object) -> None:
         """Set a DeepSpeed engine to this site's accumulation, if the program has asked for that."""
@@ -370,11 +363,8 @@ class Registration:
         """Set the pace at which the run advances the program's learning-rate schedulers."""
         if rates.schedule is None:
             return
-        rates.began_with = self.began_with()
         epochs = None if self.wanted is None else self.wanted[1]
-        rates.pace(
-            *self._inputs.schedules.fit(epochs, self._site.size, began_with=rates.began_with)
-        )
+        rates.pace(*self._inputs.schedules.fit(epochs, self._site.size))
 
     def _data_plan(self) -> DataPlan:
         steps = self._agreed.steps if self._agreed else None
@@ -405,7 +395,6 @@ class Registration:
             examples_per_place=loader.examples_per_place,
             shares_data=loader.cursor is None,
             cursor=loader.cursor,
-            former_cursor=loader.former_cursor,
-            former_shards_max=loader.former_shards_max,
+            fixed_cursor=loader.fixed_cursor,
             shards=loader.dealt_shards,
         )

@@ -18,8 +18,6 @@ from gossamer.membership.protocol import (
     RunSettings,
 )
 from gossamer.methods.base import Method
-from gossamer.migrations.programs import release_in_checkpoint
-from gossamer.migrations.releases import Release, is_before
 from gossamer.program import declaring
 from gossamer.program.options import (
     Options,
@@ -79,23 +77,10 @@ class Reservation:
         self._reserved = None
         self.holder = None
 
-    def began_with(self) -> Release:
-        """Return the release with which the run began; all ranks must call this together."""
-        return self._ask_checkpoint(release_in_checkpoint, default=self.settings().began_with)
-
-    def has_layout_of_0_5(self, shows: Callable[[Mapping[str, Any]], bool]) -> bool:
-        """Return whether the run stores a part of its state as 0.5.0 did, as `shows` finds.
-
-        The release alone does not tell, as a resumed program may have gained that part later.
-        """
-        is_of_0_5 = is_before(self.settings().began_with, "0.6.0")
-        return self._ask_checkpoint(shows, default=is_of_0_5)
-
-    def _ask_checkpoint[T](self, read: Callable[[Mapping[str, Any]], T], *, default: T) -> T:
+    def ask_checkpoint[T](self, read: Callable[[Mapping[str, Any]], T], *, default: T) -> T:
         """Return what `read` finds in the metadata of one of the run's checkpoints.
 
-        The coordinator's knowledge, `default`, counts only if there is no checkpoint, as a resume
-        clears the coordinator's store. All ranks must call this together.
+        Returns `default` if there is none. All ranks must call this together.
         """
         folder = self._options.folder
         worker = self.reserved().worker

@@ -36,7 +36,6 @@ from gossamer.membership.protocol import (
 )
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
-from gossamer.migrations.defaults import with_former_defaults
 from gossamer.notices import notify
 from gossamer.order.queue import StepQueue
 from gossamer.program import declaring, finished_runs
@@ -219,7 +218,7 @@ class SiteRun(Run):
     def accumulation(self, count: int, *, by_epochs: bool = True) -> int:
         model = self.given.model
         self.sites.division.is_offloaded |= is_offloaded(model, self.given.optimizer)
-        if clips_gradients(model) and not self.sites.began_before("0.9.0"):
+        if clips_gradients(model):
             self.sites.division.keep_enough_examples(micro_batch_of(model))
         lowered = super().accumulation(count, by_epochs=by_epochs)
         self.sites.give_accumulation(model)
@@ -677,8 +676,7 @@ class SiteRun(Run):
         run = self._reservation.settings()
         if not (run.rounds or run.outer):
             return self.sites.method
-        method = resolve_outer(self.sites.method, run.workers, run.rounds, run.outer)
-        return with_former_defaults(method, run.former_defaults)
+        return resolve_outer(self.sites.method, run.workers, run.rounds, run.outer)
 
     @property
     def batch_sizes(self) -> tuple[int, ...] | None:

@@ -4,7 +4,7 @@ Where possible the Trainer's loader is replaced by one that reads the data order
 sites. Any other loader stays as it is, and is only reseeded.
 
 Without `shard=`, the sites compare samples of their data to find out whether they have the same
-dataset. Programs written for earlier releases, which shard their data by hand, rely on that.
+dataset. Programs that shard their data by hand rely on that.
 """
 
 from collections.abc import Iterator
@@ -80,9 +80,7 @@ class TrainerData:
                 obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
             try:
                 user_loader = UserLoader(loader)
-                is_unsupported = user_loader.is_plain and (
-                    run.sites.began_before("0.7.0") or not _reads_one_loader(loader)
-                )
+                is_unsupported = user_loader.is_plain and (not _reads_one_loader(loader))
             except ConfigError:
                 is_unsupported = True
             if is_unsupported:
@@ -149,7 +147,7 @@ class TrainerData:
             user = UserLoader(loader)
         except ConfigError:  # `prepare` leaves it as it is
             return
-        if user.is_plain or run.sites.began_before("0.7.0"):
+        if user.is_plain:
             return
         _group_ranks(run, user)
 
@@ -248,7 +246,7 @@ def is_shared(run: SiteRun, user: UserLoader) -> bool:
     if agreement.sites:
         is_same = agreement.sites[0].is_shared
     cause = "the sites' training data differs"
-    if is_same is None:  # programs up to 0.4.0 have shards and --rounds
+    if is_same is None:  # with --rounds, a program may have its own shard
         is_same = not run.sites.has_given_rounds
         cause = "no other site is there to compare data with"
     if not is_same:

@@ -16,7 +16,6 @@ from torch import Tensor, nn
 from gossamer.cluster.process.needs import TrainerFiles
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import HeldOutLoss
-from gossamer.migrations.releases import Release, is_before
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.program.alone import AloneRun
@@ -28,6 +27,7 @@ from gossamer.program.trainer_best import StoredBest
 from gossamer.program.trainer_data import TrainerData
 from gossamer.program.trainer_gradients import GradientCheck
 from gossamer.program.trainer_site import TrainerSite, is_site
+from gossamer.training.layout import plain_name
 from gossamer.utils.units import format_count
 
 MARK = "gossamer"  # the key of `TrainerRun.mark` in a Trainer's checkpoints
@@ -108,8 +108,9 @@ class TrainerRun:
         # An optimizer with master weights has none of the model's parameters.
         if not stepped.isdisjoint(self._trainable):
             frozen = [parameter for parameter in frozen if parameter in stepped]
-        if frozen and self.began_before("0.11.0"):
-            frozen = []
+        if frozen and is_site(self.run):  # a resumed run has the parameters of its checkpoints
+            left_out = self.run.sites.frozen_in_checkpoint()
+            frozen = [own for own in frozen if plain_name(self._trainable[own]) not in left_out]
         if frozen and is_site(self.run) and self.is_leader:
             self._tell_of_frozen(frozen)
         with ExitStack() as refreeze:
@@ -141,10 +142,6 @@ class TrainerRun:
     def given_steps(self) -> int | None:
         """The run's total steps if --rounds has set them; otherwise None."""
         return self.run.num_steps if is_site(self.run) and self.run.sites.has_given_rounds else None
-
-    def began_before(self, release: Release) -> bool:
-        """Return whether the run keeps the rules from before `release`."""
-        return is_before(self.run.sites.began_with(), release)
 
     def mark(self) -> dict[str, Any]:
         """Return the metadata that marks a Trainer's checkpoint as written during this run."""
@@ -321,7 +318,7 @@ class TrainerRun:
             is_replaced: the program has swapped other weights in, which then stay.
         """
         run = self.run
-        if self.keeps_best and is_site(run) and not run.over and not self.began_before("0.10.0"):
+        if self.keeps_best and is_site(run) and not run.over:
             run.engine.queries.hold_merged_model(is_replaced=is_replaced)
 
     def shared_model(self) -> AbstractContextManager[None]:
@@ -425,7 +422,7 @@ class TrainerRun:
         """Undo the adapter's changes to the Trainer, and leave the run.
 
         A Trainer that has stopped early is treated like a loop's `break`. With --rounds it may have
-        stopped in order to resume later, as up to 0.4.0, so it leaves without finishing the round.
+        stopped in order to resume later, so it leaves without finishing the round.
         """
         run = self.run
         self.end_pause()
@@ -481,7 +478,7 @@ class TrainerSchedule:
         step = self._part.resumed_step
         if not step or run.is_alone or step + run.num_steps <= last_step:
             return
-        if run.steps_completed:  # the checkpoint is this run's after all, from before 0.5.0
+        if run.steps_completed:  # the checkpoint is this run's after all
             self._part.first_step = max(0, last_step - run.num_steps)
         elif not is_constant:
             raise ConfigError(
@@ -495,11 +492,11 @@ class TrainerSchedule:
     def is_fixed(self) -> bool:
         """Return True if the learning-rate schedule must keep its length in steps.
 
-        That holds with --rounds or a token budget, after a Trainer's earlier checkpoint, without
-        other sites, and in runs that began before 0.6.0.
+        That holds with --rounds or a token budget, after a Trainer's earlier checkpoint, and
+        without other sites.
         """
         is_set = self._part.first_step or self._part.given_steps or self._part.run.tokens
-        return bool(is_set or self._part.run.is_alone or self._part.began_before("0.6.0"))
+        return bool(is_set or self._part.run.is_alone)
 
     def batches_alone(self) -> int | None:
         """Return the batches per epoch that this site would have without other sites.

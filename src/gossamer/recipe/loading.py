@@ -23,14 +23,6 @@ from gossamer.membership.settings import Interval
 from gossamer.methods import METHODS, PRESETS, Method, find_method
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import training_of
-from gossamer.migrations.defaults import with_former_defaults
-from gossamer.migrations.recipes import (
-    upgrade_keys,
-    upgrade_method,
-    upgrade_recipe,
-    upgrade_stored_method,
-)
-from gossamer.migrations.tasks import upgrade_stored_recipe
 from gossamer.notices import notify_once
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.outer_settings import without_replaced_outer
@@ -39,6 +31,7 @@ from gossamer.settings import Scope, Settings, explain
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network
+from gossamer.stored.runs import RECIPE_HEADING, open_run
 from gossamer.tasks.registry import find_task
 from gossamer.tasks.settings import ProgramSettings, TaskSettings, TextSettings
 from gossamer.tasks.site_data import locate_task
@@ -48,9 +41,6 @@ from gossamer.utils.class_loading import located, reference_to
 from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX, check_limit, shortened
 from gossamer.utils.text_files import find_file, parse_toml, read_text
 from gossamer.utils.units import WITH_UNITS, units_needed
-
-_STORED = "# Every setting of the run, as it was understood."  # begins a run's own recipe
-_STORED_FORMAT = 7  # 2 in 0.6.0, and one more in each release; earlier files name none
 
 
 class RunSettings(Settings):
@@ -192,13 +182,7 @@ def load_recipe(path: Path, overrides: Sequence[str] = ()) -> Recipe:
     path = find_recipe(path)
     tables = read_toml(path)
     text = read_text(path) if path.is_file() else ""  # a pipe cannot be read twice
-    if text.startswith(_STORED):
-        tables = upgrade_stored_recipe(tables)
-        named = re.match(r" Format (\d+)\.", text.removeprefix(_STORED))
-        stored_format = int(named[1]) if named else 1
-        if stored_format < _STORED_FORMAT:
-            tables = upgrade_stored_method(tables, stored_format)
-    tables = _for_chosen_method(upgrade_keys(tables), overrides)
+    tables = _for_chosen_method(_with_one_name(open_run(text, tables)), overrides)
     return build_recipe(_changed(tables, overrides), base=path.parent)
 
 
@@ -253,7 +237,7 @@ def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
     values = {name: _with_located_classes(table, base) for name, table in values.items()}
     if "network" in values:
         values["network"] = read_network(values["network"], base)
-    values = upgrade_recipe(values)
+    values = _with_one_name(values)
     _refuse_unknown_keys(values)
     if "method" not in values:
         raise ConfigError(
@@ -280,6 +264,15 @@ def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
     if "seed" in values:
         sections["seed"] = values["seed"]
     return _within_limits(Recipe(**sections))
+
+
+def _with_one_name(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return tables with `cluster.checkpoint_every` under its other name, in [run]."""
+    match tables.get("cluster"), tables.get("run", {}):
+        case {"checkpoint_every": every, **cluster}, {**run}:
+            given = {} if every is None else {"checkpoint_every": every}
+            return {**tables, "cluster": cluster, "run": run | given}
+    return dict(tables)
 
 
 def _within_limits(recipe: Recipe) -> Recipe:
@@ -341,7 +334,7 @@ def recipe_tables(recipe: Recipe) -> dict[str, Any]:
 
 def dump_recipe(recipe: Recipe) -> str:
     """Return TOML with every setting, defaults included, which loads as an equal recipe."""
-    return f"{_STORED} Format {_STORED_FORMAT}.\n\n" + tomli_w.dumps(recipe_tables(recipe))
+    return f"{RECIPE_HEADING}\n\n" + tomli_w.dumps(recipe_tables(recipe))
 
 
 # FILE.py:Class or package.module:Class, perhaps with settings after another colon.
@@ -379,7 +372,6 @@ def variant(recipe: Recipe, text: str, *, base: Path | None = None) -> Recipe:
     name, given = split_method(text)
     if ":" in name:
         name = located(name, base or Path.cwd())
-    name, given = upgrade_method(name, given)
     with _named(f"--method {text!r}"):
         kind, preset = find_method(name)
     shared = _shared_settings(type(recipe.method), kind, dict(recipe.method))
@@ -425,15 +417,13 @@ def with_outer_values(recipe: Recipe, stored: Mapping[str, Any] | None = None) -
     """Return `recipe` with values in place of `outer = "auto"`.
 
     Args:
-        stored: the method's settings in the run that is continued, whose values are kept,
-            as are its former defaults.
+        stored: the method's settings in the run that is continued, whose values are kept.
     """
     kept = outer_values_in(stored or {})
     train = recipe.train
     most = recipe.cluster.max_workers
     method = resolve_outer(recipe.method, train.workers, train.rounds, kept, most=most)
     is_kept = kept and method is not recipe.method
-    method = with_former_defaults(method, stored)
     if is_kept and not method.merges_often(train.workers):
         notify_once(
             "setting_kept",
@@ -441,20 +431,6 @@ def with_outer_values(recipe: Recipe, stored: Mapping[str, Any] | None = None) -
             severity="info",
         )
     return recipe.model_copy(update={"method": method})
-
-
-def with_stored_task(recipe: Recipe, stored: Mapping[str, Any] | None) -> Recipe:
-    """Return `recipe` with a task that reads and scores its data as a stored run's did.
-
-    Args:
-        stored: the task's settings in that run; None if there is no such run.
-    """
-    if stored is None:
-        return recipe
-    task = recipe.task.continuing(stored)
-    if task is recipe.task:
-        return recipe
-    return recipe.model_copy(update={"task": task})
 
 
 def with_one_worker(recipe: Recipe) -> Recipe:
@@ -576,13 +552,9 @@ def _for_chosen_method(tables: dict[str, Any], changes: Sequence[str]) -> dict[s
     wanted = parse_value(named[-1])
     if wanted == given.get("name"):
         return tables
-    name, settings = upgrade_method(given.get("name"), given)
-    if wanted == name:  # today's name of the recipe's own method
-        return {**tables, "method": settings}
     try:
-        chosen, _ = upgrade_method(wanted, apply_overrides({}, changes)["method"])
-        former, kind = (find_method(str(name))[0] for name in (given["name"], chosen))
-    except AttributeError, ConfigError, KeyError, TypeError:  # the recipe is refused for it
+        former, kind = (find_method(str(name))[0] for name in (given["name"], wanted))
+    except ConfigError, KeyError:  # the recipe is refused for it
         return tables
     return {**tables, "method": _shared_settings(former, kind, given)}
 

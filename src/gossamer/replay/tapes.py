@@ -17,8 +17,8 @@ from gossamer.comm.rules import Rules
 from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, CommError, ConfigError
 from gossamer.membership.protocol import Counter, Index, Role
-from gossamer.migrations.tapes import release_of_tape
 from gossamer.runtime.interfaces import Key
+from gossamer.stored.tapes import release_of_tape
 
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
 

@@ -44,7 +44,7 @@ class _Entries(BaseModel):
 
 
 def begin(folder: Path, sites: int, began_s: float) -> None:
-    """Open the bill of a new run. One that began before 0.10.0 never gets any."""
+    """Open the bill of a new run. A resumed one without a bill never gets any."""
     _write(folder, _Entries(entries=[_Entry(phase="setup", sites=sites, at_s=began_s)]))
 
 

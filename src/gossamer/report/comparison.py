@@ -39,6 +39,7 @@ from gossamer.report.run_folder import (
     how_to_resume,
     read_json_object,
 )
+from gossamer.stored.settings import open_changes, open_method_text
 from gossamer.training.settings import OWN_STEPS, with_own_steps
 from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
 from gossamer.utils.shell import gossamer_command
@@ -75,6 +76,13 @@ class ComparedRun:
     written: str
     changes: tuple[str, ...] = ()
     seed: int | None = None
+
+    @classmethod
+    def of(cls, saved: dict[str, Any]) -> ComparedRun:
+        """Return the run of an entry in `methods.json`."""
+        written = open_method_text(saved["written"])
+        changes = tuple(open_changes(saved.get("changes", ())))
+        return cls(saved["label"], saved["folder"], written, changes, saved.get("seed"))
 
     @property
     def name(self) -> str:
@@ -325,10 +333,7 @@ class Comparison:
             more = "" if resume is None else f"; continue the run in it with: {resume}"
             raise ConfigError(f"{str(path)!r} is not the folder of a comparison{more}")
         content = read_json_object(path / "methods.json")
-        entries = [
-            ComparedRun(**{**saved, "changes": tuple(saved.get("changes", ()))})
-            for saved in content["methods"]
-        ]
+        entries = [ComparedRun.of(saved) for saved in content["methods"]]
         tuning = content.get("tuning")
         if tuning is not None:
             tuning = Tuning(**{**tuning, "ranges": tuple(tuning["ranges"])})
@@ -362,10 +367,7 @@ class Comparison:
         # refuse. What the user had set was checked before the folder was made.
         if _method_of(base, entry.written, self.directory).makes_own_steps:
             base = base.model_copy(update={"train": with_own_steps(base.train)})
-        # A run that has not begun reads the same files as the first.
-        first = next(iter(self.entries), entry)
-        begun = entry if self.folder_of(entry).has_begun else first
-        return self.folder_of(begun).with_own_files(entry.recipe(base, self.directory))
+        return entry.recipe(base, self.directory)
 
     def folder_of(self, entry: ComparedRun) -> RunFolder:
         """Return the run folder of one entry, which need not exist yet."""

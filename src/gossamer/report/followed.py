@@ -84,10 +84,7 @@ def read_runs(
                 histories.append(history)
                 of_stores += [] if path in folders else [history.record()]
             elif path not in folders:
-                raise ConfigError(
-                    f"{store} has no history, which coordinators keep since 0.4.0; give the "
-                    f"folder of the run's workers"
-                )
+                raise ConfigError(f"{store} has no history; give the folder of the run's workers")
     records = read_records(folders, thins=thins) if folders else []
     for history in histories:
         records = _with_accounts(records, history)

@@ -70,7 +70,7 @@ class RunHistory:
 
     @property
     def name(self) -> str:
-        """Return the name that `status` and the run's folder have; up to 0.6.0, its id's start."""
+        """Return the name that `status` and the run's folder have, or else its id's start."""
         return printable(self._start.get("name") or self._start["run_id"][:8])
 
     def commands(self) -> dict[str, list[int]]:
@@ -78,7 +78,7 @@ class RunHistory:
         found = defaultdict(list)
         newest = {event["worker"]: event["command"] for event in self.of("program")}
         for worker, command in sorted(newest.items()):
-            found[without_values(command.split())].append(worker)  # up to 0.11.0 it has values
+            found[without_values(command.split())].append(worker)  # a stored one may have values
         return found
 
     @property
@@ -150,7 +150,7 @@ class RunHistory:
 
     def sites(self) -> list[tuple[bool, list[str]]]:
         """Return whether each process is in trouble, and its cells under `SITE_HEADINGS`."""
-        # Stores of releases up to 0.5.0 have only the ages.
+        # A stored status may have only the ages.
         processes = [row for row in self._newest_status["workers"] if "role" in row]
         rows = site_rows({**self._newest_status, "workers": processes})
         if self.phase == "running":

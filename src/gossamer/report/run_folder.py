@@ -35,10 +35,10 @@ from gossamer.recipe.loading import (
     load_recipe,
     read_toml,
     recipe_tables,
-    with_stored_task,
 )
-from gossamer.sim.checkpoint import VERSIONS as CHECKPOINT_VERSIONS
 from gossamer.sim.listener import Listener
+from gossamer.stored.checkpoints import VERSIONS as CHECKPOINT_VERSIONS
+from gossamer.stored.runs import open_digests
 from gossamer.tasks.site_data import task_files
 from gossamer.tracking import Tracking
 from gossamer.training.task import Exports, FineTunes, Task
@@ -66,6 +66,7 @@ from gossamer.utils.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, round_
 from gossamer.utils.shell import gossamer_command
 from gossamer.utils.stored_tensors import StoredTensors
 from gossamer.utils.tensor_saving import save_atomically
+from gossamer.utils.text_files import read_text
 
 if TYPE_CHECKING:
     from gossamer.sim.simulate import SimulationResult
@@ -144,6 +145,8 @@ class RunFolder:
         self._lock = FolderLock(self.path)
         (self.path / SUMMARY).unlink(missing_ok=True)
         if recipe is not None:
+            if (self.path / DATA).is_file():  # they belong to the recipe's format
+                write_atomically(self.path / DATA, to_json(self._digests(), indent=1))
             write_atomically(self.path / "config.toml", dump_recipe(recipe))
         self._truncate_metrics(rounds)
         self._open_metrics()
@@ -183,20 +186,13 @@ class RunFolder:
     def recipe(self) -> Recipe:
         """Return the resolved recipe. Raises `ConfigError` where this is no run folder."""
         self._check_is_run()
-        return self.with_own_files(load_recipe(self.path / "config.toml"))
-
-    def with_own_files(self, recipe: Recipe) -> Recipe:
-        """Return `recipe` with the choice of a data folder's files that this run began with."""
-        if not (self.path / DATA).is_file():
-            return recipe
-        digests = read_json_object(self.path / DATA)
-        return with_stored_task(recipe, recipe.task.model_dump() | digests)
+        return load_recipe(self.path / "config.toml")
 
     def check_data(self, recipe: Recipe) -> None:
         """Raise `ConfigError` where the data have changed since the run began."""
         if not (self.path / DATA).is_file():
             return
-        kept = read_json_object(self.path / DATA)
+        kept = self._digests()
         for name, digest in _digests_of_data(recipe).items():
             if digest != kept.get(name, digest):
                 given = getattr(recipe.task, name) or "the model's own"
@@ -204,6 +200,13 @@ class RunFolder:
                     f"cannot resume {str(self.path)!r}: the files of task.{name} ({given}) have "
                     f"changed since the run began; put them back, or start a new run"
                 )
+
+    def _digests(self) -> dict[str, str]:
+        """Return the digests of the files with which the run began."""
+        recipe = self.path / "config.toml"
+        return open_digests(
+            read_json_object(self.path / DATA), read_text(recipe), read_toml(recipe)
+        )
 
     def has_other_code(self, recipe: Recipe) -> bool:
         """Return whether the files of the user's own classes have changed since the run began."""

@@ -29,7 +29,7 @@ class Timeline:
 
 
 def set_clocks(journals: Sequence[Sequence[Life]]) -> None:
-    """Give a `clock_s` to the events from before 0.4.0, so that equal rounds end together."""
+    """Give a `clock_s` to the events that lack one, so that equal rounds end together."""
     ends: dict[int, float] = {}  # by round
     latest_s = 0.0
     old = [life for lives in journals for life in lives if "clock_s" not in life[0]]

@@ -11,12 +11,12 @@ import torch
 
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.measure.sensitivity import sensitivity_of
-from gossamer.migrations.releases import BEGAN_WITH
 from gossamer.recipe.loading import Recipe
 from gossamer.recipe.validation import prepare
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.together import simulate_together
+from gossamer.stored.results import method_in_key
 from gossamer.utils.files import to_json, write_atomically
 from gossamer.utils.text_files import read_text
 
@@ -38,8 +38,7 @@ class PlannedRun:
         parts = (recipe.task, recipe.network, recipe.timing, recipe.faults)
         decides = [part.model_dump(mode="json", exclude_defaults=True) for part in parts]
         train = recipe.train.identity()
-        method = recipe.method.identity()
-        method.pop(BEGAN_WITH, None)  # so that stored results keep their keys
+        method = method_in_key(recipe.method.identity())
         text = json.dumps([recipe.task.name, *decides, train, method, recipe.seed], sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 

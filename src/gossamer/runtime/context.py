@@ -282,10 +282,6 @@ class WorkerContext(Outlet, Mail):
         """Return whether arithmetic runs in a thread, outside the event loop."""
         return self._in_thread is not None
 
-    @property
-    def takes_means_early(self) -> bool:
-        return self.rules.takes_means_early
-
     def connected(self) -> tuple[int, ...]:
         return tuple(self._taped("connected", self._connected()))
 

@@ -41,7 +41,7 @@ class DatasetSize(NamedTuple):
         """Return the size that a task gives for a worker's data."""
         examples = None
         if engine.real and replica.worker < engine.training.workers:
-            # A task from before 0.5.0 may use the name `num_examples` in another way.
+            # A user's task may use the name `num_examples` in another way.
             with suppress(AttributeError, LookupError, TypeError):
                 examples = examples_of(engine.task, replica.worker, is_needed=False)
         if examples is None or engine.unit == "batches":

@@ -159,7 +159,7 @@ def plan_memory(
         sure["syncers"] = whole if in_processes else num_syncers * (size + whole)
     vectors = method.temporary_vectors(training.workers) + _codec_vectors(method)
     rough = {"temporaries": round(num_replicas * (vectors - 1) * size)}
-    if method.guards_updates() and _guard_copies(method, layout):
+    if method.guards_updates and _guard_copies(method, layout):
         rough["the update guard's copy"] = num_workers * size
     if method.encoding(MethodState()).residuals is not None:
         rough["error feedback"] = num_workers * 2 * size  # the residual, and the sum with it

@@ -14,7 +14,6 @@ from gossamer.membership.drain import is_drained
 from gossamer.membership.protocol import Entry, Role, View
 from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method
-from gossamer.migrations.states import split_residual
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor, join_tag
 from gossamer.runtime.guard.judge import Judge, is_guarded
@@ -23,6 +22,7 @@ from gossamer.runtime.participant import Participant, Stopped
 from gossamer.runtime.remainder import Loan
 from gossamer.runtime.state_transfer import accept
 from gossamer.runtime.syncer_link import SyncerLink
+from gossamer.stored.states import split_residual
 from gossamer.training.replica import Replica
 
 _RETRY_S = 0.1  # a donation that fails at once, again and again, must not flood the coordinator

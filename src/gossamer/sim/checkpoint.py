@@ -52,13 +52,13 @@ from gossamer.comm.tags import Tag
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.events import Checkpoint
 from gossamer.membership import persistence as stored
-from gossamer.migrations.checkpoints import is_unsealed
-from gossamer.migrations.defaults import without_differences
-from gossamer.migrations.simulations import upgrade_place, upgrade_simulation
 from gossamer.runtime.identity.description import check_model
 from gossamer.sim.network.flow import Flow
 from gossamer.sim.network.messages import flow_from_json, flow_to_json, of_earlier_round
 from gossamer.sim.run_state import Absence, Lifetime, RunState
+from gossamer.stored.checkpoints import VERSION, VERSIONS, is_unsealed, tell_of_rules
+from gossamer.stored.simulations import open_simulation, open_tensors
+from gossamer.stored.states import open_state
 from gossamer.training.devices import to_host
 from gossamer.utils.checkpoint_folders import (
     STATE,
@@ -74,10 +74,6 @@ from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.run_files import round_name
 from gossamer.utils.stored_tensors import StoredTensors
 
-# 8 names no release, 7 splits no tensors, 6 has no kinds of merges, 5 no codec's origin, and 4 no
-# update histories.
-SCHEMA_VERSION = 12
-VERSIONS = (1, *range(4, SCHEMA_VERSION + 1))  # that are read; 2 and 3 were in no release
 KEPT = 2  # newest checkpoints that stay on disk
 
 Content = tuple[dict[str, Any], dict[str, Tensor]]  # plain values, and tensors by name
@@ -221,7 +217,7 @@ class CheckpointWriter:
         weights = run.engine.data_weights
         weighting = {"data_weights": list(weights)} if weights else {}
         document = {
-            "schema_version": SCHEMA_VERSION,
+            "schema_version": VERSION,
             "header": json.loads(run.header),
             "model": run.model,
             **weighting,
@@ -271,6 +267,7 @@ class SavedProcess:
     """A worker or syncer as it was at its own instant, or when its process ended.
 
     Args:
+        checkpoint: the whole checkpoint's document.
         tensors: by name, see `CheckpointWriter`.
         scalars: the scalar fields of the method's state; None: it has none here.
         letters: see `gossamer.runtime.letterbox.Letterbox.content`.
@@ -279,6 +276,7 @@ class SavedProcess:
     """
 
     time_ns: int
+    checkpoint: Mapping[str, Any] = field(repr=False)
     tensors: Mapping[str, Tensor]
     scalars: dict[str, Any] | None
     absence: Absence | None
@@ -288,10 +286,12 @@ class SavedProcess:
     chain: str
     progress: dict[str, Any]
 
-    def state(self, kind: type[MethodState]) -> MethodState:
-        """Return the method's state; `scalars` must not be None."""
+    def state(self, blank: MethodState) -> MethodState:
+        """Return the method's state, of `blank`'s kind; `scalars` must not be None."""
         assert self.scalars is not None
-        return with_tensors(kind, below("state.", self.tensors), self.scalars)
+        stored_tensors = below("state.", self.tensors)
+        scalars, tensors = open_state(self.checkpoint, blank, self.scalars, stored_tensors)
+        return with_tensors(type(blank), tensors, scalars)
 
 
 @dataclass(frozen=True)
@@ -312,7 +312,7 @@ class Saved:
     later: dict[str, list[dict[str, Any]]]
     letters: tuple[list[dict[str, Any]], dict[str, Tensor]]
     observed: Content
-    link_rates: list[Any] = field(default_factory=list)  # from version 10 on
+    link_rates: list[Any] = field(default_factory=list)
 
     @property
     def resuming(self) -> set[int]:
@@ -354,15 +354,14 @@ def load_checkpoint(path: Path, header: str, model: Mapping[str, Any] | None = N
     document = read_sealed(folder)
     if "header" not in document:
         raise CheckpointError(f"{folder} is not a checkpoint of a simulation")
-    is_old = is_unsealed(document)
-    if is_old:
-        document = upgrade_simulation(document, json.loads(header))
+    document = open_simulation(document, json.loads(header))
     difference = first_difference(_decisive(document["header"]), _decisive(json.loads(header)))
     if difference is not None:
         raise ConfigError(
             f"{folder} belongs to another configuration: {difference}; resume with the run's own"
         )
     check_model(document.get("model") or model, model or {}, str(folder))
+    tell_of_rules(document)
     return Saved(
         **document["begun"],
         round_index=document["round"],
@@ -371,8 +370,8 @@ def load_checkpoint(path: Path, header: str, model: Mapping[str, Any] | None = N
         history=document["history"],
         ledger=[LedgerEntry(*entry) for entry in document["ledger"]],
         later=document["later"],
-        letters=(document["letters"], {} if is_old else _read(folder / "letters.safetensors")),
-        observed=(document["observed"], {} if is_old else _read(folder / "observed.safetensors")),
+        letters=(document["letters"], _read(folder, document, "letters")),
+        observed=(document["observed"], _read(folder, document, "observed")),
     )
 
 
@@ -389,11 +388,6 @@ def saved_method(path: Path) -> dict[str, Any]:
     return dict(read_sealed(_folder_in(path)).get("header", {}).get("method", {}))
 
 
-def saved_revision(path: Path) -> int:
-    """Return the revision of a checkpoint's task; see `migrations.tasks`."""
-    return int(read_sealed(_folder_in(path)).get("header", {}).get("task_revision", 1))
-
-
 def _folder_in(path: Path) -> Path:
     check_versions([path], VERSIONS)
     folder = path if (path / STATE).is_file() else newest_whole(path, VERSIONS)
@@ -405,29 +399,28 @@ def _folder_in(path: Path) -> Path:
 
 
 def _decisive(header: dict[str, Any]) -> dict[str, Any]:
-    """Return a header without what may change: where the run ends, and a codec's correction."""
+    """Return a header without what may change: where the run ends."""
     train = dict(header["train"])
     if train.get("tokens") is None:
         rounds = train.pop("rounds")
         if train["schedule"] == "cosine" and train["schedule_steps"] is None:
             train["schedule_steps"] = rounds * header["method"]["inner_steps"]
-    return header | {"train": train, "method": without_differences(header["method"])}
+    return header | {"train": train}
 
 
-def _read(path: Path) -> dict[str, Tensor]:
-    return dict(StoredTensors(path))
+def _read(folder: Path, document: dict[str, Any], name: str) -> dict[str, Tensor]:
+    return {} if is_unsealed(document) else dict(StoredTensors(folder / f"{name}.safetensors"))
 
 
 def _load_process(folder: Path, document: dict[str, Any], peer_id: str) -> SavedProcess:
     saved = document["places"][peer_id]
     name = _name_of(int(peer_id), is_syncer=saved["syncer"])
-    tensors: Mapping[str, Tensor] = StoredTensors(folder / f"{name}.safetensors")  # read when used
-    if is_unsealed(document):
-        saved, tensors = upgrade_place(document, saved, dict(tensors))
+    tensors = StoredTensors(folder / f"{name}.safetensors")  # read when used
     absence = saved["absence"]
     return SavedProcess(
         time_ns=saved["time_ns"],
-        tensors=tensors,
+        checkpoint=document,
+        tensors=open_tensors(document, saved, tensors),
         scalars=saved["state"],
         absence=None if absence is None else Absence(**absence),
         letters=saved["letters"],

@@ -23,15 +23,13 @@ from gossamer.measure.verdict import verdict_of
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FoundingSettings
 from gossamer.methods.auto_outer import outer_note, resolve_outer
 from gossamer.methods.base import Method, training_of
-from gossamer.migrations.defaults import with_former_defaults
-from gossamer.migrations.tasks import tell_of_revision
 from gossamer.mixing.anchored_average import final_model
 from gossamer.mixing.data_weights import shares_among
 from gossamer.outer.rule import outer_values_in
 from gossamer.runtime.identity.description import describe_task
 from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
 from gossamer.sim.best_model import read_best
-from gossamer.sim.checkpoint import load_checkpoint, saved_method, saved_revision
+from gossamer.sim.checkpoint import load_checkpoint, saved_method
 from gossamer.sim.compute import Timing
 from gossamer.sim.costs import costs_of
 from gossamer.sim.faults.settings import Faults
@@ -44,7 +42,7 @@ from gossamer.training.batched import BatchedEngine, JointPass
 from gossamer.training.devices import current_device, find_device, to_host
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
-from gossamer.training.task import Prepares, Revised, Task
+from gossamer.training.task import Prepares, Task
 from gossamer.training.trial_export import check_export
 from gossamer.utils.dataframes import frame, rounds_of
 from gossamer.utils.gc_tuning import light_collector
@@ -152,7 +150,7 @@ def simulate(
     settings.measure.validate_for(task)
     free = free_bytes(find_device(training.device)) if real else None
     build = _engine_kind(batched, real=real)
-    engine = prepare_engine(_task_of_run(task, resume), training, method, seed=seed, build=build)
+    engine = prepare_engine(task, training, method, seed=seed, build=build)
     _check_engine(settings, engine)
     if checkpoint_dir is not None:  # a run with a folder
         check_export(engine)
@@ -197,16 +195,7 @@ def _with_timed_size(settings: SimulationSettings, engine: Engine) -> Simulation
 def method_of_run(method: Method, training: Training, resume: Path | str | None) -> Method:
     """Return the method with values in place of `outer = "auto"`; a resumed run keeps its own."""
     stored = saved_method(Path(resume)) if resume is not None else {}
-    method = with_former_defaults(method, stored)
     return resolve_outer(method, training.workers, training.rounds, outer_values_in(stored))
-
-
-def _task_of_run(task: Task, resume: Path | str | None) -> Task:
-    """Return the task with the revision of the run that it continues."""
-    if resume and implements(task, Revised) and saved_revision(Path(resume)) < task.revision:
-        tell_of_revision()
-        return task.of_first_revision()
-    return task
 
 
 def _engine_kind(batched: bool | JointPass, *, real: bool) -> Callable[..., Engine]:
@@ -398,7 +387,6 @@ def _header(
 ) -> str:
     """Return the settings that decide the run, as JSON; a resumed run must agree with them."""
     every = settings.own_checkpoint_every
-    revision = engine.task.revision if implements(engine.task, Revised) else 1
     unset = {name for name in _LATER_TIMING if not getattr(settings.timing, name)}
     header: dict[str, Any] = {
         "seed": settings.seed,
@@ -414,8 +402,6 @@ def _header(
         header["checkpoint_every"] = every
     if batched:
         header["batched"] = True
-    if revision > 1:
-        header["task_revision"] = revision
     return json.dumps(header, sort_keys=True)
 
 

@@ -51,7 +51,7 @@ class Syncers:
         """Restore a syncer's state, or its absence, from a checkpoint."""
         run = self._run
         blank = run.method.init_syncer(run.replicas[peer_id], run.num_workers)
-        run.syncer_states[peer_id] = saved.state(type(blank))
+        run.syncer_states[peer_id] = saved.state(blank)
         if saved.absence is None:
             self._resume_at_ns[peer_id] = saved.time_ns
         else:

@@ -173,7 +173,7 @@ class Simulation:
             patience_of(self.state, worker, lambda: True, lambda topic, message: None)
             await sleep_until_ns(own.time_ns)
             blank = self.state.method.init(self.state.replicas[worker])
-            state = own.state(type(blank))
+            state = own.state(blank)
         elif worker in self.state.newcomers:
             index = self.state.newcomers.index(worker)
             comes_ns = to_ns(self.state.settings.faults.join_times[index])

@@ -1,6 +1,5 @@
 """Language modelling on tokens, with Gossamer's own Llama or any causal model of Hugging Face."""
 
-import copy
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache, cached_property, partial
@@ -14,7 +13,6 @@ from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError, close_name, nearest
-from gossamer.migrations.tasks import tell_of_all_files, tell_of_revision
 from gossamer.notices import notify
 from gossamer.tasks.data.answers import ExampleEncoder
 from gossamer.tasks.data.chat import ChatTemplate, template_files
@@ -24,8 +22,6 @@ from gossamer.tasks.data.folders import (
     DataFiles,
     find_glob,
     is_glob,
-    needs_all_files,
-    select_all_files,
     select_files,
 )
 from gossamer.tasks.data.formats import SUFFIXES
@@ -78,8 +74,6 @@ class CausalLMTask(SequenceTask):
         sequence_length: T, the number of predicted tokens in a sequence.
         eval_sequences: held-out sequences on which a model is evaluated.
         probe_sequences: those of them on which workers' predictions are compared.
-        revision: the version of how data are read and scored; see `migrations.tasks`.
-        all_files: choose a folder's files as 0.2.0 did, with its README and test files.
 
     The texts are joined, each with its start and end tokens, and split into sequences, so that a
     sequence may hold parts of several texts; see `SequenceTask`. For a loss on answers a batch is
@@ -102,10 +96,7 @@ class CausalLMTask(SequenceTask):
         sequence_length: int = 128,
         eval_sequences: int = 64,
         probe_sequences: int = 2,
-        revision: int = 2,
-        all_files: bool | None = None,
     ) -> None:
-        self.revision = revision
         self.answers_only = answers_only
         self.decoder = find_decoder(model, tokenizer)
         if lora is not None:
@@ -113,7 +104,7 @@ class CausalLMTask(SequenceTask):
                 raise ConfigError(f"lora: LoRA(...) needed; got {lora!r}")
             self.decoder = Adapted(self.decoder, str(model), lora)
         self._data = data
-        self._local = select_all_files(data) if all_files else local_data(data)
+        self._local = local_data(data)
         self._column = column
         self._subset = hub_subset
         self._split_name = hub_split
@@ -128,12 +119,6 @@ class CausalLMTask(SequenceTask):
 
     def _check_data(self) -> None:
         """Raise `ConfigError` for settings that have no effect on these data."""
-        if self.revision not in (1, 2):
-            raise ConfigError(f"revision: 1 or 2 needed; got {self.revision!r}")
-        if self.answers_only and self.revision == 1:
-            raise ConfigError(
-                "answers_only: a run of revision 1 has its loss on all tokens; start a new run"
-            )
         if self._local is None:
             return
         if (self._subset, self._split_name) != (None, "train"):
@@ -147,16 +132,6 @@ class CausalLMTask(SequenceTask):
                 f"leave it out"
             )
 
-    def of_first_revision(self) -> Self:
-        """Return the task with `revision` 1, not yet prepared."""
-        task = copy.copy(self)
-        for name in vars(self):
-            if isinstance(getattr(type(self), name, None), cached_property):
-                delattr(task, name)
-        task.revision, task._split, task._eval_batches, task._newcomers = 1, None, None, {}
-        task._check_data()
-        return task
-
     def build(self) -> nn.Module:
         """Return a new model on the current default device."""
         return self.decoder.build()
@@ -167,7 +142,7 @@ class CausalLMTask(SequenceTask):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """Return the model's own loss: the mean cross-entropy, and its auxiliary losses."""
-        if self.revision == 1 or not self.decoder.has_auxiliary_loss:
+        if not self.decoder.has_auxiliary_loss:
             return self._plain_loss(model, batch)
         given = {"input_ids": batch} if isinstance(batch, Tensor) else batch
         # The last token predicts nothing, but the model's own loss counts its routing.
@@ -226,7 +201,7 @@ class CausalLMTask(SequenceTask):
                 f"task.answers_only would be ignored, as {str(self._data)!r} has texts without "
                 f"questions and answers; leave it out"
             )
-        return self.revision > 1 and self.answers_only is not False and self._corpus.kind is not str
+        return self.answers_only is not False and self._corpus.kind is not str
 
     @cached_property
     def _examples(self) -> Examples | None:
@@ -245,14 +220,12 @@ class CausalLMTask(SequenceTask):
         tokenizer, examples = self.decoder.tokenizer, None
         if self._corpus.kind is not str:
             chat = ChatTemplate(tokenizer) if self.is_chat else None
-            examples = ExampleEncoder(
-                tokenizer, chat, answers_only=self._scores_answers, revision=self.revision
-            )
-        return tokenize(self._corpus, tokenizer, examples, self.revision)
+            examples = ExampleEncoder(tokenizer, chat, answers_only=self._scores_answers)
+        return tokenize(self._corpus, tokenizer, examples)
 
     @cached_property
     def _corpus(self) -> Corpus:
-        form = RowReader(self._column, self.revision, prefers_answers=bool(self.answers_only))
+        form = RowReader(self._column, prefers_answers=bool(self.answers_only))
         if self._local is not None:
             return TextFiles(self._local.files, form)
         return HubTexts(str(self._data), subset=self._subset, split=self._split_name, column=form)
@@ -302,9 +275,7 @@ class CausalLMTask(SequenceTask):
 
     def writer(self, model: nn.Module) -> Writer:
         """Return an object that continues texts with `model`."""
-        return writer_of(
-            self.decoder, model, self.sequence_length, is_chat=self.is_chat, revision=self.revision
-        )
+        return writer_of(self.decoder, model, self.sequence_length, is_chat=self.is_chat)
 
     def export(self, state: Mapping[str, Tensor], folder: Path) -> None:
         """Write a model's state dict, with configuration and tokenizer, for `transformers`.
@@ -327,22 +298,18 @@ def _cross_entropy(logits: Tensor, batch: Batch) -> Tensor:
     return total.div(batch["num_labels"].sum())
 
 
-def writer_of(
-    decoder: Decoder, model: nn.Module, window: int, *, is_chat: bool, revision: int = 2
-) -> Writer:
+def writer_of(decoder: Decoder, model: nn.Module, window: int, *, is_chat: bool) -> Writer:
     """Return an object that continues texts, or answers messages, with a model of this kind."""
     logits = partial(decoder.logits, model)
     if not is_chat:
         tokenizer = decoder.tokenizer
-        return Writer(model, logits, StartedTexts(tokenizer) if revision > 1 else tokenizer, window)
+        return Writer(model, logits, StartedTexts(tokenizer), window)
     if decoder.is_pretrained:  # a long answer must not push the question out of the window
         window = decoder.max_length
     return Writer(model, logits, ChatTemplate(decoder.tokenizer), window)
 
 
-def exported_writer(
-    folder: Path, model: str, window: int, *, is_chat: bool = False, revision: int = 2
-) -> Writer:
+def exported_writer(folder: Path, model: str, window: int, *, is_chat: bool = False) -> Writer:
     """Return an object that continues texts with a model that the task has exported.
 
     Args:
@@ -350,13 +317,12 @@ def exported_writer(
         model: the task's setting `model`.
         window: tokens of context.
         is_chat: it was trained on conversations, and a prompt is a user's message.
-        revision: the version of the task that trained it.
     """
     if (base := base_of(folder)) is None:
         decoder = find_decoder(model if model in SHAPES else folder, folder)
     else:
         decoder = Adapted(find_decoder(base, folder), base, LoRA())
-    return writer_of(decoder, decoder.read(folder), window, is_chat=is_chat, revision=revision)
+    return writer_of(decoder, decoder.read(folder), window, is_chat=is_chat)
 
 
 def local_data(data: str | Path) -> DataFiles | None:
@@ -497,44 +463,19 @@ class CausalLMSettings(TaskSettings):
         description="number of held-out sequences for the JS distance between the workers' "
         "predictions",
     )
-    revision: Literal[1, 2] = Field(
-        2, description="how data are read and scored; a run of 0.3.0 or earlier keeps 1"
-    )
-    all_files: bool | None = Field(
-        None,
-        description="choose a folder's files as 0.2.0 did, with its README and test files; a run "
-        "of 0.2.0 keeps true",
-        examples=[False],
-    )
 
     data_keys: ClassVar[tuple[str, ...]] = (
         "data",
         "column",
         "hub_subset",
         "hub_split",
-        "all_files",
     )
 
     @model_serializer(mode="wrap")
-    def _as_released(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out unused newer settings, so that runs of earlier releases keep their identity."""
-        newer = ("lora", "answers_only", "all_files")
-        return {k: v for k, v in dump(self).items() if k not in newer or v is not None}
-
-    def continuing(self, stored: Mapping[str, Any]) -> Self:
-        """Return the settings with the revision and the files of a stored run."""
-        if stored.get("name", self.name) != self.name or stored.get("revision", 1) > 1:
-            return self
-        kept: dict[str, Any] = {}
-        if self.revision > 1:
-            tell_of_revision()
-            kept["revision"] = 1
-        if self.all_files is None and (
-            stored.get("all_files") or needs_all_files(self.data, stored.get("data", ""))
-        ):
-            tell_of_all_files()
-            kept["all_files"] = True
-        return self.model_copy(update=kept) if kept else self
+    def _without_unset(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave out the optional settings that are unset; they are no part of a run's identity."""
+        optional = ("lora", "answers_only")
+        return {k: v for k, v in dump(self).items() if k not in optional or v is not None}
 
     @property
     def checkpoints_have_model(self) -> bool:
@@ -558,10 +499,10 @@ class CausalLMSettings(TaskSettings):
         found = {"model": files_of_model(self.model)}
         if self.tokenizer is not None:
             found["tokenizer"] = [find_tokenizer(self.tokenizer)]
-        local = select_all_files(self.data) if self.all_files else local_data(self.data)
+        local = local_data(self.data)
         if self.data != SHIPPED:
             found["data"] = local.files if local else [self._task().tokens / "state.json"]
-        form = RowReader(self.column, self.revision, prefers_answers=bool(self.answers_only))
+        form = RowReader(self.column, prefers_answers=bool(self.answers_only))
         if local and TextFiles(local.files, form).kind is Conversation:
             found = _with_chat_template(found)
         return {name: paths for name, paths in found.items() if paths}

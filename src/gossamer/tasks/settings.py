@@ -1,9 +1,8 @@
 """The recipe's `[task]` section: one class for each kind of task, chosen by its `name`."""
 
 from abc import abstractmethod
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, ClassVar, Literal, Self
+from typing import ClassVar, Literal, Self
 
 from pydantic import Field
 
@@ -47,10 +46,6 @@ class TaskSettings(Settings):
 
         Raises `ConfigError` where there is no such file.
         """
-        return self
-
-    def continuing(self, stored: Mapping[str, Any]) -> Self:
-        """Return the settings that continue a run with this `[task]`; itself if they are these."""
         return self
 
     def files(self) -> dict[str, list[Path]]:

@@ -7,5 +7,5 @@
 - `step_watcher`: how a real run times an engine's steps; `closures`: for optimizers' hooks.
 - `optimizers`, `devices`, `batches`, `generate`: inner optimizers, devices, batches, text sampling.
 
-May import `errors`, `migrations`, `utils`, `settings` and `tracking`.
+May import `errors`, `stored`, `utils`, `settings` and `tracking`.
 """

@@ -163,16 +163,6 @@ class FineTunes(Protocol):
 
 
 @runtime_checkable
-class Revised(Protocol):
-    """A task that earlier releases read or scored in another way; see `migrations.tasks`."""
-
-    revision: int
-
-    def of_first_revision(self) -> Task:
-        """Return the task as those releases had it."""
-
-
-@runtime_checkable
 class Exports(Protocol):
     """A task whose models other programs can load."""
 

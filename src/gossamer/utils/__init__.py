@@ -6,5 +6,5 @@ Files: `files` (atomic writes), `text_files`, `stored_tensors`, `checkpoint_fold
 `gc_tuning`, `debug_log`, `profiling`.
 Reproducibility: `seeding`, `fingerprint`. The `limits` on what users give.
 
-May import only `errors` and `migrations`.
+May import only `errors` and `stored`.
 """

@@ -21,8 +21,8 @@ from types import MappingProxyType
 from typing import Any
 
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
-from gossamer.migrations.checkpoints import read_unsealed
 from gossamer.notices import notify
+from gossamer.stored.checkpoints import open_checkpoint, read_unsealed
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.run_files import ROUND_PREFIX
 
@@ -113,7 +113,7 @@ def seal(
 def read_sealed(
     folder: Path, *, with_files: bool = True, without: str | None = None
 ) -> dict[str, Any]:
-    """Return what `seal` was given, after reading all files once to see that they are whole.
+    """Return what `seal` was given in today's form, after verifying all files.
 
     Without `with_files` only `state.json` is read. The file named `without` may be missing.
     Raises `Damaged`, which names the file.
@@ -125,7 +125,7 @@ def read_sealed(
         if checksum != b'"%08x"}' % zlib.crc32(text):
             unsealed = read_unsealed(folder, whole)
             if unsealed is not None:
-                return unsealed
+                return open_checkpoint(unsealed)
             raise Damaged(f"{path} is damaged: its checksum is wrong or missing")
     except OSError as error:
         raise Damaged(f"{path} cannot be read: {error}") from None
@@ -133,7 +133,7 @@ def read_sealed(
     for name, expected in document.pop("files").items():
         if with_files and name != without:
             check_file(folder / name, expected)
-    return document
+    return open_checkpoint(document)
 
 
 def file_checksums(folder: Path) -> dict[str, int]:

@@ -247,7 +247,7 @@ def test_a_released_store_keeps_its_content_and_gains_a_history(
         before = [db.execute(query).fetchall() for query in queries]
     run = Run(path)
     assert all(before) and [run.store.query(query) for query in queries] == before
-    assert run.store.query("PRAGMA user_version") == [(6,)]
+    assert run.store.query("PRAGMA user_version") == [(7,)]
     run.boxes[0].put("boundary", boundary(1), 0)
     assert len(run.read().of("boundary")) == 1
     run.store.close()
@@ -266,7 +266,7 @@ def test_a_store_with_a_history_changes_only_its_version(
         before = [db.execute(query).fetchall() for query in queries]
     with closing(Store(path)) as store:
         assert all(before) and list(map(store.query, queries)) == before and store.load()
-        assert store.query("PRAGMA user_version") == [(6,)]
+        assert store.query("PRAGMA user_version") == [(7,)]
 
 
 def test_status_lists_only_the_newest_disagreement() -> None:

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.cluster.coordinator.store import SCHEMA_VERSION, Store
+from gossamer.cluster.coordinator.store import Store
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.stored.stores import VERSION
 from harnesses.tiers import scheduled
 
 # Saves version 1, then version 2, and kills itself at one statement of the second transaction.
@@ -138,10 +139,10 @@ def test_another_schema_is_refused_and_left_as_it_is(tmp_path: Path) -> None:
     store.save(1, {"version": 1})
     store.close()
     database = sqlite3.connect(path)
-    database.execute(f"PRAGMA user_version = {SCHEMA_VERSION + 1}")
+    database.execute(f"PRAGMA user_version = {VERSION + 1}")
     database.close()
     before = path.read_bytes()
-    with pytest.raises(CheckpointError, match=f"has schema {SCHEMA_VERSION + 1}, and this version"):
+    with pytest.raises(CheckpointError, match=f"has schema {VERSION + 1}, and this version"):
         Store(path)
     assert path.read_bytes() == before
 

@@ -223,13 +223,17 @@ def test_a_syncer_keeps_its_own_fragments_of_a_whole_checkpoint(
     slices = [*fragments[3].slices, *fragments[1].slices]
     share = SyncerShare(slices, replica.layout.numel)
     expected = sorted(i for piece in slices for i in range(piece.start, piece.stop))
-    for version in (1, 2):
+    for has_share in (False, True):
         newest = max(tmp_path.glob("merge-*"))
-        assert read_sealed(newest)["schema_version"] == version
+        assert ("share" in read_sealed(newest)) == has_share
         blank = method.init_syncer(replace(replica, parameters=torch.zeros(len(expected))), 2)
         own = SyncerCheckpoints(tmp_path).load(blank, share)
         assert own.point.tolist() == expected == own.momentum.neg().tolist()
         SyncerCheckpoints(tmp_path, RUN).save(own, parts, share)
+    everything = SyncerShare.whole(replica.layout.numel)  # of a syncer whose fragments can move
+    unpacked = SyncerCheckpoints(tmp_path).load(method.init_syncer(replica, 2), everything, share)
+    assert unpacked.point[expected].tolist() == expected
+    assert unpacked.momentum.neg()[expected].tolist() == expected
     stored = [t for file in newest.glob("*.safetensors") for _, t in StoredTensors(file).items()]
     assert sum(t.numel() for t in stored if t.is_floating_point()) == 2 * len(expected)
     for other in (None, SyncerShare([slice(0, len(expected))], replica.layout.numel)):

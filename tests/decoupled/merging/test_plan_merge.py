@@ -47,12 +47,6 @@ def test_a_merge_after_a_long_outage_is_precise_and_may_favour_one_replica() -> 
     assert (plan.share, plan.rounding, plan.may_be_apart) == (1, Rounding.PRECISE, True)
 
 
-def test_the_default_method_asks_for_no_release() -> None:
-    paths = [*PACKAGE.glob("decoupled/**/*.py"), PACKAGE / "methods/decoupled_diloco.py"]
-    asks = re.compile(r"\b(is_before|began_before)\(")
-    assert [path.name for path in paths if asks.search(path.read_text())] == []
-
-
 def test_its_arithmetic_knows_no_context_and_no_ranks() -> None:
     knows = re.compile(r"\b(ctx|async|await)\b|from gossamer\.sharding")
     paths = list(PACKAGE.glob("decoupled/merging/*.py"))

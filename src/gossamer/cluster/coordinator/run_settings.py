@@ -12,13 +12,10 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import RunSettings
 from gossamer.methods import METHODS
 from gossamer.methods.base import Method
-from gossamer.migrations.releases import NEWEST, Release
 from gossamer.runtime.default_syncers import may_spread, with_spares, with_spread_syncers
 
 
-def settings_to_share(
-    settings: CoordinatorSettings, *, began_with: Release = NEWEST
-) -> RunSettings:
+def settings_to_share(settings: CoordinatorSettings) -> RunSettings:
     """Return a coordinator's answer to a request for the run's settings."""
     configuration = settings.configuration
     given = settings.given_method
@@ -35,7 +32,6 @@ def settings_to_share(
         method_name=name,
         method=values if is_built_in else None,
         outer=settings.outer,
-        former_defaults=settings.former_defaults,
         workers=settings.workers,
         rounds=settings.rounds or 0,
         has_given_rounds=settings.has_given_rounds,
@@ -49,7 +45,6 @@ def settings_to_share(
         keepalive_s=settings.keepalive_s,
         rejoin_moments=configuration.get("rejoin_moments", "donor"),
         state_on=settings.state_on,
-        began_with=began_with,
         sharing_syncers=settings.syncers if moves_fragments else 0,
     )
 

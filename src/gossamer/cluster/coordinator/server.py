@@ -149,8 +149,6 @@ from gossamer.membership.state_machine import Membership
 from gossamer.membership.troubles import TroubleWatch
 from gossamer.membership.views import Notes, costs_so_far, note_of, status_of, view_of
 from gossamer.methods.auto_outer import outer_note
-from gossamer.migrations.programs import release_in_store, store_marks
-from gossamer.migrations.releases import NEWEST, Release
 from gossamer.notices import Channel, NoticeRecord, notify
 from gossamer.order.ledger import DataLedger, Sites
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
@@ -190,7 +188,6 @@ class Coordinator:
     Raises `ConfigError`, or `CheckpointError` if the store is damaged.
     """
 
-    _began_with: Release = NEWEST
     _told_interval = -1  # rounds between checkpoints, as last printed
     _told_lag_s = 0.0  # of the uploads, likewise
     _places: PlaceLeases | None = None  # from the start on
@@ -315,7 +312,6 @@ class Coordinator:
                 return self._without_store(self.settings.run_id, history=True)
             run_id = (uuid.uuid4().hex + self._stamp.replace("-", ""))[-32:]
             return Membership(self._plan, run_id, now_s=now)
-        self._began_with = release_in_store(saved)
         if self.settings.change(saved):
             return self._without_store(saved["membership"]["run_id"], history=True)
         membership = stored.load(self._plan, saved["membership"], now_s=now)
@@ -550,13 +546,11 @@ class Coordinator:
             status = status.model_copy(update={"spares": self._places.spares(now)})
         if self._models is not None:
             status = status.model_copy(update={"delivery": self._models.progress()})
-        kept = {"outer": self.settings.outer, "former_defaults": self.settings.former_defaults}
         platforms: dict[str, tuple[int, ...]] = {}
         for peer_id, platform in sorted(self._platforms.items()):
             platforms[platform] = (*platforms.get(platform, ()), peer_id)
-        task = self.settings.configuration.get("task")
         return status.model_copy(
-            update={**kept, "task": task, "advice": self.advice, "platforms": platforms}
+            update={"outer": self.settings.outer, "advice": self.advice, "platforms": platforms}
         )
 
     def _waits_for(self) -> str:
@@ -659,7 +653,6 @@ class Coordinator:
             document = {
                 "saves": self._saves,
                 "bucket": without_secrets(self.settings.bucket or ""),  # for an offline rollback
-                **store_marks(self._began_with),
                 "identity": self.settings.identity(),
                 "membership": stored.dump(membership),
                 "takes_over": self._takes_over,
@@ -917,7 +910,7 @@ class Coordinator:
                 self.membership.revision += 1
         return Declared(
             agreement=agreement,
-            settings=settings_to_share(self.settings, began_with=self._began_with),
+            settings=settings_to_share(self.settings),
             data_warning=declarations.data_warning(request),
             is_finished=is_finished,
         )
@@ -990,20 +983,14 @@ class Coordinator:
         self._take_over(new, known=self._known)
 
     def _check_configuration(self, request: JoinRequest | RestoreRequest) -> None:
-        """Refuse other settings; but the first process of a lost run brings its former defaults."""
-        membership = self.membership
+        """Refuse other settings; but the first process of a lost run brings its rounds."""
         settings = self.settings
-        is_empty = membership.is_untouched and not any(s.alive for s in membership.seats)
-        is_first = is_empty and request.run_id == membership.run_id
         with contextlib.suppress(*_MALFORMED):  # refused below
             given = json.loads(request.configuration)
             if settings.rounds is None:  # the process has them from a coordinator before this one
                 settings = settings.with_rounds_of(given)
-            if is_first or self._is_free_for(request.run_id):
-                settings = settings.with_former_defaults(given)
         check_configuration(settings.configuration, request)
-        has_fixed_shares = self._plan.moves_fragments and not settings.plan().moves_fragments
-        if self.settings.rounds is None or has_fixed_shares:
+        if self.settings.rounds is None:
             self._replan(settings)
         self.settings = settings
 
@@ -1309,7 +1296,7 @@ class Coordinator:
         return self.status()
 
     async def _run_settings(self, request: SettingsRequest, context: Any) -> RunSettings:
-        shared = settings_to_share(self.settings, began_with=self._began_with)
+        shared = settings_to_share(self.settings)
         rounds = shared.rounds if self._has_length else 0
         return shared.model_copy(update={"rounds": rounds, "num_values": self._num_values})
 

@@ -19,12 +19,11 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
-from gossamer.migrations.stores import UPGRADES, upgrade_store
 from gossamer.notices import notify
+from gossamer.stored.stores import UPGRADES, VERSION, open_store
 
 APPLICATION_ID = 0x476F7373  # "Goss"
-SCHEMA_VERSION = 6
-_VERSIONS = (*UPGRADES, SCHEMA_VERSION)
+_VERSIONS = (*UPGRADES, VERSION)
 ADDRESS_SUFFIX = ".address"
 RETRY_S = 5.0  # between attempts to return to a disk that was full
 _WITHOUT = "the coordinator then gets the run from its workers"
@@ -176,7 +175,7 @@ class Store:
         elif version in UPGRADES:
             self._db.executescript(f"BEGIN IMMEDIATE; {UPGRADES[version]} COMMIT;")
             self._db.execute("PRAGMA wal_checkpoint")  # for `check_store_version`
-        elif version != SCHEMA_VERSION:
+        elif version != VERSION:
             raise UnknownVersion.of(self.path, version, _VERSIONS)
         # Takes the lock, which stays until the process ends.
         self._db.executescript("BEGIN IMMEDIATE; COMMIT;")
@@ -190,7 +189,7 @@ class Store:
             raise CheckpointError(
                 f"{self.path} cannot be read: {error}; remove it: {_WITHOUT}"
             ) from None
-        return None if document is None else upgrade_store(document)
+        return None if document is None else open_store(document)
 
     def save(
         self,

@@ -31,7 +31,6 @@ from gossamer.cluster.outcome import (
     report_outcome,
     resuming_command,
 )
-from gossamer.cluster.process.continuing import method_in, task_in, with_defaults_of
 from gossamer.cluster.process.folder import ProcessFolder
 from gossamer.cluster.process.locality import is_unlimited, link_share, neighbours_of
 from gossamer.cluster.process.logged import LoggedValues
@@ -496,10 +495,6 @@ class Process(Participant):
         link = self._link
         self.run_id = status.run_id
         self.job = with_outer_of_run(self._given_job, status)
-        self.job = with_defaults_of(self.job, status.former_defaults)
-        if status.task is not None:
-            adopt = partial(self.job.with_stored_task, status.task, self._engine)
-            self.job = await asyncio.get_running_loop().run_in_executor(self._thread, adopt)
         self._take_peer_id(status)
         parameters = self._replica.parameters
         advertise = advertised(link.listen, link.advertise, link.coordinator)
@@ -650,18 +645,10 @@ class Process(Participant):
         self._folder.follow(self._newest_view())
 
     def _settle_job(self, offer: Offer) -> None:
-        """Adopt from the newest checkpoint the defaults of the release that began the run.
-
-        The coordinator may have lost them.
-        """
+        """Label the next checkpoints with the job's settings, which are now final."""
         checkpoints = self._folder.checkpoints
         if checkpoints is None:
             return
-        if offer.numbers:
-            newest = checkpoints.about(max(offer.numbers))
-            self.job = with_defaults_of(self.job, method_in(newest, self.job))
-            task = task_in(newest, checkpoints.root, self.job)
-            self.job = self.job.with_stored_task(task, self._engine)
         checkpoints.settings = self.job.configuration
 
     async def _prepare_kernels(self, num_values: int) -> None:

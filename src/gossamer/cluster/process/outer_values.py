@@ -10,7 +10,6 @@ from gossamer.cluster.job import Work
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.membership.protocol import Status
 from gossamer.methods.auto_outer import is_auto, outer_note, resolve_outer
-from gossamer.migrations.defaults import with_former_defaults
 from gossamer.notices import notify
 from gossamer.outer.rule import OuterValues, outer_values_in
 
@@ -29,9 +28,9 @@ def with_outer_of_run(job: Work, status: Status) -> Work:
     if status.outer is None:  # the run has another method, and refuses this process
         return job
     values = OuterValues(*status.outer)
-    method = with_former_defaults(resolve_outer(job.method, *size, values), status.former_defaults)
+    method = resolve_outer(job.method, *size, values)
     if not method.merges_often(size[0]):
-        rule = with_former_defaults(job.method, status.former_defaults).outer_for(*size)
+        rule = job.method.outer_for(*size)
         difference = (
             "" if values == rule else f"; a new coordinator with outer=auto would choose {rule}"
         )

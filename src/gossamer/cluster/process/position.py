@@ -25,7 +25,8 @@ from gossamer.order.messages import Claim, DataRequest, Grant
 from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
 from gossamer.order.ranges import NONE, Ranges, Spans
 from gossamer.order.shares import share
-from gossamer.order.stream_places import STREAM, StreamRequest, first_place, shards_of
+from gossamer.order.stream_places import STREAM, StreamRequest, first_place
+from gossamer.stored.programs import open_order
 from gossamer.training.replica import Replica
 
 ENDLESS = 1 << 40  # more steps or examples than any run has
@@ -42,10 +43,8 @@ class DataPlan:
         shares_data: data positions stand for examples that any site can train on; otherwise they
             only count steps.
         cursor: the key of the read count, for a loader whose examples only this site reads.
-        former_cursor: replaces `cursor` in a run that began with fixed parts of a stream for each
-            site, as up to 0.5.0.
+        fixed_cursor: replaces `cursor` in a run that began with fixed parts of a stream.
         shards: the number of shards, if the coordinator distributes a stream.
-        former_shards_max: the most groups of shards with which a run of 0.6.0 can continue.
         counts_batches: a position is a batch of unknown size.
         examples_per_place: more than 1 if a position is a batch, or one item of each rank's part.
         has_ranks: the site has several processes.
@@ -61,9 +60,8 @@ class DataPlan:
     is_asynchronous: bool
     shares_data: bool
     cursor: Cursor | None = None
-    former_cursor: Cursor | None = None
+    fixed_cursor: Cursor | None = None
     shards: int = 0
-    former_shards_max: int = 0
     keeps_steps: bool = False
     counts_batches: bool = False
     examples_per_place: int = 1
@@ -79,46 +77,14 @@ class DataPlan:
         """The data positions that all planned sites together train in a round."""
         return self.inner_steps * sum(self.batching.sizes)
 
-    def by_shards(self, count: int) -> DataPlan:
-        """Return this plan, adapted to a run that reads its stream as `count` groups of shards."""
-        unit = self.examples_per_place  # a position in a shard is always one example
-        batching = replace(
-            self.batching,
-            examples=min(ENDLESS, unit * self.batching.examples),
-            sizes=tuple(unit * size for size in self.batching.sizes),
-            is_interleaved=False,
-            readers=(),
-        )
-        size = unit * self.size
-        return replace(self, batching=batching, size=size, shards=count, examples_per_place=1)
-
     def by_cursor(self) -> DataPlan:
-        """Return this plan, adapted to a run in which each site reads a fixed part of the data.
-
-        Runs up to 0.5.0 read streams in that way.
-        """
-        if self.former_cursor is None:
+        """Return this plan, adapted to a run in which each site reads a fixed part of the data."""
+        if self.fixed_cursor is None:
             return self
         batching = replace(self.batching, is_interleaved=False, readers=())
         return replace(
-            self, batching=batching, cursor=self.former_cursor, shares_data=False, shards=0
+            self, batching=batching, cursor=self.fixed_cursor, shares_data=False, shards=0
         )
-
-
-def _as_saved(plan: DataPlan, saved: Mapping[str, Any]) -> DataPlan:
-    """Return `plan`, adapted to how the release that wrote the `saved` state split the stream."""
-    done = Ranges.of(saved["done"])
-    if has_cursors(done):
-        return plan.by_cursor()
-    count = 0 if saved["division"].get("version") else shards_of(done)
-    if count in (0, plan.shards) or count > plan.former_shards_max:
-        return plan
-    notify(
-        "former_shards",
-        f"this run began before 0.7.0, and keeps reading its stream in {count} separate parts; "
-        f"to mix the data as the program does alone, start a new run from its weights",
-    )
-    return plan.by_shards(count)
 
 
 def reads_by_cursor(label: Mapping[str, Any]) -> bool:
@@ -223,10 +189,11 @@ class Position:
         self, replica: Replica, round_index: int, keeps_unmerged: bool
     ) -> Account:
         """Return the account that a replica's state has saved, and adapt the plan to that state."""
-        saved = replica.schedule.get(ORDER)
+        saved = open_order(replica.schedule.get(ORDER))
         old = self.data_plan.batching
         if saved:
-            self.data_plan = _as_saved(self.data_plan, saved)
+            if has_cursors(Ranges.of(saved["done"])):
+                self.data_plan = self.data_plan.by_cursor()
             old = division_from_json(saved["division"]).batching
         plan = self.data_plan
         is_same = saved and old.examples == plan.batching.examples
@@ -505,9 +472,6 @@ class Position:
         run_step = entry.pop("run_step", None)
         if entry:
             self._origin = tuple(entry.pop("origin"))
-            if entry["shards"]:
-                plan = plan.by_shards(entry["shards"])
-                self.data_plan = plan
             settings = QueueSettings(
                 **dict[str, Any](entry, division=division_from_json(entry["division"])),
                 size=plan.size,

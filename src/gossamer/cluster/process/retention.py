@@ -25,6 +25,7 @@ from gossamer.membership.lineage import Retention, last_generation, series_of
 from gossamer.membership.protocol import BestVerdict, Rollback, Series, View
 from gossamer.notices import notify
 from gossamer.runtime.host_budget import CANDIDATES_MAX
+from gossamer.stored.checkpoints import VERSIONS
 from gossamer.utils.checkpoint_folders import newest_whole
 
 
@@ -129,7 +130,7 @@ class Keeper:
         has_saved_since = checkpoints.offer().generation >= last_generation(rollbacks)
         if has_saved_since or not rollbacks[-1].skip_data:
             return None
-        newest = newest_whole(checkpoints.root / abandoned_name(rollbacks), checkpoints.versions)
+        newest = newest_whole(checkpoints.root / abandoned_name(rollbacks), VERSIONS)
         if has_loader:
             return newest
         if newest is not None and has_objects(newest):

@@ -74,10 +74,7 @@ class SaveSchedule:
         return {_LABEL: {"interval": plan.given, "kept": list(plan.kept)}}
 
     def resume(self, document: Mapping[str, Any]) -> None:
-        """Restore the checkpoint interval and the retained rounds from a checkpoint's metadata.
-
-        Checkpoints up to 0.4.0 have neither; the default then was to save each round.
-        """
+        """Restore the checkpoint interval and the retained rounds from a checkpoint's metadata."""
         stored = document.get(_LABEL, {"interval": 1, "kept": ()})
         interval = stored["interval"] if self._fixed.given is None else None
         update = {"stored_interval": interval, "stored_kept": tuple(stored["kept"])}

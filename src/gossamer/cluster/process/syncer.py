@@ -182,11 +182,6 @@ class SyncerProcess(Process):
             return None
         return blank_replica(layout, self._share.numel)
 
-    def _settle_job(self, offer: Offer) -> None:
-        super()._settle_job(offer)
-        if self._share is not None:  # a stored run may have other fragments than a new one
-            self._replica = self._take_share(self._replica.layout, None) or self._replica
-
     def stop(self) -> None:
         """Stop the syncer soon, and emit an event with its totals, which a resumed run adds to."""
         is_first = not self.stopped
@@ -524,7 +519,8 @@ class SyncerProcess(Process):
             fragments = self.job.method.lent_fragments(self._replica.layout)
             owners = repeated(self._new_context().owners(), len(fragments))
             own = compress(fragments, (owner == self.peer_id for owner in owners))
-            slices = [piece for part in own for piece in part.slices]
+            held = self._checkpoints.newest_share(self._replica.layout.numel)
+            slices = [piece for part in own if held.holds(part.slices) for piece in part.slices]
             needed = SyncerShare(slices, self._replica.layout.numel)
         try:
             state = self._checkpoints.load(blank, self._share, needed)

@@ -4,7 +4,7 @@ So this syncer fetches the parameter layout and the initial weights from a worke
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from gossamer.cluster.job import StepEngine, user_configuration
+from gossamer.cluster.job import user_configuration
 from gossamer.cluster.process.base import LONG_VECTOR
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.process.syncer_model import NoModel, replica_of
@@ -67,10 +67,6 @@ class UserSyncerJob:
 
     def build_engine(self) -> NoModel:
         return NoModel()
-
-    def with_stored_task(self, stored: Mapping[str, Any], engine: StepEngine) -> UserSyncerJob:
-        """Return this job unchanged, as a user's training loop has no `[task]` settings."""
-        return self
 
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Write nothing: the workers, and not the syncer, write the final model."""

@@ -11,7 +11,7 @@ their checkpoints of that round may hold another result, and do not count.
 
 A syncer of a large model has a file for each fragment. It writes those that were merged, and takes
 the others over by hard links; its two checkpoints share no file. One of several syncers that divide
-the fragments saves only its own (version 2), and takes only those from a checkpoint of version 1.
+the fragments saves only its own, and takes only those from a checkpoint of the whole model.
 
 `state.json` has a checksum of each file and of itself (`utils.checkpoint_folders`). A small
 checkpoint is verified before it is offered. A large one also has a checksum of each tensor, and
@@ -26,6 +26,8 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
+from itertools import starmap
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple
@@ -45,7 +47,6 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
     below,
     ema_names,
-    has_optional_fields,
     kept_of,
     moments_of,
     progress_of,
@@ -62,13 +63,17 @@ from gossamer.membership.lineage import Retention, is_abandoned, last_generation
 from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import CHECKPOINTS_KEPT
-from gossamer.migrations.checkpoints import is_unsealed
-from gossamer.migrations.releases import BEGAN_WITH, is_decoupled
-from gossamer.migrations.schedules import CALLS
-from gossamer.migrations.states import upgrade_state
 from gossamer.notices import notify
 from gossamer.runtime.identity.description import check_model
 from gossamer.sharding import ShardedTensor
+from gossamer.stored.checkpoints import (
+    VERSION,
+    VERSIONS,
+    has_other_cut,
+    is_converted,
+    tell_of_rules,
+)
+from gossamer.stored.states import open_state
 from gossamer.training.layout import gather, length_of
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import (
@@ -91,21 +96,7 @@ from gossamer.utils.stored_tensors import StoredTensors
 
 Write = Callable[[Path, Mapping[str, Tensor]], Checksums]
 
-SCHEMA_VERSION = 1
-SHARE_VERSION = 2  # of a syncer's checkpoint that has only a part of the model
-KEPT_VERSION = 3  # of a worker's with kept tensors, which a reader of version 1 would lose
-USER_VERSION = 4  # of a worker's with the user's state, likewise
-CODEC_VERSION = 5  # of a state with the optional fields of a codec's differences
-ORDER_VERSION = 6  # of a worker's with its account of the data order
-MERGES_VERSION = 7  # of a syncer's with kinds of merges, and of a worker's with these keys:
-_SINCE_MERGES = {"buffers_sent", "stale_steps", "speedup_percent", "step_factor"}
-CALLS_VERSION = 8  # of a worker's with its schedulers' calls, or a data order that has a version
-SPLIT_VERSION = 8  # of Decoupled DiLoCo, which may split tensors and keep rounding errors
-BATCH_VERSION = 9  # of a run whose settings name its release, or train.global_batch
-RULES_VERSIONS = {"0.9.0": 10, "0.10.0": 11, "0.11.0": 12}  # of a run with that release's rules
-LARGE_VERSION = 12  # of a checkpoint above `SMALL_BYTES`
 SMALL_BYTES = 4 << 20  # verifying so much costs less than joining again with an older checkpoint
-VERSIONS = tuple(range(SCHEMA_VERSION, max(RULES_VERSIONS.values()) + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.anchored_average`
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
@@ -143,14 +134,6 @@ class Snapshot(NamedTuple):
             "schedule": dict(replica.schedule),
             **progress_of(replica),
         }
-        if replica.kept:
-            document["schema_version"] = KEPT_VERSION
-        if has_optional_fields(state):
-            document["schema_version"] = CODEC_VERSION
-        if _SINCE_MERGES & {*document["state"], *replica.schedule}:
-            document["schema_version"] = MERGES_VERSION
-        if {ORDER, CALLS} & {*replica.schedule}:
-            document["schema_version"] = CALLS_VERSION
         return cls(state.rounds_completed, tensors, document)
 
     @classmethod
@@ -181,9 +164,7 @@ class Snapshot(NamedTuple):
         """Return a worker's snapshot with the states of `gm.join(state=...)`, if there are any."""
         if not states:
             return self
-        version = max(USER_VERSION, self.document.get("schema_version", 0))
-        document = self.document | {"schema_version": version}
-        return self._replace(document=document, parts={USER_FILE: user_tensors(states)})
+        return self._replace(parts={USER_FILE: user_tensors(states)})
 
 
 class SavedMoments(NamedTuple):
@@ -215,7 +196,6 @@ class Checkpoints:
     digits: ClassVar[int]
     file: ClassVar[str]
     kept: ClassVar[int]
-    versions: ClassVar[tuple[int, ...]] = (SCHEMA_VERSION,)  # that it reads
 
     def __init__(
         self,
@@ -272,7 +252,7 @@ class Checkpoints:
         """Return the complete checkpoints, damaged or not, after checking new ones' versions."""
         found = complete(self.root, self.stem)
         unread = [folder for n, folder in found.items() if self._documents.get(n) is None]
-        check_versions(unread, self.versions)
+        check_versions(unread, VERSIONS)
         return found
 
     def damaged(self) -> set[int]:
@@ -306,7 +286,7 @@ class Checkpoints:
     def _document(self, number: int) -> dict[str, Any]:
         """Return a checkpoint's document, after the checks that are cheap. Raises `Damaged`."""
         folder = self._folder(number)
-        check_versions([folder], self.versions)
+        check_versions([folder], VERSIONS)
         paths = [folder / name for name in file_checksums(folder)]
         num_bytes = sum(path.stat().st_size for path in paths if path.is_file())
         if num_bytes <= SMALL_BYTES or number in self._suspects:
@@ -339,16 +319,10 @@ class Checkpoints:
         """Return the tensors in a checkpoint's file, by default the main one. Raises `Damaged`."""
         return CheckedTensors(self._folder(number) / (file or self.file), self.about(number))
 
-    def _content(
-        self, number: int, blank: MethodState
-    ) -> tuple[dict[str, Any], Mapping[str, Tensor]]:
-        """Return a checkpoint's document, and the tensors of its main file, in today's layout."""
+    def _content(self, number: int) -> tuple[dict[str, Any], StoredTensors]:
+        """Return a checkpoint's document, verified anew, and the tensors of its main file."""
         document = self._document(number)
-        tensors = CheckedTensors(self._folder(number) / self.file, document)
-        if not is_unsealed(document):
-            return document, tensors
-        scalars, named = upgrade_state(type(blank).__name__, document["state"], dict(tensors))
-        return document | {"state": scalars}, named
+        return document, CheckedTensors(self._folder(number) / self.file, document)
 
     def about(self, number: int) -> Mapping[str, Any]:
         """Return the document of a valid checkpoint."""
@@ -466,7 +440,6 @@ class Checkpoints:
                 written = {self.file: write(temporary / self.file, snapshot.tensors)}
                 written |= self._write_parts(number, temporary, snapshot.parts, write)
                 if is_large:
-                    document["schema_version"] = max(document["schema_version"], LARGE_VERSION)
                     document[TENSOR_CHECKSUMS] = {n: sums.tensors for n, sums in written.items()}
                 seal(temporary, document, {name: sums.file for name, sums in written.items()})
                 self._check_owner()  # writing takes long, and longer if the process was frozen
@@ -486,22 +459,14 @@ class Checkpoints:
     def labelled(self, snapshot: Snapshot) -> dict[str, Any]:
         """Return a snapshot's document with the labels and the version of this run."""
         label: dict[str, Any] = {
-            "schema_version": SCHEMA_VERSION,
+            "schema_version": VERSION,
             "run_id": self.run_id,
             **self._marks(snapshot.number),
             "settings": self.settings,
         }
         if self.data_weights:
             label["data_weights"] = list(self.data_weights)
-        document = {**label, **snapshot.document}
-        method = self.settings.get("method", {})
-        if is_decoupled(method):
-            document["schema_version"] = SPLIT_VERSION
-        if BEGAN_WITH in method or "global_batch" in self.settings.get("train", {}):
-            document["schema_version"] = BATCH_VERSION
-        if method.get(BEGAN_WITH) in RULES_VERSIONS:
-            document["schema_version"] = RULES_VERSIONS[method[BEGAN_WITH]]
-        return document
+        return {**label, **snapshot.document}
 
     def _marks(self, number: int) -> dict[str, Any]:
         """Return a new checkpoint's generation, and its mark if it is or replaces a milestone."""
@@ -582,7 +547,6 @@ class WorkerCheckpoints(Checkpoints):
     digits = 6
     file = "worker.safetensors"
     kept = CHECKPOINTS_KEPT
-    versions = tuple(version for version in VERSIONS if version != SHARE_VERSION)
 
     def save(self, replica: Replica, state: MethodState, left_out: Sequence[int] = ()) -> Path:
         """Write the boundary before round `state.rounds_completed`; see `Offer` for `left_out`.
@@ -628,7 +592,7 @@ class WorkerCheckpoints(Checkpoints):
         for completed in later[:-1]:
             remove(self._folder(completed))
         kept = self.root / f"abandoned-{later[-1]:06d}"
-        check_versions([kept], self.versions)
+        check_versions([kept], VERSIONS)
         remove(kept)
         return self._folder(later[-1]).rename(kept)
 
@@ -647,15 +611,18 @@ class WorkerCheckpoints(Checkpoints):
         return state
 
     def _load(self, round_index: int, replica: Replica, blank: MethodState) -> MethodState:
-        document, saved = self._content(round_index, blank)
+        document, saved = self._content(round_index)
         _with_whole_user_file(self._folder(round_index))
         path = self._folder(round_index) / self.file
         check_model(document.get("model") or replica.model, replica.model, str(path), saved)
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors({})  # frees memory for the saved state
-        targets = tensors_by_name(replica, state_tensors(blank))
+        counters = _stored_counters(document, blank)
+        vectors = {n: tensor for n, tensor in state_tensors(blank).items() if n not in counters}
+        targets = tensors_by_name(replica, vectors)
         copies = [targets.pop(name) for name in document.get(OF_PARAMETERS, ()) if name in targets]
-        others = _new_shards(saved, replica, [name for name in saved if name not in targets])
+        unsharded = {*targets, *(f"state.{name}" for name in counters)}
+        others = _new_shards(saved, replica, [name for name in saved if name not in unsharded])
         others |= _read_into(path, saved, targets | others)
         for copy in copies:
             copy.copy_(replica.parameters)
@@ -664,16 +631,17 @@ class WorkerCheckpoints(Checkpoints):
         replica.kept = below("kept.", others)
         if replica.optimizer is not None:
             replica.optimizer.load_state_tensors(below("moments.", others), copy=False)
-        tensors = state_tensors(blank) | below("state.", others)
-        return _state(path, blank, tensors, document)
+        tell_of_rules(document)
+        return _state(path, blank, vectors | below("state.", others), document)
 
     def load_anchor(self, replica: Replica) -> Tensor | None:
         """See `gossamer.runtime.syncer_link.SyncerLink`."""
 
         def read(number: int) -> Tensor | None:
             saved = self._tensors(number)
+            has_fragments = not has_other_cut(self.about(number))
             with suppress(KeyError):  # then it fetches a snapshot
-                if saved.fits("state.anchor", replica.parameters):
+                if has_fragments and saved.fits("state.anchor", replica.parameters):
                     read_into(saved, {"state.anchor": replica.parameters})
                     return saved["state.versions"]
             return None
@@ -727,15 +695,6 @@ class SyncerCheckpoints(Checkpoints):
     digits = 9
     file = "syncer.safetensors"
     kept = 2
-    versions = (
-        SCHEMA_VERSION,
-        SHARE_VERSION,
-        CODEC_VERSION,
-        MERGES_VERSION,
-        SPLIT_VERSION,
-        BATCH_VERSION,
-        *RULES_VERSIONS.values(),
-    )
     remainder: Remainder | None = None  # the newest, which is saved with each merge
 
     def save(
@@ -790,18 +749,20 @@ class SyncerCheckpoints(Checkpoints):
                 files[f"{part}.safetensors"][error] = tensors.pop(error)
         document: dict[str, Any] = {"state": state_scalars(state), "parts": list(files)}
         if share is not None and not share.is_whole:
-            document |= {"schema_version": SHARE_VERSION, "share": _bounds(share)}
+            document["share"] = _bounds(share)
         if parts and not all(parts.values()):
             document["num_values"] = sum(map(length_of, parts.values()))
-        if has_optional_fields(state):
-            document["schema_version"] = CODEC_VERSION
-        if "exchanges" in document["state"].get("reports", ()):
-            document["schema_version"] = MERGES_VERSION
         remainder = self.remainder
         if remainder is not None:
             files[remainder.file] = {"content": remainder.content}
             document["remainder"] = [remainder.round, remainder.file]
         return Snapshot(number, tensors, document, files)
+
+    def offer(self) -> Offer:
+        """Return the valid checkpoints; none if they hold other parts of the model than today's."""
+        offer = super().offer()
+        newest = self.about(max(offer.numbers)) if offer.numbers else {}
+        return Offer.of({}) if has_other_cut(newest) and "share" in newest else offer
 
     def load_remainder(self) -> None:
         """Take the `remainder` of the newest checkpoint."""
@@ -832,28 +793,50 @@ class SyncerCheckpoints(Checkpoints):
         if not numbers:
             raise CheckpointError(f"{self.root} holds no checkpoint of a syncer")
         with self._reading(numbers[-1]):
+            if share is not None and share.is_whole and needed is not None:
+                held = self.newest_share(share.numel)
+                if not held.is_whole:
+                    return self._load_unpacked(numbers[-1], blank, held)
             return self._load(numbers[-1], blank, share, needed)
+
+    def newest_share(self, model_numel: int) -> SyncerShare:
+        """Return the fixed share of the newest checkpoint; the whole model if it has none."""
+        numbers = self.numbers()
+        bounds = self.about(numbers[-1]).get("share") if numbers else None
+        return SyncerShare(starmap(slice, bounds or [(0, model_numel)]), model_numel)
+
+    def _load_unpacked(self, number: int, blank: MethodState, held: SyncerShare) -> MethodState:
+        """Load the checkpoint of a fixed share into a state with vectors for the whole model."""
+        whole = {name: getattr(blank, name) for name in blank.in_parts}
+        packed = {name: vector.new_empty(held.numel) for name, vector in whole.items()}
+        state = self._load(number, replace(blank, **packed), held, None)
+        for name, vector in whole.items():
+            for piece in held.slices:
+                vector[piece] = packed[name][held.local(piece)]
+        return replace(state, **whole)
 
     def _load(
         self, number: int, blank: MethodState, share: SyncerShare | None, needed: SyncerShare | None
     ) -> MethodState:
-        document, saved = self._content(number, blank)
+        document, saved = self._content(number)
         path = self._folder(number) / self.file
         tensors = state_tensors(blank)
-        fixed = {n: tensor for n, tensor in tensors.items() if n not in blank.by_learner}
+        resized = {*blank.by_learner, *_stored_counters(document, blank)}
+        fixed = {name: tensor for name, tensor in tensors.items() if name not in resized}
         if "share" in document and (share is None or document["share"] != _bounds(share)):
             raise CheckpointError(f"{path} is of another model, or of another syncer's fragments")
         files = [self._tensors(number, name) for name in document.get("parts", ())]
+        own: Mapping[str, Tensor] = saved
         if files or "num_values" in document:
             vectors = {name: fixed.pop(name) for name in blank.in_parts}
             tensors |= _read_parts(files, vectors, share, document.get("num_values"), needed)
         elif share is not None and not share.is_whole and "share" not in document:
-            saved = {
+            own = {
                 name: _share_of(path, saved[name], share) if name in blank.in_parts else saved[name]
                 for name in saved
             }
         self._written.clear()  # merges that were lost are made again, under the same names
-        return _state(path, blank, tensors | _read_into(path, saved, fixed), document)
+        return _state(path, blank, tensors | _read_into(path, own, fixed), document)
 
     def _is_abandoned(self, rollbacks: Sequence[Rollback], generation: int, number: int) -> bool:
         return generation < last_generation(rollbacks)  # `SyncerRounds` has the earlier ones
@@ -877,11 +860,18 @@ def _with_whole_user_file(folder: Path) -> Path:
     return folder
 
 
+def _stored_counters(document: Mapping[str, Any], blank: MethodState) -> set[str]:
+    """Return the tensors of a state that are read in their stored shapes, for `open_state`."""
+    tensors = state_tensors(blank) if is_converted(document) else {}
+    return {name for name, tensor in tensors.items() if not tensor.is_floating_point()}
+
+
 def _state[S: MethodState](
     path: Path, blank: S, tensors: dict[str, Tensor], document: dict[str, Any]
 ) -> S:
+    scalars, tensors = open_state(document, blank, document["state"], tensors)
     try:
-        return with_tensors(type(blank), tensors, document["state"])
+        return with_tensors(type(blank), tensors, scalars)
     except TypeError as error:  # too many fields, or too few
         raise CheckpointError(f"{path} is of another method: {error}") from None
 

@@ -10,8 +10,7 @@ from gossamer.cluster.changes import PER_SITE
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.selection import read_label
 from gossamer.cluster.storage.tape import TAPE
-from gossamer.migrations.defaults import CHANGED_SINCE_0_4_0, former_defaults_in
-from gossamer.migrations.tasks import task_as_released
+from gossamer.stored.settings import open_configuration
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.metrics_file import METRICS
 from gossamer.utils.run_files import SYNCER_GLOB, WORKER_GLOB
@@ -33,7 +32,9 @@ def settings_in(folder: Path, *, reads_whole_tape: bool = False) -> FolderSettin
     """Return the newest settings in a process's journal, or else on its tape; None without both."""
     for event in reversed(list(_lines_with(folder / METRICS, b'"settings"'))):
         if event.get("kind") == "start":
-            return FolderSettings(event["settings"], event.get("recipe") or None)
+            return FolderSettings(
+                *map(open_configuration, (event["settings"], event.get("recipe") or None))
+            )
     return settings_on_tape(folder, reads_whole_tape=reads_whole_tape)
 
 
@@ -41,7 +42,7 @@ def settings_on_tape(folder: Path, *, reads_whole_tape: bool = False) -> FolderS
     """Return the first settings on a process's tape, or the newest; None without a tape."""
     lines = _lines_with(folder / TAPE, b'{"process"')  # mostly the first will do: a tape is long
     for line in reversed(list(lines)) if reads_whole_tape else lines:
-        return FolderSettings(line["process"]["configuration"])
+        return FolderSettings(open_configuration(line["process"]["configuration"]))
     return None
 
 
@@ -130,10 +131,9 @@ def _fixed(configuration: Mapping[str, Any], ignored: Collection[str]) -> dict[s
     """Return the settings that cannot change when a run is resumed."""
     free = ("rounds", "workers", *PER_SITE)
     train = {k: v for k, v in configuration["train"].items() if k not in free}
-    method = configuration["method"] | dict.fromkeys(former_defaults_in(configuration["method"]))
     return {
         "seed": configuration["seed"],
-        "task": task_as_released(configuration["task"]),
+        "task": configuration["task"],
         "train": train,
-        "method": method | dict.fromkeys([*ignored, *CHANGED_SINCE_0_4_0]),
+        "method": configuration["method"] | dict.fromkeys(ignored),
     }

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS, abandoned_name
-from gossamer.cluster.storage.checkpoint import VERSIONS, SyncerCheckpoints
+from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.downloads import WARN_EVERY_S, Downloads
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
@@ -28,6 +28,7 @@ from gossamer.membership.checkpoint_plan import UPLOAD_SHARE
 from gossamer.membership.lineage import Retention, is_abandoned, last_generation
 from gossamer.membership.protocol import Rollback
 from gossamer.notices import channel_initializer, notify
+from gossamer.stored.checkpoints import VERSIONS
 from gossamer.utils.checkpoint_folders import (
     STATE,
     appear,

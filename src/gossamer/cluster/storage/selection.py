@@ -28,6 +28,7 @@ from gossamer.membership.protocol import BestRound, Rollback
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.mixing.data_weights import shares_among
 from gossamer.notices import notify
+from gossamer.stored.checkpoints import VERSIONS, open_checkpoint
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
 from gossamer.utils.run_files import (
     DELIVERED,
@@ -320,14 +321,14 @@ def read_label(checkpoint: Path) -> dict[str, Any]:
         label = json.loads((checkpoint / STATE).read_bytes())
     except OSError, ValueError:
         return {}
-    return label if isinstance(label, dict) else {}
+    return open_checkpoint(label) if isinstance(label, dict) else {}
 
 
 def _saved_in(folder: Path, worker: int, result: str | None) -> list[SavedModel]:
     """Return the checkpoints and the result in a worker's folder."""
     checkpoints = complete(folder)
     models = []
-    check_versions(checkpoints.values(), WorkerCheckpoints.versions)
+    check_versions(checkpoints.values(), VERSIONS)
     for rounds, checkpoint in checkpoints.items():
         label = read_label(checkpoint)
         model = SavedModel(

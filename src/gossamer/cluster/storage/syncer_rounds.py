@@ -26,7 +26,6 @@ class SyncerRounds(Checkpoints):
     digits = 6
     file = SyncerCheckpoints.file
     kept = CHECKPOINTS_KEPT
-    versions = SyncerCheckpoints.versions
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """The launcher's watch for changes of a run's hosts: a lost one, or one that has returned.
 
-The run cannot go on without its coordinator, or a spread syncer whose fragments cannot move, as in
-runs from before 0.10.0. Their host counts as lost once neither the launcher nor the rest of the run
+The run cannot go on without its coordinator, or a spread syncer whose fragments cannot move.
+Their host counts as lost once neither the launcher nor the rest of the run
 has reached it for `PATIENCE_DEADLINES`. That needs an answer from another machine, so a laptop that
 is itself offline finds nothing.
 """

@@ -23,8 +23,8 @@ from gossamer.launch.site_file import (
     SiteFile,
     read_site_file,
 )
-from gossamer.migrations.hosts import keys_in_run_folder
 from gossamer.notices import notify
+from gossamer.stored.hosts import keys_in_run_folder
 from gossamer.utils.files import HOSTS_JSON, write_atomically
 from gossamer.utils.shell import gossamer_command
 
@@ -51,7 +51,7 @@ class _Prepared(BaseModel):
 
 def prepared_file(folder: Path) -> Path | None:
     """Return the file that was written when a run over SSH was prepared; None in other folders."""
-    files = (folder / name for name in (PREPARED_JSON, COORDINATOR_FILE))  # the latter up to 0.11.0
+    files = (folder / name for name in (PREPARED_JSON, COORDINATOR_FILE))  # the latter beside keys
     return next(filter(Path.is_file, files), None) if (folder / HOSTS_JSON).is_file() else None
 
 
@@ -103,7 +103,7 @@ def preparing(folder: Path) -> Iterator[tuple[Path, RunOverSsh]]:
 
 
 def move_out(folder: Path) -> None:
-    """Take the keys out of a run's folder, where releases up to 0.11.0 kept them."""
+    """Take the keys out of a run's folder, if it has any; see `keys_in_run_folder`."""
     paths = keys_in_run_folder(folder)
     if paths and _read(folder) is None:
         place = _new_place()

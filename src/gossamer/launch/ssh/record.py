@@ -11,8 +11,8 @@ from gossamer.cluster.net.addresses import is_loopback, is_wildcard, split_addre
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host_list import Host
 from gossamer.membership.spec import DEADLINE_S
-from gossamer.migrations.hosts import migrated_record
 from gossamer.notices import notify
+from gossamer.stored.hosts import open_record
 from gossamer.utils.files import HOSTS_JSON, write_atomically
 
 
@@ -66,7 +66,7 @@ class HostsRecord(BaseModel):
         """Return the record in a run's folder. Raises `ConfigError`."""
         path = folder / HOSTS_JSON
         try:
-            return cls(**migrated_record(json.loads(path.read_bytes())))
+            return cls(**open_record(json.loads(path.read_bytes())))
         except FileNotFoundError, NotADirectoryError:
             raise ConfigError(f"{folder} has no run that began with --hosts") from None
         except PermissionError:

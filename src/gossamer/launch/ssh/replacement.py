@@ -26,7 +26,6 @@ from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host import file_lists, holdings, storage
 from gossamer.launch.ssh.node import Node, persistently
 from gossamer.membership.protocol import STATE_COPY_BYTES
-from gossamer.migrations.releases import is_decoupled
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import STATE, remove
 from gossamer.utils.run_files import (
@@ -248,8 +247,9 @@ class Replacements:
     def _syncer_checkpoints(self, files: NodeFiles) -> list[list[str]]:
         """Choose each syncer's newest merge, unless the workers can give it its weights."""
         labels = [label for each in self._files.values() for label in each.labels.values()]
+        # Decoupled DiLoCo's setting; a user's subclass has another name.
         recovers = any(
-            is_decoupled(label.get("settings", {}).get("method", {})) for label in labels
+            "fragmentation" in own.get("settings", {}).get("method", {}) for own in labels
         )
         held_round = max(self._held).round if self._held else -1
         chosen = []

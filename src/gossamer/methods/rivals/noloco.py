@@ -117,7 +117,7 @@ class NoLoCo(Method):
             )
 
     def codec_risk(self) -> str | None:
-        if self.group_size > 2 and self.compresses and self.codec_differences is not False:
+        if self.group_size > 2 and self.compresses:
             return (
                 f"codec = {self.codec!r}: groups of noloco adopt a rounded mean, which loses small "
                 f'updates late in a long run. "none" is safe, and "int8" with group_size = 2'

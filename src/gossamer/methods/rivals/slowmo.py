@@ -48,8 +48,7 @@ from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.common import CommonVectors
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import mix_neighbours
-from gossamer.methods.base import Method, Sends, state_of
-from gossamer.migrations.recipes import warn_of_weights
+from gossamer.methods.base import Method, Sends, state_of, warn_of_weights
 from gossamer.mixing.graphs import Weights
 from gossamer.mixing.topologies import (
     TopologySetting,

@@ -101,7 +101,7 @@ class EngineSetup:
         counts: those of `run.mean_count`, if the sites divide the batch; the user's thread's.
         ranks_per_batch: the ranks that train on the same batch, as tensor-parallel ones do.
         tokenizer: a Trainer's tokenizer, whose vocabulary the workers compare.
-        lacks_outside: the run is from before 0.6.0, and exchanges no parameters outside the model.
+        lacks_outside: the run has begun without the parameters outside the model.
     """
 
     program: UserProgram

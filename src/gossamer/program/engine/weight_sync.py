@@ -8,7 +8,6 @@ import json
 import math
 from collections.abc import Collection, Sequence
 
-from gossamer.migrations.outside_parameters import FOLDERS
 from gossamer.program.engine.setup import EngineSetup
 from gossamer.program.ranks.site import notify_of_site
 from gossamer.program.ranks.tensor_parallel import ranks_per_batch
@@ -16,6 +15,7 @@ from gossamer.program.state.copies import CopyCheck
 from gossamer.program.state.kept_state import KeptState
 from gossamer.program.state.models import models_by_folder
 from gossamer.runtime.identity.description import SETTINGS
+from gossamer.stored.programs import FOLDERS
 from gossamer.training.replica import Replica
 
 

@@ -84,7 +84,7 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     has_several_shards = shards and shards.count > 1
     seeks = run.sites == 1 and not has_several_shards and fixed.saved_objects()
     if is_divided and not seeks:
-        return UnshardedLoader(user, run, ShardLoader(user, run, shards) if shards else fixed)
+        return UnshardedLoader(user, run, fixed)
     if is_divided and run.site:
         notify(
             "stream_repeated",

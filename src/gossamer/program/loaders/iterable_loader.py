@@ -178,20 +178,16 @@ class UnshardedLoader(IterableLoader):
     """The loader of a stream that every site reads in full, or of an endless sampler.
 
     Args:
-        fixed: the loader to delegate to when resuming a run that an earlier release began. In a
-            run from before 0.6.0, each rank reads a part of the stream that is assigned to it for
-            the whole run. In a later one, the coordinator hands out ranges of the stream's shards.
+        fixed: the loader to delegate to if the run has begun with a fixed part of the stream for
+            each site, as a run of one site may.
     """
-
-    _has_former_order = False  # the division of the data has no version, as up to 0.6.0
 
     def __init__(self, user: UserLoader, run: LoaderRun, fixed: StreamLoader) -> None:
         self._is_batched = stock_name(user.keys) == BatchSampler.__name__ and not user.of_library
         super().__init__(user, run, user.batch if self._is_batched else 1, shard=True)
         self._fixed = fixed
-        self.former_cursor = fixed.cursor or fixed.former_cursor
+        self.fixed_cursor = fixed.cursor
         self.examples_per_place = fixed.site_batch // self.site_batch
-        self.former_shards_max = fixed.former_shards_max
         self._examples = fixed._examples and -(-fixed._examples // self.examples_per_place)
         self._drops_last = fixed._drops_last
         self._processes = user.loader.num_workers
@@ -224,37 +220,28 @@ class UnshardedLoader(IterableLoader):
         self._fixed.close()
 
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
-        if not (queue.settings.division.version or self._has_former_order):
-            self._has_former_order = True
-            self._first = None
-            self._items.close()
-        if former := self._former_reader(queue):
-            return former._fetch(queue, epoch, first)
+        if fixed := self._fixed_reader(queue):
+            return fixed._fetch(queue, epoch, first)
         return super()._fetch(queue, epoch, first)
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:
-        if former := self._former_reader(queue):
-            return former._count(queue, step)
+        if fixed := self._fixed_reader(queue):
+            return fixed._count(queue, step)
         return super()._count(queue, step)
 
     def _beyond_end(self) -> Iterator[Any]:
         assert self._queue is not None
-        former = self._former_reader(self._queue)
-        return former._beyond_end() if former else super()._beyond_end()
+        fixed = self._fixed_reader(self._queue)
+        return fixed._beyond_end() if fixed else super()._beyond_end()
 
     def _whole_epoch(self, epoch: int) -> Iterator[Any]:
         return self._fixed._whole_epoch(epoch)
 
-    def _former_reader(self, queue: StepQueue) -> StreamLoader | None:
-        """Return the loader to delegate to if an earlier release began this run; else None.
-
-        That loader (`fixed`) divides the stream as that release did, and gets this one's counts.
-        """
+    def _fixed_reader(self, queue: StepQueue) -> StreamLoader | None:
+        """Return the loader to delegate to if the run has fixed parts, with this one's counts."""
         fixed = self._fixed
         fixed.stand_in_for(self)
-        if queue.settings.has_cursor or queue.settings.shards:
-            return fixed
-        return None
+        return fixed if queue.settings.has_cursor else None
 
     def use_epochs(self) -> None:
         super().use_epochs()
@@ -328,7 +315,7 @@ class UnshardedLoader(IterableLoader):
             loader = pipeline
         for epoch in itertools.count():
             set_pass(stream, epoch)
-            num_readers = 1 if self._has_former_order else max(1, processes)
+            num_readers = max(1, processes)
             turns = _shuffled_turns(loader, num_readers)
             examples = itertools.chain.from_iterable(turns) if processes else stream
             yield turns if user.of_library else examples

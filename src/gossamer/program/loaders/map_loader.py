@@ -233,8 +233,7 @@ class MapLoader(KeyedLoader):
     def _key(self, queue: StepQueue, places: list[int]) -> Any:
         division = queue.settings.division
         stride = division.stride if self._is_shared else 1
-        block = division.block if division.version or self._sampling.is_listed else 1
-        return self._key_at(places, stride, block)
+        return self._key_at(places, stride, division.block)
 
     def _key_at(self, places: list[int], stride: int, block: int) -> Any:
         length = self._sampling.length

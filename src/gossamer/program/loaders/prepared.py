@@ -19,7 +19,6 @@ from torch.utils.data import DataLoader
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import DataSample, SiteData
-from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.order.cursor import Cursor
 from gossamer.order.division import Batching
 from gossamer.order.queue import QueuedStep, StepQueue
@@ -49,7 +48,6 @@ class LoaderRun:
         part, num_parts: the first rank that has this rank's part; the number of different parts.
         compares_ranks: False if the standalone program would still divide the loader over its
             ranks, so that their data need not be compared.
-        began_with: the release whose division of the data over several ranks the run keeps.
     """
 
     seed: int
@@ -68,11 +66,6 @@ class LoaderRun:
     part: int = 0
     num_parts: int = 1
     compares_ranks: bool = True
-    began_with: Release = NEWEST
-
-    def began_before(self, release: Release) -> bool:
-        """Return whether the ranks keep a division of the data from before `release`."""
-        return is_before(self.began_with, release)
 
 
 class PreparedLoader(DataLoader[Any], ABC):
@@ -92,7 +85,7 @@ class PreparedLoader(DataLoader[Any], ABC):
             the examples.
         parts_per_place: the number of ranks' parts from which one position in the data order takes
             an item each.
-        former_cursor, former_shards_max, dealt_shards, counts_batches, examples_per_place: see
+        fixed_cursor, dealt_shards, counts_batches, examples_per_place: see
             `DataPlan`.
     """
 
@@ -107,9 +100,8 @@ class PreparedLoader(DataLoader[Any], ABC):
     has_told_length = False
     shown_length: int | None = None
     cursor: Cursor | None = None
-    former_cursor: Cursor | None = None
+    fixed_cursor: Cursor | None = None
     dealt_shards = 0
-    former_shards_max = 0
     _examples: int | None
     _drops_last: bool
     _is_by_epochs = False

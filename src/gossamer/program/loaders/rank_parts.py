@@ -36,18 +36,11 @@ def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:
         for rank, ours in samples.items()
     }
     num_parts = len(set(parts.values()))
-    allows_parts = not run.began_before("0.7.0")
-    if allows_parts and num_parts > 1:
+    if num_parts > 1:
         return replace(run, has_rank_parts=True, part=parts[run.rank], num_parts=num_parts)
-    if allows_parts and collate_differently(user, run.rank, run.of_all_ranks):
+    if collate_differently(user, run.rank, run.of_all_ranks):
         return replace(run, has_rank_parts=True)  # they need the same examples, so one part
-    if num_parts > 1 and not run.rank:
-        notify(
-            "rank_parts_divided",
-            "this run began before 0.7.0 and keeps its division of the data, in which each rank "
-            "skips some of its own part; to train all examples, start a new run from its weights",
-        )
-    elif all(len(set(values)) == 1 for values in sample.parts.values()) and not run.rank:
+    if all(len(set(values)) == 1 for values in sample.parts.values()) and not run.rank:
         notify(
             "ranks_not_compared",
             "the ranks' examples cannot be compared, so the run assumes that each rank has the "

@@ -247,7 +247,6 @@ class Sampling:
             self._items = range(len(sampler))
         else:
             self._shuffles = False
-        self.is_listed = self._items is None
         items = self._listed(0) if self._items is None else self._items
         self.length = len(items)
         if not self.length:

@@ -70,9 +70,7 @@ class ShardLoader(StreamLoader):
     def __init__(self, user: UserLoader, run: LoaderRun, shards: Shards) -> None:
         super().__init__(user, run, shards, shard=True)
         self._shards, self._groups = shards, shards.count // shards.in_group
-        # litdata's chunks were never grouped, and those of its mixtures cannot be opened.
-        self.former_shards_max = 0 if shards.library == "litdata" else shards.count
-        self.cursor, self.former_cursor = None, self.cursor
+        self.cursor, self.fixed_cursor = None, self.cursor
         self._supply: StreamSupply | None = None  # the source of grants for the current readers
         self._readers: ShardReaders | None = None
         self._batches: dict[int, tuple[Ranges, Any]] = {}  # by number, until they are trained
@@ -105,9 +103,6 @@ class ShardLoader(StreamLoader):
     def _begin(self, queue: StepQueue, supply: StreamSupply) -> None:
         """Start new shard readers, and skip the examples that a rollback has left to skip."""
         run, shards = self._run, self._shards
-        if not queue.settings.division.version:
-            shards.use_former_order()
-            shards.form_groups(queue.settings.shards, processes=1)
         choose = partial(_shard_and_seed, shards, run.seed, queue.settings.division.stride)
         seed = hash((run.seed, run.site, run.rank, queue.settings.step))
         self._supply, self._batches = supply, {}

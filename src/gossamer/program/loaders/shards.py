@@ -75,10 +75,6 @@ class Shards(ABC):
         """
         self.count = groups
 
-    def use_former_order(self) -> None:
-        """Switch to the order of shards that runs begun with release 0.6.0 or earlier use."""
-        self.is_in_order = not self.is_shuffled
-
     def collate(self, examples: list[Any]) -> Any:
         """Return the batch of these examples."""
         return self._collate(examples if self._is_batched else examples[0])

@@ -30,10 +30,9 @@ class StreamLoader(PreparedLoader):
         is_split = shards is not None and shards.is_split
         if nodes_of(user.dataset) == run.ranks > 1:  # the nodes may also be the sites
             is_split = len(set(run.of_all_ranks(user.dataset._distributed.rank))) > 1
-        is_split &= not run.began_before("0.7.0")  # such a run has replaced the library's division
         self._has_parts = run.has_rank_parts or is_split
         self._stream = Stream(user, run, shard=shard)
-        sampler_divides = replicas_of(user.keys) == run.ranks > 1 and not run.began_before("0.7.0")
+        sampler_divides = replicas_of(user.keys) == run.ranks > 1
         self._stream.has_rank_parts = self._has_parts or sampler_divides
         self._stream.has_safe_shards = shards is not None and not shards.obstacle()
         self._examples = None if user.is_map_style else length_of(user.dataset)
@@ -68,7 +67,6 @@ class StreamLoader(PreparedLoader):
 
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
         for number, step in self._ahead(queue, epoch, first):
-            self._stream.has_safe_shards |= not queue.settings.division.version  # as up to 0.6.0
             yield step, self._stream.batch(queue.settings.read // self._cursor_batch + number)
 
     def stand_in_for(self, loader: PreparedLoader) -> None:

@@ -115,7 +115,6 @@ class WebShards(Shards):
     """
 
     library, tested = "webdataset", ("1.0",)
-    _first_seed = 0  # runs that began up to 0.6.0 counted the shuffles of URLs too
 
     def __init__(self, user: UserLoader) -> None:
         super().__init__(user)
@@ -188,15 +187,8 @@ class WebShards(Shards):
             self._processes = min(groups, max(1, processes))
         self.count = groups // self._processes
 
-    def use_former_order(self) -> None:
-        shuffles = [stage for stage in self._on_urls if _name(stage) in _SHUFFLES]
-        self.is_shuffled = bool(self._is_resampled or shuffles or self.buffer)
-        self._urls = list(self._source.urls)
-        self._first_seed = 0 if is_of(self._stream, "webdataset", "WebDataset") else len(shuffles)
-        super().use_former_order()
-
     def open(self, index: int, seed: int) -> Iterable[Any]:
-        stages = list(map(self._for_group, self._reading, itertools.count(seed + self._first_seed)))
+        stages = list(map(self._for_group, self._reading, itertools.count(seed)))
         start, stop = (len(self._urls) * n // self.count for n in (index, index + 1))
         sources, cut = [{"url": url} for url in self._urls[start:stop]], self._in_processes
         step = self._processes

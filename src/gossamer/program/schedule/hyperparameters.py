@@ -131,7 +131,7 @@ class Hyperparameters:
 
     def _compare(self, saved: Mapping[str, Any] | None) -> Changes:
         """Return `[stored, program's]` for each hyperparameter that differs; load the history."""
-        if saved is None:  # up to 0.3.0: only what loading the schedule has overwritten is known
+        if saved is None:  # only what loading the schedule has overwritten is known
             saved = {"used": self._constants()}
         self._former = dict(saved.get("former", {}))
         used = saved["used"]

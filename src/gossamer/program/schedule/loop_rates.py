@@ -16,8 +16,6 @@ from torch.utils.hooks import RemovableHandle
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.process.position import Position
 from gossamer.membership.protocol import GROUPS_REPORTED, RATES_APART, RATES_REPORTED, UsedRate
-from gossamer.migrations.programs import schedule_marks
-from gossamer.migrations.releases import NEWEST, Release
 from gossamer.notices import notify, notify_once
 from gossamer.program.ranks.commands import WorkerState
 from gossamer.program.ranks.site import Site, notify_of_site
@@ -46,12 +44,10 @@ class LoopRates:
 
     Attributes:
         used: the first learning rates of each recent round, which the coordinator compares.
-        began_with: the release with which the run began.
         is_of_trainer: a Trainer steps the schedulers, so the loop does not switch between them.
         reads_progress: the program uses `Run.progress`.
     """
 
-    began_with: Release = NEWEST
     is_of_trainer = False
     reads_progress = False
     _position: Position | None = None
@@ -124,7 +120,7 @@ class LoopRates:
         assert self._program is not None
         state: dict[str, Any] = {}
         if self.schedule:
-            state = self.schedule.state() | schedule_marks(self.began_with)
+            state = self.schedule.state()
         if self._length is not None:
             state["length"] = [self._length.tokens, self._length.num_steps]
         if self._clock is not None:

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.program.loaders import PreparedLoader
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.ranks.site import ALONE
@@ -77,7 +76,7 @@ class ProgramSchedules:
         self.knows_share = False
 
     def fit(
-        self, epochs: float | None, num_processes: int, *, began_with: Release = NEWEST
+        self, epochs: float | None, num_processes: int
     ) -> tuple[EpochPlan | None, ScheduleClock | None]:
         """Return the epochs' sizes, and the clock that maps run steps to scheduler steps.
 
@@ -105,8 +104,7 @@ class ProgramSchedules:
             calls=calls * loader.optimizer_steps,
             knows_share=self.knows_share,
         )
-        is_kept = is_before(began_with, "0.6.0") and not self._prepared
-        return plan, None if is_kept else plan.clock_for(schedulers, self.made_for)
+        return plan, plan.clock_for(schedulers, self.made_for)
 
     def rates_alone(
         self, optimizers: Sequence[Any], epochs: float | None, num_processes: int

@@ -16,10 +16,11 @@ from torch.cuda import is_current_stream_capturing, is_initialized
 
 from gossamer.program.ranks.site import Site
 from gossamer.program.schedule.loop_noise import LoopNoise
+from gossamer.stored.schedules import stored_safe_of_tables
 from gossamer.training.closures import with_wrapped_closure
 from gossamer.training.gradient_noise import GradientNoise, is_of_adagrad
 from gossamer.training.optimizer_state import layers_of
-from gossamer.training.safe_rates import is_of_adam, safe_rate_in
+from gossamer.training.safe_rates import safe_rate_in
 from gossamer.training.step_factor import Scaling
 
 _NAMES_MAX = 4  # layer-wise rates give dozens of groups
@@ -80,15 +81,14 @@ class ScaledSteps:
     Attributes:
         scaling: that of the next step.
         safe: the learning rate up to which Adam's may be raised; see `safe_rate`.
-        safe_of_tables: the cap for SparseAdam, and for a model that trains only embeddings. None
-            in a run that was begun before 0.7.0, where only Adam's family has such a cap.
+        safe_of_tables: the cap for SparseAdam, and for a model that trains only embeddings.
         has_stepped: the hooks have run in at least one step.
         meter: of the gradient noise, after `measure_noise`.
     """
 
     scaling = Scaling()
     safe = 0.0
-    safe_of_tables: float | None = 0.0
+    safe_of_tables = 0.0
     has_stepped = False
     meter: LoopNoise | None = None
 
@@ -237,7 +237,7 @@ class ScaledSteps:
         learning rate that the group had reached is multiplied by new peak / saved peak.
         """
         self.safe = state["safe_rate"]
-        self.safe_of_tables = state.get("safe_of_tables")
+        self.safe_of_tables = stored_safe_of_tables(state)
         if self.meter is not None:
             self.meter.noise = GradientNoise(*state.get("noise", ()))
         for groups, saved in zip(self._groups, state["rates"], strict=False):
@@ -247,8 +247,6 @@ class ScaledSteps:
 
     def _safe_for(self, index: int, group: Mapping[str, Any]) -> float:
         """Return the learning rate up to which a group of optimizer `index` may be raised."""
-        if self.safe_of_tables is None:
-            return self.safe if is_of_adam(group) else 0.0
         is_sparse = isinstance(self._optimizers[index], torch.optim.SparseAdam)
         if is_sparse or not self.safe:
             return safe_rate_in(group, self.safe_of_tables)

@@ -17,7 +17,6 @@ from functools import partial
 from typing import Any
 
 from gossamer.errors import ConfigError
-from gossamer.migrations.schedules import CALLS, stored_calls
 from gossamer.program.schedule.call_counts import OVERFLOWS_MAX, CallCount, Progress
 from gossamer.program.schedule.metric_agreement import MetricAgreement
 from gossamer.program.schedule.scheduler_kinds import (
@@ -29,6 +28,7 @@ from gossamer.program.schedule.scheduler_kinds import (
 )
 from gossamer.program.schedule.watched_scheduler import WatchedScheduler
 from gossamer.program.state.optimizer import UserSchedule
+from gossamer.stored.schedules import CALLS, stored_calls
 
 _FAR_BACK = 0.99  # replay only on a jump back below this fraction; else wait for the run
 

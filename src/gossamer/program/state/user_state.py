@@ -215,7 +215,7 @@ class UserState:
                 try:
                     self._continue(name, self._site.hand_out(states.get(name, ())), source)
                 except ConfigError as error:
-                    # Checkpoints up to 0.4.0 do not have the number of workers.
+                    # A checkpoint may lack the number of workers.
                     is_beyond = self._site.sum([isinstance(error.__cause__, StopIteration)])[0]
                     if name not in self._first or (resliced is None and not is_beyond):
                         raise

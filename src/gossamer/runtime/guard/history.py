@@ -19,7 +19,6 @@ class UpdateHistory(BaseModel):
         learning_rate: the learning rate at the end of the last round.
         is_fresh: the inner optimizer may have been reset since the last accepted round.
         rejected: the last rounds in which an update was dropped.
-        is_off: an earlier release has begun the run, without a guard.
         first_loss: the training loss at the run's start; None: not known yet.
         last_loss: the newest mean loss that was compared with it; 0: none.
         loss_sum, loss_rounds: total loss and count of the rounds whose loss has not been compared
@@ -34,7 +33,6 @@ class UpdateHistory(BaseModel):
     learning_rate: float = 0.0
     is_fresh: bool = False
     rejected: list[int] = []
-    is_off: bool = False
     first_loss: float | None = None
     last_loss: float = 0.0
     loss_sum: float = 0.0

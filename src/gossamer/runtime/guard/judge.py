@@ -45,8 +45,7 @@ RUINED_ROUNDS_MAX = 12  # by then a Trainer whose gradients stay NaN has stopped
 
 def is_guarded(method: Method, replica: Replica) -> bool:
     """Return whether a worker that begins with this replica checks its updates."""
-    is_on = method.guards_updates(by_default=not replica.update_history.get("is_off"))
-    return is_on and not replica.parameters.is_meta
+    return method.guards_updates and not replica.parameters.is_meta
 
 
 @dataclass
@@ -173,7 +172,7 @@ class Judge:
         if self._borrows:
             await self._borrow_history()
         history, round_ = self.history, self._round
-        if not self._method.guards_updates(by_default=not history.is_off):
+        if not self._method.guards_updates:
             return False
         if round_.trial_norm_max is None and (history.open_trial or self._has_loss_risen):
             steps = self._method.inner_steps if self._checks_gradients else 1
@@ -307,7 +306,6 @@ class Judge:
             first_loss=history.first_loss,
             loss_ratio=self._losses.ratio,
             trial_loss=history.open_trial.level if history.open_trial else 0.0,
-            is_off=history.is_off,
         )
         self._board.publish(norms, is_urgent=suspect > 0 or round_.checks == 1)
 
@@ -322,7 +320,6 @@ class Judge:
         self._borrows = False
         history = self.history
         known = [peer.norms for peer in await self._board.read() or ()]
-        history.is_off = any(norms.is_off for norms in known)
         usual = max((norms.usual for norms in known), default=0.0)
         if usual and not self._has_own_data:
             history.recent = [usual]

@@ -2,7 +2,7 @@
 
 It has a text for each parameter and exchanged buffer, and both sides must have the same of these.
 `SETTINGS` and `VALUES` are tables whose entries count only if both sides have them: another version
-of a library has other settings, and checkpoints up to 0.3.0 have neither table.
+of a library has other settings, and a stored description may lack the tables.
 """
 
 import ast
@@ -46,6 +46,11 @@ def frozen_checksum(frozen: Tensor, whole: Tensor | None = None) -> int:
     parts = [values] if unusual_kind(frozen) is None else dense_parts(values)
     rounded = (part.bfloat16() if part.is_floating_point() else part for part in parts)
     return sum(map(checksum, rounded)) % 2**64
+
+
+def frozen_names(about: Mapping[str, Any]) -> list[str]:
+    """Return the parameters that a description has as frozen."""
+    return [ast.literal_eval(key.removeprefix(_FROZEN)) for key in about if key.startswith(_FROZEN)]
 
 
 def describe_layout(layout: ParameterLayout) -> dict[str, Any]:

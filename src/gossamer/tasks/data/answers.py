@@ -31,16 +31,14 @@ class ExampleEncoder:
     Args:
         chat: for conversations; None for prompts with completions.
         answers_only: mark the answers, and leave out examples that have none.
-        revision: 1 gives the template each conversation as it is; see `migrations.tasks`.
     """
 
     def __init__(
-        self, tokenizer: Tokenizer, chat: ChatTemplate | None, *, answers_only: bool, revision: int
+        self, tokenizer: Tokenizer, chat: ChatTemplate | None, *, answers_only: bool
     ) -> None:
         self._tokenizer = tokenizer
         self.chat = chat
         self.answers_only = answers_only
-        self._revision = revision
         self._number = 0
         self._losses: Counter[str] = Counter()
         self._is_read = {"weight": True} if answers_only else {}  # by key of a message
@@ -83,7 +81,7 @@ class ExampleEncoder:
         for one in given:
             self._number += 1
             name = f"conversation {self._number:,} of the data"
-            conversation = one if self._revision == 1 else self._fitted(chat, one, name)
+            conversation = self._fitted(chat, one, name)
             text = chat.text(conversation, name)
             chat.check(conversation, name)
             self._note_losses(chat, conversation, text)

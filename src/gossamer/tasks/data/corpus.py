@@ -85,7 +85,7 @@ class TextFiles(Corpus):
 
     @cached_property
     def _formats(self) -> list[Format]:
-        return [format_of(path, self._form.column, self._form.revision) for path in self.paths]
+        return [format_of(path, self._form.column) for path in self.paths]
 
     @property
     def has_columns(self) -> bool:

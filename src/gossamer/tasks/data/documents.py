@@ -85,18 +85,9 @@ def find_column(column: str, names: Collection[str]) -> str | None:
     return None
 
 
-def columns_read(name: str, names: Collection[str]) -> list[str]:
-    """Return the columns of a table that `document_of` looks at, if `name` has the documents."""
-    return [name, *(other for other in ("system", "tools") if other in names and other != name)]
-
-
-def document_of(row: Mapping[str, Any], column: str, where: str) -> Document:
-    """Return the document in a row; an empty text for null. Raises `ValueError` if it has none."""
-    name = find_column(column, row)
-    if name is None:
-        raise ValueError(f"{where} has no text in the column {column!r}; {_advice(row)}")
-    value = value_in(row, name, where)
-    return value if isinstance(value, str) else _conversation_of(value, row, where)
+def no_document(row: Mapping[str, Any], column: str, where: str) -> ValueError:
+    """Return the error for a row that lacks the column with the documents."""
+    return ValueError(f"{where} has no text in the column {column!r}; {_advice(row)}")
 
 
 def value_in(row: Mapping[str, Any], name: str, where: str) -> str | list[dict[str, Any]]:
@@ -132,20 +123,6 @@ def _parsed(value: str, where: str) -> Any:
         ) from None
 
 
-def _conversation_of(given: list[Any], row: Mapping[str, Any], where: str) -> Conversation:
-    """Return a row's messages after that of its column "system", as revision 1 reads them."""
-    if row.get("tools") not in (None, "", "[]", []):
-        raise ValueError(
-            f"{where} has a column 'tools', which the chat template would not get; describe them "
-            f"in a system message, and remove the column"
-        )
-    parse_nested(lambda _: given, "")  # for its limit: a chat template would recurse
-    messages = [message_of(message, where) for message in given]
-    if (system := row.get("system")) and messages[0]["role"] != "system":
-        messages.insert(0, message_of({"role": "system", "content": system}, where))
-    return Conversation(messages)
-
-
 def message_of(given: Mapping[str, Any], where: str) -> dict[str, Any]:
     """Return a message with "role" and "content", also for ShareGPT's "from" and "value"."""
     message = {}
@@ -178,7 +155,7 @@ def advice_for_columns(names: Collection[str]) -> str | None:
     if found := [name for name in names if re.search("chosen|rejected", name.casefold())]:
         return f"it has {shown(found)}: {for_other_training('preference data')}"
     if question and answer:
-        return f"to read {question!r} and {answer!r}, leave out task.column and task.revision"
+        return f"to read {question!r} and {answer!r}, leave out task.column"
     if question:
         return (
             f"it has {shown(list(names))}; name the column with the answers 'output', or set "

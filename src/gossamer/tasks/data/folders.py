@@ -5,14 +5,12 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossamer.errors import ConfigError
 from gossamer.tasks.data.formats import SUFFIXES, Format, suffix_of
 from gossamer.tasks.data.streams import reading
-from gossamer.utils.files import digest_of_files
 
 _NAMED_MAX = 5  # files of one kind that a message names
 # The words by which Hugging Face's libraries know a split.
@@ -22,7 +20,6 @@ _SPLIT = re.compile(
 _SHARD = re.compile(r"-\d{5}-of-(\d{5})")
 _METADATA = re.compile(r"dataset_(infos?|dict)\.json|dataset-metadata\.json|metadata\.[ct]sv")
 _BESIDE_DATASET_INFO = re.compile(r"state\.json|cache-\w+\.arrow")  # of `save_to_disk` and `map`
-_READ_BY_0_2 = re.compile(r".+\.(jsonl?|ndjson|parquet|te?xt|md)(\.[gx]z)?", re.IGNORECASE)
 _ABOUT = re.compile(
     r"(readme|licen[cs]e|copying|notice|changelog|citation|requirements)([-_.]\w+)?\.(md|txt)",
     re.IGNORECASE,
@@ -137,38 +134,6 @@ def select_files(data: str | Path) -> DataFiles:
             f"or a glob, unpack archives, or use the suffixes {', '.join(SUFFIXES)}"
         )
     return chosen
-
-
-def select_all_files(data: str | Path) -> DataFiles:
-    """Return a folder's files as 0.2.0 chose them. Raises `ConfigError` where there are none."""
-    folder = Path(data)
-    if not (files := _all_files_of(folder)):
-        raise ConfigError(
-            f"all_files: {str(data)!r} is not a folder with text, JSON or Parquet files; leave it "
-            f"out"
-        )
-    return DataFiles(folder, files)
-
-
-def needs_all_files(data: str, digest: str) -> bool:
-    """Return whether a stored run's digest is that of `select_all_files`, and not of today's."""
-    if not digest.startswith("sha256:") or not (files := _all_files_of(Path(data))):
-        return False
-    with suppress(ConfigError):  # no file may be left today
-        if files == select_files(data).files:
-            return False
-    with reading(Path(data)):
-        return len(files) == digest.count("+") + 1 and digest_of_files(files) == digest
-
-
-def _all_files_of(folder: Path) -> list[Path]:
-    """Return the files of a data folder on which 0.2.0 trained, in its order."""
-    return [
-        path
-        for path in sorted(folder.rglob("*"))
-        if _READ_BY_0_2.fullmatch(path.name) and path.is_file()
-        if not any(part.startswith(".") for part in path.relative_to(folder).parts)
-    ]
 
 
 def _below(path: Path, seen: set[Path]) -> Iterator[Path]:

@@ -36,7 +36,7 @@ def suffix_of(path: Path) -> str:
     return Path(path.stem).suffix.lower() if suffix in PACKED else suffix
 
 
-def format_of(path: Path, column: str, revision: int = 2) -> Format:
+def format_of(path: Path, column: str) -> Format:
     """Return a file's format: by its suffix if that is a table's, else by its first bytes.
 
     Raises `ConfigError` for a file that is neither text nor table, such as an archive.
@@ -52,7 +52,7 @@ def format_of(path: Path, column: str, revision: int = 2) -> Format:
         named = SUFFIXES.get(suffix_of(path))
         if named not in (None, Format.TEXT):
             return named
-        if _is_json(text, RowReader(column, revision), any_rows=named is None):
+        if _is_json(text, RowReader(column), any_rows=named is None):
             return Format.JSON
         return Format.CSV if _has_header(text, column) else Format.TEXT
 

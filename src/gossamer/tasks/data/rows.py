@@ -12,10 +12,9 @@ from gossamer.tasks.data.documents import (
     Completion,
     Conversation,
     Document,
-    columns_read,
-    document_of,
     find_column,
     for_other_training,
+    no_document,
     shown,
     value_in,
 )
@@ -35,13 +34,11 @@ class RowReader:
 
     Args:
         column: the setting of that name. Its default stands for all usual forms.
-        revision: 1 reads that column alone; see `migrations.tasks`.
         prefers_answers: questions and answers are read even if there is a column "text".
     """
 
-    def __init__(self, column: str, revision: int = 2, *, prefers_answers: bool = False) -> None:
+    def __init__(self, column: str, *, prefers_answers: bool = False) -> None:
         self.column = column
-        self.revision = revision
         self.prefers_answers = prefers_answers
         self.unread: set[str] = set()
 
@@ -52,8 +49,8 @@ class RowReader:
     def columns(self, names: Collection[str]) -> list[str]:
         """Return the columns that `document` needs, the main one first; none if it finds none."""
         read = list(self._parts(names).values())
-        if self.revision == 1 or not read:
-            return read and columns_read(read[0], names)
+        if not read:
+            return []
         self._note(names, read)
         telling = () if read[0].casefold() == DEFAULT_COLUMN else (*_MEDIA, *_VERDICTS)
         checked = [name for name in names if name.casefold() in telling or _is_rejected(name)]
@@ -66,8 +63,8 @@ class RowReader:
             has_schema: it is of Arrow, which gives each object the keys of all others, as null.
         """
         parts = self._parts(row)
-        if self.revision == 1 or not parts:
-            return document_of(row, self.column, where)
+        if not parts:
+            raise no_document(row, self.column, where)
         self._note(row, parts.values())
         if has_schema:
             row = {name: _without_nulls(value) for name, value in row.items()}
@@ -123,9 +120,6 @@ class RowReader:
             raise ValueError(f"{where} has the column {name!r}: {for_other_training(kind)}")
 
     def _parts(self, names: Collection[str]) -> dict[str, str]:
-        if self.revision == 1:
-            name = find_column(self.column, names)
-            return {} if name is None else {"whole": name}
         return _parts_among(tuple(names), self.column, prefers_answers=self.prefers_answers)
 
     def _note(self, names: Collection[str], read: Collection[str]) -> None:

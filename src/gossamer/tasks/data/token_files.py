@@ -41,8 +41,8 @@ TOKENS = "tokens.bin"
 COUNTS = "counts.json"
 _ENDS = "ends.bin"
 _ANSWERS = "answers.bin"
-# By the task's revision; it changes where the same texts and tokenizer would give other files.
-_FORMATS = {1: "2", 2: "3"}
+# Part of a cache's key, which must change where the same texts and tokenizer give other files.
+_FORMAT, _FORMAT_OF_PLAIN_TEXTS = "3", "2"
 _BATCH_CHARACTERS = 1 << 20  # tokenized at once, on all cores
 _PIECE_COST = 8  # characters that take as much memory as an empty piece
 _COUNTED_TOKENS = 1 << 22  # at once
@@ -64,21 +64,19 @@ def cache_folder() -> Path:
         ) from None
 
 
-def tokenize(
-    corpus: Corpus, tokenizer: Tokenizer, examples: ExampleEncoder | None = None, revision: int = 2
-) -> Path:
+def tokenize(corpus: Corpus, tokenizer: Tokenizer, examples: ExampleEncoder | None = None) -> Path:
     """Return the folder with the tokens of `corpus`, which are computed if missing or damaged.
 
     All but texts need `examples`. If several processes need the tokens at once, one computes them
     and the others wait. Raises `ConfigError` if the texts cannot be read, and `OSError` if the
     folder cannot be written.
     """
-    if isinstance(corpus, TextFiles) and not corpus.has_columns and not tokenizer.start:
-        revision = 1  # nothing has changed for these, so their caches stay in use
-    about = "\n".join([_FORMATS[revision], tokenizer.digest, corpus.identity()])
+    is_plain = isinstance(corpus, TextFiles) and not corpus.has_columns and not tokenizer.start
+    version = _FORMAT_OF_PLAIN_TEXTS if is_plain else _FORMAT
+    about = "\n".join([version, tokenizer.digest, corpus.identity()])
     if examples is not None and examples.chat is not None:
         about += f"\n{examples.chat.digest}"
-    elif revision > 1:
+    elif not is_plain:
         about += f"\n{tokenizer.start}"
     if examples is not None and examples.answers_only:
         about += f"\n{_ANSWERS}"
@@ -91,7 +89,7 @@ def tokenize(
             for left in folder.parent.glob(f".{folder.name}.*.partial"):  # by a killed process
                 shutil.rmtree(left, ignore_errors=True)
             if not _is_valid(folder, tokenizer):  # another process may have made it meanwhile
-                _make(folder, corpus, tokenizer, examples, revision)
+                _make(folder, corpus, tokenizer, examples)
     except OSError as error:
         raise OSError(
             f"cannot keep tokens in {folder.parent}: {error}; set XDG_CACHE_HOME to another folder "
@@ -162,13 +160,12 @@ def _make(
     corpus: Corpus,
     tokenizer: Tokenizer,
     examples: ExampleEncoder | None,
-    revision: int,
 ) -> None:
     dtype = "<u2" if tokenizer.size <= 1 << 16 else "<u4"
     counts: Counter[str] = Counter()
     batches = _with_progress(_in_batches(shortened(_counted(corpus, counts))))
     if examples is None:
-        encoded = _tokens_of_texts(batches, tokenizer, revision)
+        encoded = _tokens_of_texts(batches, tokenizer)
     else:
         filled = ([piece.text for piece in pieces if piece.text] for pieces in batches)
         encoded = chain.from_iterable(map(examples.encode_next, filled))
@@ -204,18 +201,16 @@ def _counted(corpus: Corpus, counts: Counter[str]) -> Iterator[Piece]:
         yield piece
 
 
-def _tokens_of_texts(
-    batches: Iterator[list[Piece]], tokenizer: Tokenizer, revision: int
-) -> Iterator[Encoded]:
+def _tokens_of_texts(batches: Iterator[list[Piece]], tokenizer: Tokenizer) -> Iterator[Encoded]:
     """Yield the tokens of all texts, each between its start and end tokens."""
     encoder = PieceEncoder(tokenizer)
     has_begun = False
     for pieces in batches:
         for piece, own in zip(pieces, encoder.encode_all(pieces), strict=True):
-            ids = tokenizer.with_start(own) if own and not has_begun and revision > 1 else own
+            ids = tokenizer.with_start(own) if own and not has_begun else own
             has_begun = (has_begun or bool(ids)) and not piece.ends
             if piece.ends and piece.text:
-                ids = tokenizer.with_end(ids) if revision > 1 else [*ids, tokenizer.end]
+                ids = tokenizer.with_end(ids)
             yield ids, None
 
 

@@ -124,7 +124,7 @@ def _take_line(lines: list[bytes], comment: str, without: str = "") -> tuple[str
     key = _KEY.search(text)
     if key is None:
         return "", []
-    # A line of 0.9.0 names no nodes.
+    # A line that names no nodes is for the coordinator.
     grants = _GRANT.findall(text) or [("coordinator", port) for port in _PERMIT.findall(text)]
     return key[1], [(node, int(port)) for node, port in grants if node != without]
 

@@ -109,7 +109,7 @@ def _nodes_of(remote: str) -> list[Path]:
 def _moves_of(folder: Path) -> int:
     try:
         return int((folder / _MOVES).read_text())
-    except FileNotFoundError:  # supplied by a release before 0.9.0
+    except FileNotFoundError:
         return 0
 
 

@@ -54,7 +54,7 @@ def prepare(folder: Path, on_first_host: list[str]) -> None:
 
 def begin(folder: Path) -> Listening | None:
     """Run this program for a site, and return where the site listens; None if it takes no part."""
-    is_prepared = (folder / FORWARDS).exists()  # not by a release before 0.10.0
+    is_prepared = (folder / FORWARDS).exists()
     if not is_prepared or not is_running(folder):
         return None
     processes.run_beside(folder, __name__)

@@ -1,4 +1,4 @@
-"""Up to 0.6.0 a stored schedule has an estimated pace, or nothing, in place of counts of calls."""
+"""A program's schedule. Up to 0.6.0 it had an estimated pace, or nothing, for counts of calls."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -63,6 +63,12 @@ def stored_calls(
         )
     progress = {"steps": steps, "from_time": time - 1, "time": time}
     return {"progress": progress | {"from_epoch": epoch, "epoch": epoch}, "counts": counts}
+
+
+def stored_safe_of_tables(scaling: Mapping[str, Any]) -> float:
+    """Return the safe learning rate of embeddings; up to 0.6.0 it was that of the other weights."""
+    rate = scaling.get("safe_of_tables")
+    return float(scaling["safe_rate"] if rate is None else rate)
 
 
 def _is_by_epoch(cadence: Mapping[str, Any]) -> bool:

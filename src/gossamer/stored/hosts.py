@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 
-def migrated_record(fields: dict[str, Any]) -> dict[str, Any]:
+def open_record(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of any version of hosts.json as those of the present one."""
     if fields["version"] == 1:
         fields = fields | {

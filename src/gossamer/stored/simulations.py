@@ -1,28 +1,50 @@
-"""Checkpoints of the simulator: from schema 1 to schema 4."""
+"""The document of a simulator's checkpoint, after `open_checkpoint`."""
 
+from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
 
-from gossamer.migrations.recipes import upgrade_identity
-from gossamer.migrations.states import upgrade_state
+from gossamer.stored.checkpoints import has_other_cut, is_unsealed
 
-# The classes of states that have changed, by method.
-_KINDS = {"decoupled_diloco": "LearnerState", "gasloc_accelerated": "AcceleratedGASLoCState"}
 _EVERY = "checkpoint_every"
 _NO_PROGRESS = {"steps_completed": 0, "samples_completed": 0, "learning_rate": 0.0}
 
 
-def upgrade_simulation(document: dict[str, Any], header: dict[str, Any]) -> dict[str, Any]:
-    """Return the document of a checkpoint of schema 1 in the layout of schema 4.
+def open_simulation(document: dict[str, Any], header: dict[str, Any]) -> dict[str, Any]:
+    """Return the document in today's layout; `header` is that of the run that resumes from it."""
+    if is_unsealed(document):
+        document = _of_first_release(document, header)
+    if has_other_cut(document):  # letters and simulated disks name the old fragments
+        places = {name: _anew(place, document) for name, place in document["places"].items()}
+        document = document | {"places": places, "letters": []}
+    return document
 
-    Args:
-        header: the header of the run that is to resume from it.
-    """
+
+def open_tensors(
+    document: dict[str, Any], place: dict[str, Any], tensors: Mapping[str, Tensor]
+) -> Mapping[str, Tensor]:
+    """Return the tensors of a process, which has this entry in the document, by today's names."""
+    if is_unsealed(document) and place["syncer"]:
+        return {f"state.{name}": tensor for name, tensor in tensors.items()}
+    if has_other_cut(document):
+        return {n: tensors[n] for n in tensors if not n.startswith(("letters.", "disk."))}
+    return tensors
+
+
+def _anew(place: dict[str, Any], document: dict[str, Any]) -> dict[str, Any]:
+    """Return a process without letters or a disk. A syncer restarts, and tells what it has."""
+    place = place | {"letters": {"news": 0, "newest": [], "letters": []}, "disk": {}}
+    if place["syncer"] and not place["absence"]:
+        place["absence"] = {"return_ns": document["time_ns"], "reason": "begins anew"}
+    return place
+
+
+def _of_first_release(document: dict[str, Any], header: dict[str, Any]) -> dict[str, Any]:
     begun = document["begun"]
     later = document["later"]
     # It was part of the settings of runs with syncers, and now is of those with crashes.
-    saved = {k: v for k, v in upgrade_identity(document["header"]).items() if k != _EVERY}
+    saved = {k: v for k, v in document["header"].items() if k != _EVERY}
     places = _places(document)
     return document | {
         "header": saved | {key: header[key] for key in header.keys() & {_EVERY}},
@@ -41,19 +63,6 @@ def upgrade_simulation(document: dict[str, Any], header: dict[str, Any]) -> dict
     }
 
 
-def upgrade_place(
-    document: dict[str, Any], place: dict[str, Any], tensors: dict[str, Tensor]
-) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """Return a process's entry in an upgraded document, and its tensors, in today's layout."""
-    if place["syncer"]:
-        return place, {f"state.{name}": tensor for name, tensor in tensors.items()}
-    if place["state"] is None:
-        return place, tensors
-    kind = _KINDS.get(document["header"]["method"]["name"], "")
-    scalars, tensors = upgrade_state(kind, place["state"], tensors)
-    return place | {"state": scalars}, tensors
-
-
 def _places(document: dict[str, Any]) -> dict[str, dict[str, Any]]:
     now_ns = document["time_ns"]
     index = document["round"]
@@ -62,8 +71,6 @@ def _places(document: dict[str, Any]) -> dict[str, dict[str, Any]]:
         "time_ns": now_ns,
         "state": None,
         "absence": None,
-        "letters": {"news": 0, "newest": [], "letters": []},
-        "disk": {},
     }
     places = {}
     for worker, saved in document["workers"].items():
@@ -73,10 +80,9 @@ def _places(document: dict[str, Any]) -> dict[str, dict[str, Any]]:
         absence = {"return_ns": saved["return_ns"], "reason": saved["reason"]}
         places[worker] = blank | saved | {"absence": absence}
     # A syncer began anew at each checkpoint, as after a crash, and sent its updates again.
-    restart = {"return_ns": now_ns, "reason": "begins anew"}
     for place, saved in document.get("syncers", {}).items():
-        places[place] = blank | saved | {"syncer": True, "absence": saved["absence"] or restart}
-    return dict(sorted(places.items(), key=lambda item: int(item[0])))
+        places[place] = blank | saved | {"syncer": True}
+    return {place: _anew(places[place], document) for place in sorted(places, key=int)}
 
 
 def _membership(document: dict[str, Any], places: dict[str, dict[str, Any]]) -> dict[str, Any]:

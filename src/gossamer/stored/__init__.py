@@ -1,0 +1,15 @@
+"""The only package that knows earlier releases: it returns what they stored in today's form.
+
+- `runs`: a run folder's recipe and the digests of its data; `journals`, `endings`: its records.
+- `checkpoints`: a checkpoint's document; `states`: a method's state; `simulations`: a simulator's.
+- `programs`, `schedules`: a program's place in its data, and its schedulers' calls.
+- `stores`: a coordinator's store; `tapes`: the release that replays one.
+- `hosts`: the folder of a run over SSH; `results`: the keys of reproduced results.
+- `settings`: the settings within all of these.
+
+These are functions on plain documents and tensors, so that each layer can call them. They convert
+in memory, and leave today's form as it is. Writers write one version. A new layout needs a new
+version, and a conversion here that keeps the runs in `tests/releases/stored` working.
+
+A resumed run follows today's rules. What cannot be converted is named in a notice.
+"""
