@@ -165,8 +165,7 @@ def export_selected(
     if paths[0].name in (PROGRAM_MODEL, UNREVISED_MODEL):
         _refuse_recipe(recipe)
         _merge_folders(paths, out, may_link=may_link)
-        notes = _revision_note(selection), _statistics_note(out)
-        return Exported(selection, "; ".join(filter(None, notes)) or None)
+        return Exported(selection, _revision_note(selection))
     if about := program_tensors_in(read_label(paths[0].parent)):
         _refuse_recipe(recipe)
         parameters, buffers = shapes_in(about)
@@ -211,7 +210,7 @@ def _revision_note(selection: Selection) -> str | None:
 
 
 def _statistics_note(out: Path) -> str | None:
-    """Return advice if a program's model has running statistics: only the program has its data."""
+    """Return advice if a checkpoint has running statistics: only its program has the data."""
     names = (name for file in out.rglob("*.safetensors") for name in StoredTensors(file))
     has_statistics = any(name.endswith("running_mean") for name in names)
     return STALE if has_statistics else None

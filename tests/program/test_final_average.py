@@ -51,7 +51,9 @@ def train(
         while not run.over:
             optimizer.zero_grad()
             for _ in range(1 + worker):  # so that the counters of the batch norm differ
-                loss = model(torch.randn(5, 3, generator=data) + worker).sub(1).square().mean()
+                inputs = torch.randn(5, 3, generator=data) + worker
+                # No hook sees this call, so the statistics stay the workers' mean.
+                loss = model.forward(inputs).sub(1).square().mean()
             loss.backward()
             optimizer.step()
             at_step(run)

@@ -1,13 +1,16 @@
 """A loop that constrains its weights is no overwriting optimizer, and its zeros reach the model."""
 
+from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
 import torch
-from test_several_models import at_two_sites, layer, saved
+from test_several_models import at_two_sites, descend, layer, saved
+from torch.nn.utils import prune
 
 import gossamer as gm
+from gossamer.exporting import export_run
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.master_weights import OverwriteCheck
 from gossamer.program.state.zero_masks import ZeroMasks
@@ -190,3 +193,62 @@ def test_the_masks_of_many_tensors_are_compared_together_as_bits(
     assert gather.call_count == 2 * num_votes
     sent_bytes = sum(call.args[3].nbytes for call in gather.call_args_list) / 2
     assert sent_bytes < num_layers * WIDTH**2 / 4
+
+
+class Masked(torch.nn.Linear):
+    """A layer that its program prunes by hand, with a mask of flags."""
+
+    def __init__(self) -> None:
+        super().__init__(WIDTH, WIDTH)
+        self.register_buffer("kept", torch.ones(WIDTH, WIDTH, dtype=torch.bool))
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return inputs @ (self.weight * self.kept).T + self.bias
+
+
+def mask_of(worker: int) -> torch.Tensor:
+    """Return a mask with half of the rows, of which the two sites share some."""
+    return (torch.arange(WIDTH).roll(3 * worker) < WIDTH // 2)[:, None].repeat(1, WIDTH)
+
+
+def prune_in_mid_run(join, worker: int, name: str):
+    """Return the last mask, and whether the site has had its own from the pruning on."""
+    model = Masked() if name == "kept" else prune.identity(layer(0, WIDTH), "weight")
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    are_own = []
+    with join(model=model, optimizer=optimizer) as run:
+        while not run.over:
+            if run.steps_completed == 3 + 5 * worker and name == "kept":
+                model.kept.copy_(mask_of(worker))
+            elif run.steps_completed == 3 + 5 * worker:
+                prune.custom_from_mask(model, "weight", mask_of(worker))
+            mask = getattr(model, name)
+            is_pruned = run.steps_completed >= 3 + 5 * worker
+            are_own.append(mask.equal((mask_of(worker) | (not is_pruned)).to(mask.dtype)))
+            descend(optimizer, model(torch.eye(WIDTH)) - worker)
+            run.step(1.0)
+    return getattr(model, name), bool(are_own) and all(are_own)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("method", "name"), [(DEFAULT, "weight_mask"), (DILOCO, "weight_mask"), (DILOCO, "kept")]
+)
+def test_sites_train_with_their_own_masks_and_end_with_the_first_ones(
+    method: gm.Method, name: str, tmp_path: Path, notices
+) -> None:
+    def ends_with_first_mask(rounds: int) -> None:
+        results = at_two_sites(tmp_path, method, partial(prune_in_mid_run, name=name), rounds)
+        masks = [saved(tmp_path / f"worker-00{worker}/model")[name] for worker in range(2)]
+        for mask in (*masks, *(mask for mask, _ in results)):
+            assert mask.equal(mask_of(0).to(mask.dtype))
+        assert all(has_had_own for _, has_had_own in results)
+
+    ends_with_first_mask(rounds=3)
+    export_run(tmp_path, tmp_path / "earlier", which=2)
+    exported = saved(tmp_path / "earlier")[name]
+    assert exported.equal(mask_of(0).to(exported.dtype))
+    for path in tmp_path.glob("run.sqlite*"):  # or the coordinator would end at once
+        path.unlink()
+    ends_with_first_mask(rounds=5)  # from the checkpoints
+    assert "state_not_averaged" not in notices.codes

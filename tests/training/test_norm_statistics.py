@@ -96,7 +96,9 @@ def test_an_export_renews_them_or_says_that_it_cannot(
     assert ("update_bn" in caplog.text) is not has_data
 
 
-def test_a_program_is_told_to_renew_them(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_program_without_recorded_batches_is_told_to_renew_them(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     task, method = Shifted(), gm.DiLoCo(inner_steps=1)
     model = task.build()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -109,4 +111,4 @@ def test_a_program_is_told_to_renew_them(tmp_path: Path, caplog: pytest.LogCaptu
         optimizer.step()
         run.step(loss)
     assert caplog.text.count("update_bn") == 1
-    assert "update_bn" in str(export_run(tmp_path, tmp_path / "out").note)
+    assert "update_bn" in str(export_run(tmp_path, tmp_path / "out", which=1).note)

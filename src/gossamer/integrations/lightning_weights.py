@@ -26,7 +26,7 @@ def skip_statistics_epoch(trainer: Any) -> None:
     """Remove the epoch that `StochasticWeightAveraging` adds to renew batch normalisation.
 
     That epoch has no optimizer steps, so a run would never get through it. The callback then sets
-    its average when training ends, and the run's usual warning says how to renew the statistics.
+    its average when training ends, and the run renews the statistics for the sites' mean.
     """
     for callback in trainer.callbacks:
         if hasattr(callback, "pl_module_contains_batch_norm"):

@@ -83,7 +83,7 @@ from gossamer.program.state.zero_engines import (
 from gossamer.program.watchdog.watchdog import NetworkThread, RankWatchdog
 from gossamer.program.worker_thread import WorkerThread
 from gossamer.runtime.memory import free_bytes
-from gossamer.training.norm_statistics import STALE, gathers_statistics
+from gossamer.training.norm_statistics import norm_layers
 from gossamer.training.step_plan import StepPlan
 from gossamer.utils.forks import forget_loop, note_loop
 
@@ -271,6 +271,9 @@ class SiteRun(Run):
         accumulate = 1 if self.inputs.loader is None else self.inputs.loader.accumulate
         tensor_parallel = ranks_per_batch(self.given.program.values.model, site.size)
         num_steps = self.sites.steps_with(position, offset=None)
+        # A syncer leaves the weights of a single site as they are.
+        is_single = self.sites.planned_sites() == 1 and self.worker == 0
+        is_merged = not (is_single and self.sites.method.num_syncers)
         setup = EngineSetup(
             program=self.given.program,
             user_state=self.given.state,
@@ -285,6 +288,7 @@ class SiteRun(Run):
             counts=self.inputs.counts,
             ranks_per_batch=max(site.size // self.sites.data_rank()[1], tensor_parallel),
             own_data=self.sites.describe_own_data(self.given.state.loaders()),
+            called_model=self.given.model if is_merged else None,
             tokenizer=self.inputs.tokenizer if self.inputs.compares_tokenizer else None,
             lacks_outside=self.given.lacks_outside,
         )
@@ -360,8 +364,6 @@ class SiteRun(Run):
         """Tell the user what is worth knowing about the model and the schedule; on rank 0."""
         if note := self.engine.values.device_note:
             notify("state_device", note, severity="detail")
-        if gathers_statistics(self.engine.values.model):
-            notify("stale_statistics", STALE, severity="info")
         has_folder = self.options.folder is not None
         if self.given.state.objects and not has_folder:
             message = "`state=` is saved with checkpoints, which need a `folder=`; give one"
@@ -938,6 +940,7 @@ class SiteRun(Run):
             on_step_offset=self._set_step_offset,
             read_bounds=proxy.read_bounds,
             project=proxy.project,
+            renew_statistics=proxy.renew_statistics if norm_layers(proxy.model) else None,
             may_revise=lambda: proxy.steps_here > 0 and not self._is_exiting,
             keep_frozen=proxy.keep_frozen,
             write_template=partial(write_template, proxy, self.inputs.tokenizer),

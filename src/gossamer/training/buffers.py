@@ -1,6 +1,6 @@
 """A model's buffers as two flat vectors: floats, and integers (counters, flags)."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -91,17 +91,29 @@ class BufferLayout:
                     f"{list(own.shape)}; {_ADVICE}"
                 )
 
-    def store(self, model: nn.Module, floats: Tensor, integers: Tensor) -> None:
-        """Copy the model's buffers into the flat vectors.
+    def store(
+        self,
+        model: nn.Module,
+        floats: Tensor,
+        integers: Tensor,
+        *,
+        only: Collection[str] | None = None,
+    ) -> None:
+        """Copy the model's buffers into the flat vectors: all, or `only` those of these names.
 
         Raises `ConfigError` where the model has replaced a buffer by one of another shape or type.
         """
         for name, own, piece in self._pieces(floats, integers):
-            piece.copy_(_real(gathered(_current(model, name, own))))
+            if only is None or plain_name(name) in only:
+                piece.copy_(_real(gathered(_current(model, name, own))))
 
-    def load(self, model: nn.Module, floats: Tensor, integers: Tensor) -> None:
-        """Copy the flat vectors into the model's buffers."""
+    def load(
+        self, model: nn.Module, floats: Tensor, integers: Tensor, *, but: Collection[str] = ()
+    ) -> None:
+        """Copy the flat vectors into the model's buffers, `but` for those of these names."""
         for name, own, piece in self._pieces(floats, integers):
+            if but and plain_name(name) in but:
+                continue
             module, leaf = _owner(model, name)
             if getattr(module, leaf, None) is not own:
                 # The tensor that the model has assigned may belong to something else, such as a
@@ -109,6 +121,24 @@ class BufferLayout:
                 setattr(module, leaf, own)
             target = _real(own)
             target.copy_(distributed(piece, target) if hasattr(own, "to_local") else piece)
+
+    def masks(self, shapes: Collection[tuple[int, ...]]) -> set[str]:
+        """Return the names of the masks: buffers of ones, or of ones and zeros.
+
+        A mask is named so, or has the shape of a matrix among the trained `shapes`.
+        """
+        matrices = {shape for shape in shapes if len(shape) > 1}
+        return {
+            plain_name(name)
+            for name, own in (self.floats | self.integers).items()
+            if "mask" in name.rpartition(".")[2] or tuple(own.shape) in matrices
+            if _is_binary(values := _real(gathered(own))) and values.any()
+        }
+
+    def not_binary(self, names: Collection[str], floats: Tensor, integers: Tensor) -> set[str]:
+        """Return those of the named buffers that have other values than 0 and 1 in the vectors."""
+        pieces = {plain_name(name): piece for name, _, piece in self._pieces(floats, integers)}
+        return {name for name in names if not _is_binary(pieces[name])}
 
     def stacked(self, floats: Tensor, integers: Tensor) -> dict[str, Tensor]:
         """Return the buffers of N models by name, [N, ...] each, from stacked vectors; copies."""
@@ -142,6 +172,10 @@ def _can_be_averaged(buffer: Tensor) -> bool:
         return False
     is_float8 = buffer.is_floating_point() and buffer.element_size() == 1  # which has no sum
     return not is_float8 and is_finite(_real(gathered(buffer)))
+
+
+def _is_binary(values: Tensor) -> bool:
+    return bool(((values == 0) | (values == 1)).all())
 
 
 def _real(buffer: Tensor) -> Tensor:

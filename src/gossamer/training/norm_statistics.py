@@ -38,11 +38,6 @@ def norm_layers(model: nn.Module) -> list[Any]:
     ]
 
 
-def gathers_statistics(model: nn.Module) -> bool:
-    """Return whether a user's model has running statistics that are not known to be frozen."""
-    return any(layer.training or not model.training for layer in norm_layers(model))
-
-
 class NormStatistics:
     """The running statistics of a task's model, which has not been trained yet."""
 
@@ -72,30 +67,37 @@ class NormStatistics:
             self.give_up(errors[0])
 
     def renew(self, forward: Callable[[Batch], object], batches: Iterable[Batch]) -> None:
-        """Set the statistics that training has changed to their mean over batches.
-
-        The rest of the model stays in `eval` mode: dropout would add a variance that inference
-        does not have, and other state must not advance.
-        """
+        """Set the statistics that training has changed to their mean over batches."""
         layers = [
             layer
             for layer, initial in self._initial.items()
             if not torch.allclose(_statistics(layer), initial)  # an average of equals may round
         ]
-        # TorchScript's momentum is a constant, by which the old values fade.
-        momenta = {layer: layer.momentum for layer in layers if isinstance(layer, _NormBase)}
-        try:
-            for count, batch in enumerate(batches if layers else (), start=1):
-                for layer in layers:
-                    layer.training = True
-                for layer in momenta:
-                    layer.momentum = 1 / count
-                forward(batch)
-        finally:
+        renew_statistics(layers, forward, batches)
+
+
+def renew_statistics[B](
+    layers: Sequence[Any], forward: Callable[[B], object], batches: Iterable[B]
+) -> None:
+    """Set the statistics of some layers to their mean over batches.
+
+    The rest of the model stays in `eval` mode: dropout would add a variance that inference does
+    not have, and other state must not advance.
+    """
+    # TorchScript's momentum is a constant, by which the old values fade.
+    momenta = {layer: layer.momentum for layer in layers if isinstance(layer, _NormBase)}
+    try:
+        for count, batch in enumerate(batches if layers else (), start=1):
             for layer in layers:
-                layer.training = False
-            for layer, momentum in momenta.items():
-                layer.momentum = momentum
+                layer.training = True
+            for layer in momenta:
+                layer.momentum = 1 / count
+            forward(batch)
+    finally:
+        for layer in layers:
+            layer.training = False
+        for layer, momentum in momenta.items():
+            layer.momentum = momentum
 
 
 def _statistics(layer: Any) -> Tensor:

@@ -16,8 +16,10 @@ from gossamer.training.replica import Replica
 from gossamer.transfer.final_group import FinalGroup, MemberLost
 from gossamer.transfer.final_tensors import FEW_VALUES, FinalTensor, share_tensors
 
-# The steps in tags must rise: the final average, `share_first`, `held_zeros`, `share_best`.
+# The steps in tags must rise: the final average, `share_first`, `held_zeros`, `share_mean`,
+# `share_best`, and `share_mean` again.
 _STEPS_OF_FIRST = 1 << 16
+_STEPS_OF_MEAN = 1 << 19
 _STEPS_OF_BEST = 1 << 20
 
 Bases = Mapping[str, Callable[[], Tensor]]
@@ -51,6 +53,16 @@ async def share_first(ctx: LetterContext, round_: Round, *, offers: bool) -> Non
     group = FinalGroup(ctx, round_, count(_STEPS_OF_FIRST))
     score = float(ctx.worker) if offers else None
     await _share(group, score, _shares, {}, "projected weights")
+
+
+async def share_mean(ctx: LetterContext, round_: Round, *, offers: bool, after_best: bool) -> None:
+    """Give all members the mean of the replicas that are offered, as with new running statistics.
+
+    Only the tensors that differ are sent.
+    """
+    group = FinalGroup(ctx, round_, count(_STEPS_OF_MEAN + after_best * _STEPS_OF_BEST))
+    choose = partial(_shares, data_weights=ctx.data_weights, averages=True)
+    await _share(group, 0.0 if offers else None, choose, {}, "running statistics")
 
 
 def _shares(

@@ -4,7 +4,7 @@
 A recipe's worker only writes its own weights, which a launcher or an export averages. Programs
 continue with the model, so their workers agree on one. `worker-NNN/model` has the last of:
 
-1. the *final average* of the sites' weights, within their loops' bounds;
+1. the *final average* of the sites' weights, within their loops' bounds, with new statistics;
 2. the Trainers' best checkpoint, or the mean of the weights that their last hooks have set;
 3. at the first site, weights that its program keeps with `run.keep_model()`, after this ending.
 
@@ -168,7 +168,7 @@ class Ending:
             self._data_failure = await self.order.check_end(reopening)
 
     async def _restore_bounds(self) -> None:
-        """Apply the loops' clamps and pruning masks to the final model."""
+        """Apply the loops' clamps and masks to the final model, and renew its statistics."""
         in_thread = self.member.in_thread
 
         async def restore() -> None:
@@ -177,11 +177,21 @@ class Ending:
             )
             self._projected = projected
             project = partial(in_thread, "projecting the final model", self.program.project)
-            if await self._exchanges().keep_bounds(projected, project, masks):
+            has_statistics = self.program.renew_statistics is not None
+            keep_bounds = self._exchanges().keep_bounds
+            if await keep_bounds(projected, project, masks, has_statistics=has_statistics):
+                await self._renew_statistics(after_best=False)
                 await self.member.settle()
                 self._has_changed_model = True
 
         await self._with_all_sites(restore())
+
+    async def _renew_statistics(self, *, after_best: bool) -> None:
+        """Fit batch normalisation to weights that no site has trained, on each site's batches."""
+        if (renew := self.program.renew_statistics) is None:
+            return
+        has_renewed = await self.member.in_thread("renewing its running statistics", renew)
+        await self._exchanges().average_statistics(has_renewed=has_renewed, after_best=after_best)
 
     async def _serve_late_sites(self) -> None:
         """Send a sound model to the sites that still wait to join."""
@@ -219,6 +229,9 @@ class Ending:
         )
         if best is None:
             return
+        if averages or len(best.workers) > 1:
+            await self._renew_statistics(after_best=True)
+            await self.member.settle()
         self._has_changed_model = True
         summary.update(await self._write())
         if not averages:

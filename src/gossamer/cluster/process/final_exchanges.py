@@ -18,7 +18,7 @@ from gossamer.measure.pooled import workers_named
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.runtime.context import WorkerContext
-from gossamer.transfer.best_model import Bases, Best, share_best, share_first
+from gossamer.transfer.best_model import Bases, Best, share_best, share_first, share_mean
 from gossamer.transfer.fetch import REPEAT_S
 from gossamer.transfer.held_zeros import Masks, lost_zeros, restore_zeros
 
@@ -109,7 +109,12 @@ class FinalExchanges:
             raise too_late(self._member.view(), self._member.job, "worker", self._root)
 
     async def keep_bounds(
-        self, projected: Sequence[str], project: Callable[[], Awaitable[None]], masks: Masks | None
+        self,
+        projected: Sequence[str],
+        project: Callable[[], Awaitable[None]],
+        masks: Masks | None,
+        *,
+        has_statistics: bool = False,
     ) -> bool:
         """Bring the final model back within the bounds that the sites' loops enforce.
 
@@ -122,9 +127,11 @@ class FinalExchanges:
         Args:
             projected, project: the parameters that this site's loop projects, and what does that.
             masks: None at a site that has taken no step, which follows the others.
+            has_statistics: the model has running statistics, for which the sites meet in any case.
         """
         ctx = self._ctx
-        has_bounds = bool(projected or await self._lost_zeros(masks))
+        renews = has_statistics and masks is not None
+        has_bounds = bool(renews or projected or await self._lost_zeros(masks))
         if masks is not None and not has_bounds:
             return False
         if not await self._meet(HasBounds, math.inf if has_bounds else ctx.deadline):
@@ -141,6 +148,11 @@ class FinalExchanges:
         await share_first(ctx, ctx.planned_round(ctx.num_rounds), offers=bool(projected))
         await restore_zeros(ctx, ctx.planned_round(ctx.num_rounds), await self._lost_zeros(masks))
         return True
+
+    async def average_statistics(self, *, has_renewed: bool, after_best: bool) -> None:
+        """Give all sites the mean of the renewed running statistics, after they have met."""
+        last = self._ctx.planned_round(self._ctx.num_rounds)
+        await share_mean(self._ctx, last, offers=has_renewed, after_best=after_best)
 
     async def _lost_zeros(self, masks: Masks | None) -> Masks | None:
         return masks and await self._ctx.compute(lost_zeros, self._ctx.replica, masks)

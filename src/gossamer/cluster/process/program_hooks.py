@@ -34,6 +34,7 @@ class ProgramHooks(NamedTuple):
     on_step_offset: Callable[[int], None] = lambda _: None
     read_bounds: Callable[[], tuple[list[str], Masks | None]] = lambda: ([], {})
     project: Callable[[], None] = lambda: None
+    renew_statistics: Callable[[], bool] | None = None  # of a model with batch normalisation
     may_revise: Callable[[], bool] = lambda: False  # it has trained, and goes on after its loop
     keep_frozen: Callable[[Sequence[str]], None] | None = None  # see `share_start`
     write_template: Callable[[Path], None] | None = None

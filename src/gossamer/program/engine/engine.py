@@ -52,6 +52,7 @@ from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.optimizer import UserMoments, UserOptimizer
 from gossamer.program.state.projection_search import ProjectionSearch
 from gossamer.program.state.projections import GivenProjection, Projections
+from gossamer.program.state.recent_batches import RecentBatches
 from gossamer.program.state.write_checks import AverageChecks
 from gossamer.program.state.zero_masks import ZeroMasks
 from gossamer.program.zero.parameters import ZeroParameters
@@ -121,9 +122,16 @@ class UserEngine:
         ema = EmaObserver(setup.ema, self.values.model, self.site, step_ratio)
         self._average_checks = AverageChecks(self.values, self.site)
         self._moved_zeros = MovedZeros(self.values, self.site, is_on=setup.project is None)
-        self._common_observers = (self._projections, zeros, ema)
+        self._batches = RecentBatches(setup.called_model, self.site)
+        self._common_observers = (self._projections, zeros, ema, self._batches)
         self.queries = Queries(
-            setup, self._handoff, self.replica, self._weights, self._projections, zeros
+            setup,
+            self._handoff,
+            self.replica,
+            self._weights,
+            self._projections,
+            zeros,
+            self._batches,
         )
         self._loop_checks = LoopChecks(setup)
         self._has_all_losses = True  # since the last `LossSpan`
@@ -187,6 +195,7 @@ class UserEngine:
         setup = self.setup
         self._weights.copies.close()
         self._projections.close()
+        self._batches.close()
         setup.program.rates.close()
         setup.ema.restore_decays()
         if setup.user_state.generators is not None:
@@ -240,6 +249,7 @@ class UserEngine:
             with self._handoff.worker.copying():
                 self._weights.give_withheld()
         status.steps_here += 1
+        self.values.holds_masks = True
         self.setup.user_state.stepped()
         num_samples = self._samples.count(num_samples)
         steps.num_samples += num_samples

@@ -34,6 +34,7 @@ from gossamer.program.ranks.commands import (
     ReadMoments,
     Refresh,
     RefreshRest,
+    RenewStatistics,
     Request,
     SaveUserState,
     Train,
@@ -226,6 +227,10 @@ class EngineProxy:
     def project(self) -> None:
         """Apply the loop's own projections to the flat parameters, as for the final model."""
         self._ask(Project())
+
+    def renew_statistics(self) -> bool:
+        """Fit the flat buffers' running statistics to the parameters; False without batches."""
+        return bool(self.steps_here and self._ask(RenewStatistics()))
 
     def keep_frozen(self, names: Sequence[str]) -> None:
         """Add these frozen parameters to `Replica.kept`, although they have not changed."""

@@ -33,12 +33,16 @@ from gossamer.program.ranks.commands import (
     ReadBounds,
     ReadModel,
     ReadMoments,
+    RenewStatistics,
     SaveUserState,
 )
+from gossamer.program.ranks.site import notify_of_site
 from gossamer.program.state.models import tensors_to_save
 from gossamer.program.state.parameters import unwrapped
 from gossamer.program.state.projections import Projections
+from gossamer.program.state.recent_batches import NOT_RENEWED, RecentBatches
 from gossamer.program.state.zero_masks import ZeroMasks
+from gossamer.training.model_tensors import persistent_buffers
 from gossamer.training.replica import Replica
 
 
@@ -52,6 +56,7 @@ class Queries:
     weights: WeightSync
     projections: Projections
     zeros: ZeroMasks
+    batches: RecentBatches
     merged: MergedModel = field(default_factory=MergedModel)
 
     def answer(self, query: Query, source: StateSource) -> object:
@@ -78,7 +83,7 @@ class Queries:
                     return values.state_dict(tensors | setup.ema.tensors())
             case ReadBounds():
                 masks = self.zeros.collect(setup.program.site, self.projections.unrecorded_slots)
-                return self.projections.names, masks
+                return [*self.projections.names, *self._changed_masks()], masks
             case SaveUserState():
                 return setup.user_state.take()
             case LoadUserState():
@@ -90,6 +95,10 @@ class Queries:
                     self.weights.give_current()
                     self.projections.project()
                     values.read_exactly(self.projections.slots)
+                    values.take_buffers(self._changed_masks())
+                    values.holds_masks = False  # the first site's follow
+            case RenewStatistics():
+                return self._measure(self._renew_statistics)
             case KeepFrozen(names):
                 with copying():
                     self.weights.take_kept(names)
@@ -115,8 +124,24 @@ class Queries:
 
     def _evaluate(self, model: nn.Module) -> Sums:
         assert self.setup.evaluate is not None
-        with self.using_shared_model(is_at_boundary=True):
+        with self.using_shared_model(is_at_boundary=True), self.batches.renewed():
             return sums_of(self.setup.evaluate(model))
+
+    def _changed_masks(self) -> list[str]:
+        masks = self.setup.program.values.masks
+        if masks:
+            self.weights.take_kept()  # which finds those that have changed
+        return [name for name in self.weights.kept_names if name in masks]
+
+    def _renew_statistics(self, _: nn.Module) -> bool:
+        values = self.setup.program.values
+        with self.batches.renewed() as statistics:
+            renewed = set(statistics)
+            named = persistent_buffers(values.model).items()
+            values.take_buffers([name for name, buffer in named if buffer in renewed])
+        if not statistics and self.batches.is_needed:
+            notify_of_site(self.setup.program.site, "stale_statistics", NOT_RENEWED)
+        return bool(statistics)
 
     def hold_merged_model(self, *, is_replaced: bool) -> None:
         """Let `using_shared_model` give the global weights, if they suit; all ranks must call this.

@@ -100,6 +100,7 @@ class EngineSetup:
         batch_note: the opening line's remark on the batch.
         counts: those of `run.mean_count`, if the sites divide the batch; the user's thread's.
         ranks_per_batch: the ranks that train on the same batch, as tensor-parallel ones do.
+        called_model: the model with its wrappers, as the loop calls it; None if nothing is merged.
         tokenizer: a Trainer's tokenizer, whose vocabulary the workers compare.
         lacks_outside: the run has begun without the parameters outside the model.
     """
@@ -117,6 +118,7 @@ class EngineSetup:
     counts: RecentParts | None = None
     ranks_per_batch: int = 1
     own_data: OwnData = field(default_factory=OwnData)
+    called_model: nn.Module | None = None
     tokenizer: object = None
     lacks_outside: bool = False
 

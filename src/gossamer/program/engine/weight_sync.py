@@ -59,7 +59,7 @@ class WeightSync:
         replica.model = values.about(setup.tokenizer)
         weights = values.runnable.parameters()
         replica.model_device = next((p.device for p in weights if not p.is_cpu), None)
-        self._kept = KeptState(values.model, site, values.names, setup.ema)
+        self._kept = KeptState(values.model, site, values.names, setup.ema, values.masks)
         replica.kept_numel_max = self._kept.numel_max
         replica.ema_shapes = setup.ema.shapes
         settings = replica.model[SETTINGS]
@@ -79,6 +79,7 @@ class WeightSync:
         """Note that the whole flat vector is current, and is to overwrite the model."""
         self.behind = set()
         self.written = set(self._all)
+        self._values.holds_masks = False
 
     def note_updated(self, slots: set[int]) -> None:
         """Note a turn's updates, which went to the flat vector unless that was behind."""
@@ -150,3 +151,10 @@ class WeightSync:
     def give_kept(self, shapes: dict[str, list[int]]) -> None:
         """Copy rank 0's `Replica.kept` to the models of all ranks."""
         self._kept.give(shapes, self._replica.kept)
+        if masks := self._values.masks.intersection(shapes):  # in place of their mean
+            self._values.take_buffers(masks)
+
+    @property
+    def kept_names(self) -> list[str]:
+        """The names of the model's tensors in `Replica.kept`, on all ranks."""
+        return self._kept.names

@@ -63,11 +63,15 @@ class ReadModel:
 
 
 class ReadBounds:
-    """Return the names of the parameters that the loop projects, and the masks of its zeros."""
+    """Return the names of the tensors that the loop constrains, and the masks of its zeros."""
 
 
 class Project:
     """Apply the loop's projections to the flat vector."""
+
+
+class RenewStatistics:
+    """Fit batch normalisation to the flat vector's weights; return whether that was possible."""
 
 
 class CallPredict:
@@ -117,6 +121,7 @@ Query = (
     | ReadModel
     | ReadBounds
     | Project
+    | RenewStatistics
     | CallPredict
     | CallProbe
     | CallEvaluate

@@ -33,10 +33,19 @@ class KeptState:
 
     Args:
         exchanged: the names of the parameters and buffers that the workers do average.
+        masks: those among them of which each worker holds its own.
     """
 
-    def __init__(self, model: nn.Module, site: Site, exchanged: Collection[str], ema: Ema) -> None:
-        self._site, self._ema = site, ema
+    def __init__(
+        self,
+        model: nn.Module,
+        site: Site,
+        exchanged: Collection[str],
+        ema: Ema,
+        masks: Collection[str] = (),
+    ) -> None:
+        self._site, self._ema, self._masks = site, ema, masks
+        exchanged = {name for name in exchanged if name not in masks}
         named = named_parameters(model)
         ema.begin(model, {name: weight for name, weight in named.items() if name in exchanged})
         if ema.shapes:  # an EMA may be a frozen part of the model, and must not be kept twice
@@ -63,6 +72,11 @@ class KeptState:
             if unusual_kind(watched.value) is None and is_sendable(watched.value.dtype)
         }
 
+    @property
+    def names(self) -> list[str]:
+        """The names of the model's tensors that are kept so far."""
+        return sorted(self._kept)
+
     def include(self, names: Collection[str]) -> None:
         """Keep these frozen parameters from now on, as far as they can be serialized."""
         self._kept.update(self._shapes.keys() & names)
@@ -87,6 +101,8 @@ class KeptState:
         fitting = {n: tensor for n, tensor in tensors if tensor.shape == self._shapes.get(n)}
         self._warn_of_lost([change for name, change in changes.items() if name not in fitting])
         new = [name for name in changed if name in fitting and name not in self._kept]
+        self._kept.update(new)
+        new = [name for name in new if name not in self._masks]
         if new and not self._has_warned:
             self._has_warned = True
             notify_of_site(
@@ -97,7 +113,6 @@ class KeptState:
                 f"join, but each worker has its own: pass an EMA as `ema=`, and make others "
                 f"finite buffers",
             )
-        self._kept.update(new)
         return {name: tensor for name, tensor in fitting.items() if name in self._kept}
 
     def _warn_of_lost(self, changes: Sequence[Watched]) -> None:

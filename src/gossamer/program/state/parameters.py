@@ -108,6 +108,8 @@ class UserParameters:
         whole: the flat vector of all ranks together; see `Site.combine`.
         device, device_note: where the flat vectors are, and why; see `choose_state_device`.
         withheld: slots that `give` does not overwrite; see `CopyCheck`.
+        masks: the names of the buffers that are masks, as of pruning. Their mean is no mask, so a
+            site `holds_masks` of its own from its first step until the run's final model.
     """
 
     _makes_views = True
@@ -129,6 +131,8 @@ class UserParameters:
         self.buffer_sizes = self._buffers.sizes
         self.names = (*self.layout.names, *self._buffers.names)
         _check_buffers(self._buffers)
+        self.masks = self._buffers.masks([slot.shape for slot in self.layout.slots])
+        self.holds_masks = False
         sharing = _sharing_memory(self.model, self.layout.names, self._buffers.names)
         self._by_slot: dict[int, Tensor] = {}  # the parameters, as they were last looked up
         self._paths: list[_Link] = []  # from the model to them; see `tensors`
@@ -430,8 +434,14 @@ class UserParameters:
             beat()
         if slots is None or slots:
             self.drop_stale_copies()
-        vectors = self._broadcast_buffers([self.floats, self.integers])
-        self._buffers.load(self.model, *vectors)
+        self._load_buffers(*self._broadcast_buffers([self.floats, self.integers]))
+
+    def _load_buffers(self, floats: Tensor, integers: Tensor) -> None:
+        """Copy flat vectors to the model's buffers. A mask never takes a mean's fractions."""
+        own = self.masks
+        if own and not self.holds_masks:
+            own = self._buffers.not_binary(own, floats, integers)
+        self._buffers.load(self.model, floats, integers, but=own)
 
     def _broadcast_buffers(self, vectors: Sequence[Tensor]) -> list[Tensor]:
         """Return rank 0's flat vectors of buffers, on the device of the model's buffers."""
@@ -536,10 +546,10 @@ class UserParameters:
         """Raise `ConfigError` where the model has resized a buffer in place."""
         self._buffers.check_shapes()
 
-    def take_buffers(self) -> None:
-        """Copy the model's buffers to their flat vectors."""
+    def take_buffers(self, names: Collection[str] | None = None) -> None:
+        """Copy the model's buffers (None: all) to their flat vectors."""
         self._buffers = self._buffers.moved_with(self.model)
-        self._buffers.store(self.model, self.floats, self.integers)
+        self._buffers.store(self.model, self.floats, self.integers, only=names)
 
     def write_buffers(self, write: BufferWrite | None) -> None:
         """Apply rank 0's buffer update to each rank's model, without waiting for the device."""
@@ -548,7 +558,7 @@ class UserParameters:
         floats, counters = map(torch.empty_like, write)
         self._buffers.store(self.model, floats, counters)
         write.apply(floats, counters)
-        self._buffers.load(self.model, floats, counters)
+        self._load_buffers(floats, counters)
 
     def queue_buffers(self, device: torch.device) -> Callable[[], object]:
         """Start copying the model's buffers to their flat vectors, without waiting for the device.

@@ -1,0 +1,239 @@
+"""Renews the running statistics of a program's batch normalisation, for merged weights.
+
+Only the loop knows how to call its model. So the arguments of its forward passes are copied to host
+memory in some steps, most of them near the run's end, and these passes are repeated.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils import _pytree as pytree
+
+from gossamer.notices import notify
+from gossamer.program.ranks.site import Site
+from gossamer.program.state.observer import WeightObserver
+from gossamer.program.state.projection_trace import is_plain
+from gossamer.training.norm_statistics import NUM_BATCHES, norm_layers, renew_statistics
+from gossamer.utils.streams import finish_queued, queue_copy
+from gossamer.utils.tensors import is_finite
+
+NOT_RENEWED = (
+    "the running statistics of batch normalisation may not fit the final model, as this loop's "
+    "forward passes could not be repeated. After the loop, call "
+    "`torch.optim.swa_utils.update_bn(loader, model)` and then `run.keep_model()`"
+)
+_BYTES_MAX = 1 << 30  # of one rank's batches
+_PASSES_MAX = 4  # of one module in a step, which may accumulate many batches
+_STEPS_APART_MAX = 31  # a prime, so that the recorded steps follow no period of the loop
+_HOST = torch.device("cpu")
+_PASS_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+
+
+class _Pass(NamedTuple):
+    """One call of a module in training.
+
+    Attributes:
+        layers: the normalisation layers in it that gathered statistics.
+        leaves, devices, form: its arguments in host memory, where each was, and their nesting.
+        autocast: the device type and dtype of mixed precision, if that was on.
+    """
+
+    module: nn.Module
+    layers: list[Any]
+    leaves: list[Any]
+    devices: list[torch.device | None]
+    form: Any
+    autocast: tuple[str, torch.dtype] | None
+
+    def repeat(self) -> None:
+        """Call the module again, with copies that it may overwrite."""
+        pairs = zip(self.leaves, self.devices, strict=True)
+        leaves = [leaf if to is None else leaf.to(to, copy=True) for leaf, to in pairs]
+        given, named = pytree.tree_unflatten(leaves, self.form)
+        with nullcontext() if self.autocast is None else torch.autocast(*self.autocast):
+            self.module(*given, **named)
+
+
+class _Hook:
+    """A module's hook that compiled code and copies of the module do without."""
+
+    def __init__(self, call: Callable[..., None]) -> None:
+        self._call = call
+
+    def __call__(self, *given: Any) -> None:
+        if not torch.compiler.is_compiling():
+            self._call(*given)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (nullcontext(), "__exit__")  # which does nothing, and needs no Gossamer
+
+
+class RecentBatches(WeightObserver):
+    """Records some of a rank's forward passes through modules with running statistics.
+
+    Args:
+        model: as the program calls it, with its wrappers; None records nothing.
+
+    Attributes:
+        is_needed: some layer has gathered statistics in a step.
+    """
+
+    def __init__(self, model: nn.Module | None, site: Site) -> None:
+        self._site = site
+        self._layers = {} if model is None else dict(_callers_of_layers(model))
+        self._unused = [] if model is None else norm_layers(model)  # until one gathers statistics
+        self.is_needed = False
+        self._batches: deque[tuple[list[_Pass], int]] = deque(maxlen=NUM_BATCHES)  # with bytes
+        self._passes: list[_Pass] = []  # of this step
+        self._num_bytes = 0  # likewise
+        self._hooks: list[Any] = []
+        self._forwards: dict[nn.Module, object] = {}  # that modules had when they got the hooks
+        self._is_enclosing: list[bool] = []  # for each call that is under way
+        self._num_steps = 0
+        self._due_step = 1  # not the first, in which the model may be compiled
+
+    def after_step(self, run_step: int, steps_left: float) -> None:
+        if self._unused and not self._num_steps % _STEPS_APART_MAX:
+            self.is_needed = any(layer.training for layer in self._unused)
+            self._unused = [] if self.is_needed else self._unused
+        self._num_steps += 1
+        if not self._layers:
+            return
+        if self._hooks:
+            self._end_batch()
+        if steps_left > NUM_BATCHES and self._num_steps < self._due_step:
+            self._remove_hooks()
+            return
+        # A run may end at any time, and should then have batches of its latest part.
+        self._due_step = self._num_steps + min(_STEPS_APART_MAX, 1 + self._num_steps // NUM_BATCHES)
+        if not self._hooks:
+            self._add_hooks()
+
+    def at_end(self) -> None:
+        self._remove_hooks()
+
+    def close(self) -> None:
+        """Remove the hooks, and free the batches."""
+        self._remove_hooks()
+        self._layers, self._forwards = {}, {}
+        self._unused = []
+        self._batches.clear()
+        self._passes = []
+
+    @contextmanager
+    def renewed(self) -> Iterator[list[Tensor]]:
+        """Within the block, let the statistics fit the model's weights; yield those that are new.
+
+        The model must be in `eval` mode, without gradients. All ranks enter the block.
+        """
+        if not self._layers:
+            yield []
+            return
+        # A pass may be a collective, so all ranks repeat equally many.
+        at_ranks = self._site.sum([count < len(self._batches) for count in range(NUM_BATCHES)])
+        count = at_ranks.count(self._site.size)
+        batches = [passes for passes, _ in list(self._batches)[len(self._batches) - count :]]
+        layers = list(dict.fromkeys(own for some in batches for one in some for own in one.layers))
+        statistics = [own for layer in layers for own in (layer.running_mean, layer.running_var)]
+        with ExitStack() as restore:
+            for buffer in (own for layer in layers for own in layer.buffers(recurse=False)):
+                restore.callback(buffer.copy_, buffer.clone())
+            if layers and not self._repeat(layers, batches, statistics):
+                restore.close()
+                statistics = []
+            yield statistics
+
+    def _repeat(
+        self, layers: list[Any], batches: list[list[_Pass]], statistics: list[Tensor]
+    ) -> bool:
+        """Repeat the passes; return whether that has given statistics."""
+
+        def forward(passes: Any) -> None:
+            for one in passes:
+                one.repeat()
+
+        finish_queued(statistics[0].device)  # the copies to the host
+        self._is_enclosing.append(True)  # or they would be recorded again
+        try:
+            with torch.compiler.set_stance("force_eager"):
+                renew_statistics(layers, forward, batches)
+        except _PASS_ERRORS as error:
+            text = f"a training batch cannot be passed through the model in `eval` mode: {error!r}"
+            notify("statistics_not_renewed", text, severity="detail")
+            return False
+        finally:
+            self._is_enclosing.pop()
+        return all(map(is_finite, statistics))
+
+    def _add_hooks(self) -> None:
+        begin, end = _Hook(self._begin_pass), _Hook(self._end_pass)
+        self._forwards = {module: vars(module).get("forward") for module in self._layers}
+        for module in self._layers:
+            self._hooks += [
+                module.register_forward_pre_hook(begin, prepend=True, with_kwargs=True),
+                module.register_forward_hook(end, always_call=True),
+            ]
+
+    def _remove_hooks(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _begin_pass(self, module: nn.Module, given: Any, named: Any) -> None:
+        # Lightning puts its `training_step` in the place of `forward`, for one call.
+        is_own = module in self._layers and vars(module).get("forward") is self._forwards[module]
+        is_outermost = is_own and not any(self._is_enclosing)
+        self._is_enclosing.append(is_own)
+        if is_outermost and not _is_recomputed_or_captured():
+            self._record(module, (given, named))
+
+    def _end_pass(self, *_: object) -> None:
+        del self._is_enclosing[-1:]
+
+    def _record(self, module: nn.Module, arguments: Any) -> None:
+        layers = [layer for layer in self._layers[module] if layer.training]
+        if not layers or sum(one.module is module for one in self._passes) >= _PASSES_MAX:
+            return
+        leaves, form = pytree.tree_flatten(arguments)
+        tensors = [leaf for leaf in leaves if not isinstance(leaf, int | float | str | None)]
+        if not all(map(is_plain, tensors)):  # the loop may change any other object
+            return
+        self._num_bytes += sum(tensor.nbytes for tensor in tensors)
+        if self._num_bytes <= _BYTES_MAX:
+            devices = [leaf.device if isinstance(leaf, Tensor) else None for leaf in leaves]
+            copies = [_host_copy(leaf) if isinstance(leaf, Tensor) else leaf for leaf in leaves]
+            kind = layers[0].running_mean.device.type
+            is_mixed = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
+            autocast = (kind, torch.get_autocast_dtype(kind)) if is_mixed else None
+            self._passes.append(_Pass(module, layers, copies, devices, form, autocast))
+
+    def _end_batch(self) -> None:
+        """Keep this step's passes, and drop the oldest ones that no longer fit."""
+        if self._passes:
+            self._batches.append((self._passes, self._num_bytes))
+        while sum(num_bytes for _, num_bytes in self._batches) > _BYTES_MAX:
+            self._batches.popleft()
+        self._passes, self._num_bytes = [], 0
+
+
+def _callers_of_layers(module: nn.Module) -> Iterator[tuple[nn.Module, list[Any]]]:
+    """Yield each module that has layers with running statistics below it, and these layers."""
+    layers = [layer for layer in norm_layers(module) if layer is not module]
+    if layers and not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+        yield module, layers
+        if "_orig_mod" not in module._modules:  # below it, hooks would be compiled
+            for child in module.children():
+                yield from _callers_of_layers(child)
+
+
+def _is_recomputed_or_captured() -> bool:
+    """Return whether a pass is repeated in `backward`, traced, or captured for a CUDA graph."""
+    is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+    return torch._C._current_graph_task_id() != -1 or torch.jit.is_tracing() or is_captured
+
+
+def _host_copy(tensor: Tensor) -> Tensor:
+    return tensor.detach().clone() if tensor.is_cpu else queue_copy(tensor.detach(), _HOST)
