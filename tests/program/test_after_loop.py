@@ -139,6 +139,15 @@ def test_a_change_of_one_value_is_reported(
     assert "run.keep_model()" in warning
 
 
+def test_buffers_of_any_type_are_compared(tmp_path: Path, exits: Exits, notices: Any) -> None:
+    model = layer(0)
+    for dtype in (torch.float8_e4m3fn, torch.complex64, torch.bool, torch.uint16):
+        model.register_buffer(str(dtype).replace(".", "_"), torch.ones(2, dtype=dtype))
+    train(model, tmp_path)
+    end(exits)
+    assert not notices.problems
+
+
 def test_an_adapter_that_is_merged_by_hand_keeps_its_training(tmp_path: Path) -> None:
     model = nn.Sequential(layer(0), layer(1).requires_grad_(False))
     run, _ = run_alone(model, tmp_path)

@@ -15,6 +15,7 @@ from torch.optim.swa_utils import update_bn
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
 
+from gossamer.exporting import export_run
 from gossamer.program.engine.evaluation import evaluation_mode
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state import recent_batches
@@ -195,3 +196,19 @@ def test_all_ranks_of_a_site_get_them(tmp_path: Path) -> None:
     assert_close(statistics_of(first), fitted(first, [0, 1]))
     for model in others:
         assert_same(model.state_dict(), first.state_dict())
+
+
+@pytest.mark.extended
+def test_without_batches_the_sites_and_an_export_say_what_to_do(
+    tmp_path: Path, notices: Any
+) -> None:
+    def program(join: Callable[..., Any], worker: int) -> None:
+        model = nn.Sequential(layer(0), nn.BatchNorm1d(3))
+        with join(model=model) as run:
+            while not run.over:
+                model.forward(batch(worker))  # which no hook sees
+                run.step(1.0)
+
+    at_two_sites(tmp_path, DILOCO, program)
+    assert ["update_bn" in text for text in notices.texts("stale_statistics")] == [True, True]
+    assert "update_bn" in str(export_run(tmp_path, tmp_path / "out", which=2).note)

@@ -17,7 +17,6 @@ from gossamer.exporting import export_run
 from gossamer.recipe.loading import load_recipe
 from gossamer.sim.simulate import SimulationResult
 from gossamer.training.engine import Engine
-from harnesses.joining import coordinator
 
 
 class Shifted:
@@ -94,21 +93,3 @@ def test_an_export_renews_them_or_says_that_it_cannot(
         if value.is_floating_point():
             torch.testing.assert_close(value, model.state_dict()[name])
     assert ("update_bn" in caplog.text) is not has_data
-
-
-def test_a_program_without_recorded_batches_is_told_to_renew_them(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    task, method = Shifted(), gm.DiLoCo(inner_steps=1)
-    model = task.build()
-    optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    with (
-        coordinator(tmp_path, method, workers=1, rounds=1, linger_s=0.0) as address,
-        gm.join(address, method=method, model=model, optimizer=optimizer, folder=tmp_path) as run,
-    ):
-        loss = task.loss(model, task.train_batch(0, 0))
-        torch.autograd.backward(loss)
-        optimizer.step()
-        run.step(loss)
-    assert caplog.text.count("update_bn") == 1
-    assert "update_bn" in str(export_run(tmp_path, tmp_path / "out", which=1).note)

@@ -271,9 +271,7 @@ class SiteRun(Run):
         accumulate = 1 if self.inputs.loader is None else self.inputs.loader.accumulate
         tensor_parallel = ranks_per_batch(self.given.program.values.model, site.size)
         num_steps = self.sites.steps_with(position, offset=None)
-        # A syncer leaves the weights of a single site as they are.
-        is_single = self.sites.planned_sites() == 1 and self.worker == 0
-        is_merged = not (is_single and self.sites.method.num_syncers)
+        has_peers = self.sites.planned_sites() > 1 or self.worker > 0
         setup = EngineSetup(
             program=self.given.program,
             user_state=self.given.state,
@@ -288,7 +286,7 @@ class SiteRun(Run):
             counts=self.inputs.counts,
             ranks_per_batch=max(site.size // self.sites.data_rank()[1], tensor_parallel),
             own_data=self.sites.describe_own_data(self.given.state.loaders()),
-            called_model=self.given.model if is_merged else None,
+            called_model=self.given.model if has_peers else None,
             tokenizer=self.inputs.tokenizer if self.inputs.compares_tokenizer else None,
             lacks_outside=self.given.lacks_outside,
         )

@@ -123,7 +123,8 @@ class UserEngine:
         self._average_checks = AverageChecks(self.values, self.site)
         self._moved_zeros = MovedZeros(self.values, self.site, is_on=setup.project is None)
         self._batches = RecentBatches(setup.called_model, self.site)
-        self._common_observers = (self._projections, zeros, ema, self._batches)
+        recording = [self._batches] if self._batches.has_layers else []
+        self._common_observers = (self._projections, zeros, ema, *recording)
         self.queries = Queries(
             setup,
             self._handoff,

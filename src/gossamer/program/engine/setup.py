@@ -100,7 +100,7 @@ class EngineSetup:
         batch_note: the opening line's remark on the batch.
         counts: those of `run.mean_count`, if the sites divide the batch; the user's thread's.
         ranks_per_batch: the ranks that train on the same batch, as tensor-parallel ones do.
-        called_model: the model with its wrappers, as the loop calls it; None if nothing is merged.
+        called_model: the model with its wrappers, as the loop calls it; None in a run of one site.
         tokenizer: a Trainer's tokenizer, whose vocabulary the workers compare.
         lacks_outside: the run has begun without the parameters outside the model.
     """

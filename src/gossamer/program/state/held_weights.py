@@ -274,4 +274,5 @@ def _is_cast_of(now: Tensor, before: Tensor) -> bool:
     if not now.is_floating_point():
         return now.equal(before.to(now.dtype))
     casts = (before.to(dtype).to(now.dtype) for dtype in (now.dtype, torch.half, torch.bfloat16))
-    return any(cast.to(before.dtype).equal(now.to(before.dtype)) for cast in casts)
+    common = before.dtype if before.element_size() > 1 else torch.half  # float8 has no `equal`
+    return any(cast.to(common).equal(now.to(common)) for cast in casts)

@@ -18,6 +18,7 @@ from gossamer.program.ranks.site import Site
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.projection_trace import is_plain
 from gossamer.training.norm_statistics import NUM_BATCHES, norm_layers, renew_statistics
+from gossamer.utils.heartbeat import beat
 from gossamer.utils.streams import finish_queued, queue_copy
 from gossamer.utils.tensors import is_finite
 
@@ -85,7 +86,7 @@ class RecentBatches(WeightObserver):
     def __init__(self, model: nn.Module | None, site: Site) -> None:
         self._site = site
         self._layers = {} if model is None else dict(_callers_of_layers(model))
-        self._unused = [] if model is None else norm_layers(model)  # until one gathers statistics
+        self._all_layers = [] if model is None else norm_layers(model)
         self.is_needed = False
         self._batches: deque[tuple[list[_Pass], int]] = deque(maxlen=NUM_BATCHES)  # with bytes
         self._passes: list[_Pass] = []  # of this step
@@ -96,18 +97,19 @@ class RecentBatches(WeightObserver):
         self._num_steps = 0
         self._due_step = 1  # not the first, in which the model may be compiled
 
+    @property
+    def has_layers(self) -> bool:
+        """True if the model has running statistics; otherwise no step need be observed."""
+        return bool(self._all_layers)
+
     def after_step(self, run_step: int, steps_left: float) -> None:
-        if self._unused and not self._num_steps % _STEPS_APART_MAX:
-            self.is_needed = any(layer.training for layer in self._unused)
-            self._unused = [] if self.is_needed else self._unused
         self._num_steps += 1
-        if not self._layers:
-            return
         if self._hooks:
             self._end_batch()
         if steps_left > NUM_BATCHES and self._num_steps < self._due_step:
             self._remove_hooks()
             return
+        self.is_needed |= any(layer.training for layer in self._all_layers)
         # A run may end at any time, and should then have batches of its latest part.
         self._due_step = self._num_steps + min(_STEPS_APART_MAX, 1 + self._num_steps // NUM_BATCHES)
         if not self._hooks:
@@ -120,7 +122,7 @@ class RecentBatches(WeightObserver):
         """Remove the hooks, and free the batches."""
         self._remove_hooks()
         self._layers, self._forwards = {}, {}
-        self._unused = []
+        self._all_layers = []
         self._batches.clear()
         self._passes = []
 
@@ -155,6 +157,7 @@ class RecentBatches(WeightObserver):
         def forward(passes: Any) -> None:
             for one in passes:
                 one.repeat()
+                beat()
 
         finish_queued(statistics[0].device)  # the copies to the host
         self._is_enclosing.append(True)  # or they would be recorded again
