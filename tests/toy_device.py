@@ -195,6 +195,9 @@ class Module:
     def is_initialized(self) -> bool:
         return True
 
+    def is_current_stream_capturing(self) -> bool:
+        return False
+
     def is_available(self) -> bool:
         return True
 

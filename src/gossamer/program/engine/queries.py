@@ -44,6 +44,7 @@ from gossamer.program.state.recent_batches import NOT_RENEWED, RecentBatches
 from gossamer.program.state.zero_masks import ZeroMasks
 from gossamer.training.model_tensors import persistent_buffers
 from gossamer.training.replica import Replica
+from gossamer.utils.tensors import is_finite
 
 
 @dataclass(frozen=True)
@@ -136,12 +137,12 @@ class Queries:
     def _renew_statistics(self, _: nn.Module) -> bool:
         values = self.setup.program.values
         with self.batches.renewed() as statistics:
-            renewed = set(statistics)
+            renewed = set(statistics if all(map(is_finite, statistics)) else ())
             named = persistent_buffers(values.model).items()
             values.take_buffers([name for name, buffer in named if buffer in renewed])
-        if not statistics and self.batches.is_needed:
+        if not renewed and self.batches.is_needed:
             notify_of_site(self.setup.program.site, "stale_statistics", NOT_RENEWED)
-        return bool(statistics)
+        return bool(renewed)
 
     def hold_merged_model(self, *, is_replaced: bool) -> None:
         """Let `using_shared_model` give the global weights, if they suit; all ranks must call this.

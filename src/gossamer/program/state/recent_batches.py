@@ -19,8 +19,7 @@ from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.projection_trace import is_plain
 from gossamer.training.norm_statistics import NUM_BATCHES, norm_layers, renew_statistics
 from gossamer.utils.heartbeat import beat
-from gossamer.utils.streams import finish_queued, queue_copy
-from gossamer.utils.tensors import is_finite
+from gossamer.utils.streams import queue_copy
 
 NOT_RENEWED = (
     "the running statistics of batch normalisation may not fit the final model, as this loop's "
@@ -53,7 +52,7 @@ class _Pass(NamedTuple):
     def repeat(self) -> None:
         """Call the module again, with copies that it may overwrite."""
         pairs = zip(self.leaves, self.devices, strict=True)
-        leaves = [leaf if to is None else leaf.to(to, copy=True) for leaf, to in pairs]
+        leaves = [leaf if to is None else _copy(leaf, to) for leaf, to in pairs]
         given, named = pytree.tree_unflatten(leaves, self.form)
         with nullcontext() if self.autocast is None else torch.autocast(*self.autocast):
             self.module(*given, **named)
@@ -144,22 +143,19 @@ class RecentBatches(WeightObserver):
         with ExitStack() as restore:
             for buffer in (own for layer in layers for own in layer.buffers(recurse=False)):
                 restore.callback(buffer.copy_, buffer.clone())
-            if layers and not self._repeat(layers, batches, statistics):
+            if layers and not self._repeat(layers, batches):
                 restore.close()
                 statistics = []
             yield statistics
 
-    def _repeat(
-        self, layers: list[Any], batches: list[list[_Pass]], statistics: list[Tensor]
-    ) -> bool:
-        """Repeat the passes; return whether that has given statistics."""
+    def _repeat(self, layers: list[Any], batches: list[list[_Pass]]) -> bool:
+        """Repeat the passes; return whether they have worked."""
 
-        def forward(passes: Any) -> None:
+        def forward(passes: list[_Pass]) -> None:
             for one in passes:
                 one.repeat()
                 beat()
 
-        finish_queued(statistics[0].device)  # the copies to the host
         self._is_enclosing.append(True)  # or they would be recorded again
         try:
             with torch.compiler.set_stance("force_eager"):
@@ -170,7 +166,7 @@ class RecentBatches(WeightObserver):
             return False
         finally:
             self._is_enclosing.pop()
-        return all(map(is_finite, statistics))
+        return True
 
     def _add_hooks(self) -> None:
         begin, end = _Hook(self._begin_pass), _Hook(self._end_pass)
@@ -207,7 +203,9 @@ class RecentBatches(WeightObserver):
         self._num_bytes += sum(tensor.nbytes for tensor in tensors)
         if self._num_bytes <= _BYTES_MAX:
             devices = [leaf.device if isinstance(leaf, Tensor) else None for leaf in leaves]
-            copies = [_host_copy(leaf) if isinstance(leaf, Tensor) else leaf for leaf in leaves]
+            copies = [
+                _copy(leaf.detach(), _HOST) if isinstance(leaf, Tensor) else leaf for leaf in leaves
+            ]
             kind = layers[0].running_mean.device.type
             is_mixed = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
             autocast = (kind, torch.get_autocast_dtype(kind)) if is_mixed else None
@@ -238,5 +236,5 @@ def _is_recomputed_or_captured() -> bool:
     return torch._C._current_graph_task_id() != -1 or torch.jit.is_tracing() or is_captured
 
 
-def _host_copy(tensor: Tensor) -> Tensor:
-    return tensor.detach().clone() if tensor.is_cpu else queue_copy(tensor.detach(), _HOST)
+def _copy(tensor: Tensor, device: torch.device) -> Tensor:
+    return tensor.clone() if tensor.device == device else queue_copy(tensor, device)
