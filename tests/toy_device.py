@@ -94,8 +94,6 @@ class Stream:
         self.is_done = False
 
     def synchronize(self) -> None:
-        self.users.add(threading.current_thread().name)
-        self.is_done = True
         self.record_event().synchronize()
 
     def record_event(self, event: Event | None = None) -> Event:
@@ -116,8 +114,10 @@ class Event:
     def __init__(self, enable_timing: bool = False, blocking: bool = False) -> None:
         self._pending: int | None = None
         self._was_queried = False
+        self._origin: tuple[Stream, int] | None = None  # where it was recorded, and by which thread
 
     def record(self, stream: Stream | None = None) -> None:
+        self._origin = stream or _current_stream(), threading.get_ident()
         if _sanitizer:
             self._pending = _sanitizer.record((stream or _current_stream()).number)
             self._was_queried = False
@@ -127,6 +127,9 @@ class Event:
             _sanitizer.stream_follows((stream or _current_stream()).number, event)
 
     def synchronize(self) -> None:
+        if self._origin and self._origin[1] == threading.get_ident():
+            self._origin[0].users.add(threading.current_thread().name)
+            self._origin[0].is_done = True
         self._finish(waits=True)
 
     def elapsed_time(self, end: Event) -> float:

@@ -27,13 +27,14 @@ from gossamer.codec.base import (
     largest_of,
 )
 from gossamer.codec.kernels import BLOCK_MAX, Kernels, Sections, kernels_for
+from gossamer.training.layout import DEVICE_BLOCK_VALUES
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import returned_memory
+from gossamer.utils.streams import read_back
 from gossamer.utils.tensors import as_one_call
 
 # Values: enough to hide the cost of a call, and less than 1 MiB, for the L2 cache and for malloc.
 _PIECE = 7 << 15
-_DEVICE_PIECE = 1 << 24  # hides the kernel launches and one wait, and bounds the scratch memory
 
 
 @cache
@@ -117,13 +118,13 @@ class BlockCodec:
         return num_blocks * self.scale_dtype.itemsize + -(-numel // self.values_per_byte)
 
     @as_one_call
-    def encode(self, values: Tensor) -> Tensor:
-        """See `Codec`."""
+    def encode(self, values: Tensor, *, checks: bool = True) -> Tensor:
+        """See `Codec`. Without `checks` no value is read on the host, and none is refused."""
         values = values.detach()
         check_flat(values, self)
         payload = self.new_payload(values)
         if not values.is_meta and values.numel():
-            for _ in self.encode_pieces(self.pieces_of(values), values, payload):
+            for _ in self.encode_pieces(self.pieces_of(values), values, payload, checks=checks):
                 pass
         return payload
 
@@ -153,6 +154,7 @@ class BlockCodec:
         payload: Tensor,
         *,
         rounds: bool = False,
+        checks: bool = True,
     ) -> Iterator[Tensor]:
         """Write each piece of a vector to its payload, and yield it. Raises as `encode` does.
 
@@ -174,7 +176,7 @@ class BlockCodec:
             rows = self._rows(piece)
             scratch = scratch_for(rows.shape)
             largest = torch.maximum(rows.amax(1, True).abs_(), rows.amin(1, True).abs_())
-            if not float(largest.max()) < LARGEST:  # NaN where one is
+            if checks and not float(read_back(largest.max())) < LARGEST:  # NaN where one is
                 check_encodable(piece, self, LARGEST)
             scales, levels = self._encode_rows(rows, largest, scratch, codes)
             stored_scales.copy_(scales)
@@ -297,7 +299,7 @@ class BlockCodec:
 
     def _cuts(self, values: Tensor) -> list[int]:
         """Return the blocks at which a vector is cut into pieces."""
-        size = _PIECE if values.is_cpu else _DEVICE_PIECE
+        size = _PIECE if values.is_cpu else DEVICE_BLOCK_VALUES
         if values.numel() <= size:
             return []
         step = max(1, size // self.block)

@@ -8,6 +8,7 @@ from gossamer.codec.registry import codec_of
 from gossamer.codec.sharded import decode_sharded, encode_sharded
 from gossamer.codec.sparse import TopKCodec
 from gossamer.sharding import ShardedTensor, gathered
+from gossamer.training.devices import queue_upload
 from gossamer.utils.profiling import profiled
 
 PLAIN = "none"
@@ -68,7 +69,7 @@ def decode_into(payload: Tensor, name: str, out: Tensor) -> None:
     if isinstance(out, ShardedTensor):
         decode_sharded(payload, name, out)
     else:
-        codec_of(name).decode(gathered(payload), out)
+        codec_of(name).decode(queue_upload(gathered(payload), out.device), out)
 
 
 def decoded(payload: Tensor, name: str, *, numel: int, like: Tensor) -> Tensor:

@@ -18,6 +18,7 @@ from gossamer.errors import PayloadCorrupt
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks
 from gossamer.training.devices import to_host
 from gossamer.training.layout import in_one_piece
+from gossamer.utils.streams import read_back
 from gossamer.utils.tensors import is_finite, raw_bytes
 
 _FEW = 2048  # values
@@ -109,7 +110,7 @@ def _sum_of_words(values: Tensor, offset: int = 0) -> int:
         words = int(np.add.reduce(body.numpy().view(np.uint64), dtype=np.uint64))
     else:  # on the device; the signed sum wraps around in the same way
         aligned = body.clone() if body.storage_offset() % 8 else body
-        words = int(aligned.view(torch.int64).sum()) if stop > start else 0
+        words = int(read_back(aligned.view(torch.int64).sum())) if stop > start else 0
     if start:
         words += int.from_bytes(raw[:start].tolist(), "little") << 8 * (offset % 8)
     if stop < raw.numel():

@@ -21,13 +21,20 @@ from torch import Tensor, nn
 from gossamer.errors import ConfigError
 from gossamer.training.batches import each_tensor
 from gossamer.utils.forks import private
-from gossamer.utils.streams import finish_queued, new_stream, on_stream
+from gossamer.utils.streams import (
+    finish_queued,
+    ignore_graph_captures,
+    new_stream,
+    on_stream,
+    queue_copy,
+)
 
 AUTO = "auto"
 _HOST = torch.device("cpu")
 _IN_HOST_MEMORY = ("cpu", "meta")
 _PIECE_VALUES = 1 << 22  # copied at a time between a device and host memory
 _PINNED_LEAST = 1 << 16  # values; fewer are copied as fast from ordinary memory
+_PINNED_BYTES_MAX = 1 << 26  # of one tensor; PyTorch never returns such memory
 _HAS_CPUINFO = Path("/proc/cpuinfo").is_file()
 
 
@@ -99,6 +106,7 @@ def device_thread(device: torch.device, name: str) -> ThreadPoolExecutor:
     stream = torch.cuda.current_stream(device) if device.type == "cuda" else None
 
     def begin() -> None:
+        ignore_graph_captures()
         if device.type not in _IN_HOST_MEMORY:
             module = torch.get_device_module(device)
             if hasattr(module, "set_device"):
@@ -144,6 +152,13 @@ def host_copy(tensor: Tensor) -> Tensor:
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:
     """Return a tensor on `device`; not copied if it is there already or that is "meta"."""
     return tensor if device.type == "meta" or tensor.device == device else _copied(tensor, device)
+
+
+def queue_upload(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return `to_device` for this thread's stream; it waits only for a tensor too large to pin."""
+    if tensor.is_cpu and tensor.nbytes <= _PINNED_BYTES_MAX:
+        return queue_copy(tensor, device)
+    return to_device(tensor, device)
 
 
 def _copied(tensor: Tensor, device: torch.device) -> Tensor:
@@ -251,9 +266,7 @@ class SideStream:
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._stream: torch.cuda.Stream | None = None
-        if device.type == "cuda":
-            self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]  # torch's own stub is untyped
+        self._stream = new_stream(device) if device.type == "cuda" else None
 
     def work[R](self, work: Callable[[], R]) -> Callable[[], R]:
         """Wrap `work` for the other thread; call this in the present one."""
@@ -269,7 +282,7 @@ class SideStream:
                 try:
                     result = work()
                 finally:
-                    own.synchronize()
+                    finish_queued(own.device)
             _share(result, here)
             return result
 

@@ -26,10 +26,11 @@ from gossamer.utils.tensors import as_one_call
 _FEW_SLICES = 3
 
 BLOCK_VALUES = 7 << 15
-# Each operation on a sharded block is a message to all ranks, and should have work for all. On a
-# device it is a kernel launch.
+# Each operation on a sharded block is a message to all ranks, and should have work for all.
 SHARDED_BLOCKS = 32
 SHARDED_BLOCK_VALUES = 1 << 21
+DEVICE_BLOCK_VALUES = 1 << 26
+"""The values that one kernel takes at most, which bounds the scratch memory on a device."""
 _HUGE_PAGE_BYTES = 2 << 20
 WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
 """Names of a module inside what `torch.compile` and activation checkpointing put around it."""
@@ -378,7 +379,10 @@ def blocks_of(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     the size of a block. On large models that halves the time. Each block is a heartbeat.
     """
     size = BLOCK_VALUES
-    if not vectors[0].is_cpu or any(isinstance(vector, ShardedTensor) for vector in vectors):
+    is_sharded = any(isinstance(vector, ShardedTensor) for vector in vectors)
+    if not is_sharded and not any(vector.is_cpu for vector in vectors):
+        size = DEVICE_BLOCK_VALUES
+    elif is_sharded or not vectors[0].is_cpu:  # a full device must have room for the host's blocks
         size = max(SHARDED_BLOCK_VALUES, -(-vectors[0].numel() // SHARDED_BLOCKS))
     if vectors[0].numel() <= size:
         yield vectors

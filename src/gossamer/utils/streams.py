@@ -4,12 +4,18 @@ Threads share the default stream, so whoever reads a number there waits for all 
 are queued. On devices without streams these functions do nothing.
 """
 
+import ctypes
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.cuda import is_initialized
+
+_HOST = torch.device("cpu")
+_HIGH_PRIORITY = -1
+_CAPTURE_MODE_RELAXED = 2  # <cuda.h>
 
 
 def _module_of(device: torch.device) -> Any:
@@ -21,14 +27,25 @@ def _module_of(device: torch.device) -> Any:
 
 
 def new_stream(device: torch.device) -> Any:
-    """Return a new stream of a device, or None."""
+    """Return a new stream of a device, or None; its short kernels go before the training's."""
     module = _module_of(device)
-    return None if module is None else module.Stream(device)
+    return None if module is None else module.Stream(device, priority=_HIGH_PRIORITY)
+
+
+def ignore_graph_captures() -> None:
+    """Let this thread allocate and wait while the program captures a CUDA graph in another.
+
+    By default CUDA refuses such calls in all threads, and invalidates the capture.
+    """
+    if is_initialized() and torch.version.hip is None:
+        mode = ctypes.c_int(_CAPTURE_MODE_RELAXED)
+        ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(mode))
 
 
 @contextmanager
 def on_stream(stream: Any) -> Iterator[None]:
     """Queue this thread's work in a `new_stream` within the block; it has ended after it."""
+    ignore_graph_captures()
     if stream is None:
         yield
         return
@@ -37,19 +54,25 @@ def on_stream(stream: Any) -> Iterator[None]:
         try:
             yield
         finally:
-            stream.synchronize()
+            finish_queued(stream.device)
 
 
 def finish_queued(device: torch.device) -> None:
     """Wait for the work in this thread's stream, so that other streams may use its results."""
-    if (module := _module_of(device)) is not None:
-        module.current_stream(device).synchronize()
+    if (event := mark_queued(device)) is not None:
+        event.synchronize()
 
 
 def mark_queued(device: torch.device) -> Any:
-    """Return an event that comes after the work in this thread's stream, or None."""
+    """Return an event that comes after the work in this thread's stream, or None.
+
+    A thread that waits for it sleeps. CUDA's other waits keep a core busy.
+    """
     module = _module_of(device)
-    return None if module is None else module.current_stream(device).record_event()
+    if module is None:
+        return None
+    event = module.Event(blocking=True) if device.type == "cuda" else module.Event()
+    return module.current_stream(device).record_event(event)
 
 
 def mark_time(device: torch.device, clock: Callable[[], float]) -> Any:
@@ -79,6 +102,15 @@ def queue_copy(tensor: Tensor, device: torch.device) -> Tensor:
     if tensor.is_cpu and device.type == "cuda":
         return tensor.pin_memory().to(device, non_blocking=True)
     return tensor.to(device, non_blocking=tensor.is_cuda)
+
+
+def read_back(tensor: Tensor) -> Tensor:
+    """Return a small result in host memory, once this thread's stream has computed it."""
+    if tensor.is_cpu:
+        return tensor
+    copy = queue_copy(tensor, _HOST)
+    finish_queued(tensor.device)
+    return copy
 
 
 def used_here(tensor: Tensor) -> Tensor:

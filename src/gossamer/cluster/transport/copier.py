@@ -3,7 +3,7 @@
 Copying a large model's vector takes seconds. It is part of the transfer: the message is announced
 first and both ends keep signalling progress, so that nobody times out meanwhile. The sender does
 not write to a payload until it is delivered, so it may be read late. Methods and tapes see nothing
-of this. It has not been run on a real GPU.
+of this.
 """
 
 import asyncio
@@ -96,10 +96,15 @@ class Copier:
         self._outgoing[id(payload)] = copy
         return copy
 
-    def incoming(self, payload: Tensor) -> Tensor | Copy:
-        """Return a received payload on the device, or a `Copy` that will put it there."""
+    def incoming(self, payload: Tensor, *, is_letter: bool = False) -> Tensor | Copy:
+        """Return a received payload on the device, or a `Copy` that will put it there.
+
+        An encoded letter stays in host memory, where it is checked and logged, until it is decoded.
+        """
         if isinstance(payload, ShardedTensor):
             return self._on_ranks(_to_device, payload, "copying a payload to its devices")
+        if is_letter and payload.dtype is torch.uint8:
+            return payload
         work = partial(to_device, payload, self._device)
         if payload.numel() < LONG_PAYLOAD or payload.device == self._device:
             return work()

@@ -287,7 +287,8 @@ class Receiver:
             watchdog.stop()
         await asyncio.sleep(self.delay_s)
         if self.copier is not None and entry.payload is not None:
-            await self._move_to_device(entry, self.copier.incoming(entry.payload), context)
+            copy = self.copier.incoming(entry.payload, is_letter=attempt.note is not None)
+            await self._move_to_device(entry, copy, context)
         box.complete(entry)
         self.counters.taken_in += 1
 

@@ -7,8 +7,8 @@ the decoded payload, and the anchor is unchanged until the update arrives.
 
 An answer takes one pass, which also gives the update guard its norm. An update takes two passes:
 the first changes nothing, and gives the checksum that shows damage. Each pass is a kernel
-(`gossamer.codec.kernels`), or else plain PyTorch on copies. In a site it is one command, in which
-each rank does the same on its own blocks.
+(`gossamer.codec.kernels`), or else plain PyTorch, which reads only the norm and the checksum on the
+host. In a site it is one command, in which each rank does the same on its own blocks.
 """
 
 import math
@@ -38,9 +38,12 @@ from gossamer.sharding import (
     placed,
     posted,
 )
-from gossamer.training.layout import concatenated, in_one_piece, new_like, views_of
+from gossamer.training.layout import as_one_piece, concatenated, in_one_piece, new_like, views_of
 from gossamer.utils.pinned import pinned_blocks
+from gossamer.utils.streams import read_back
 from gossamer.utils.tensors import as_one_call
+
+_FLOAT_MAX = torch.finfo(torch.float32).max
 
 
 @as_one_call
@@ -70,12 +73,12 @@ class AnswerDraft:
 
     @as_one_call
     def measure(self) -> float | None:
-        """Return the norm of the pseudo-gradient; None unless kernels find a finite one."""
+        """Return the norm of the pseudo-gradient; None unless encoding finds a finite one."""
         base = views_of(self.anchor, self.slices)
         group = _group_for(self.name, self.anchor, self.weights)
         if group is None:
-            payload, squares = _encode_by_kernel(base, [self.weights], self.name)
-        elif group.device.type == "cpu" and kernels_with(self.name, []):
+            payload, squares = _encode_and_measure(base, [self.weights], self.name)
+        elif group.device.type != "cpu" or kernels_with(self.name, []):
             blocks = block_placement(placement_of([self.weights]), self.name)
             payload = new_sharded(group, payload_placement(blocks, self.name), torch.uint8)
             squares = sum(group.call(_measure_on_ranks, base, self.weights, self.name, payload))
@@ -155,15 +158,21 @@ def _local_memory(like: Tensor, numel: int) -> Tensor:
 
 
 def _encode(base: Runs, weights: Runs, name: str) -> Tensor:
-    payload, _ = _encode_by_kernel(base, weights, name)
+    payload, _ = _encode_and_measure(base, weights, name)
     if payload is not None:
         return payload
     # This form also names a value that the codec cannot hold.
     return encoded(concatenated(base).sub_(in_one_piece(weights)), name)
 
 
-def _encode_by_kernel(base: Runs, weights: Runs, name: str) -> tuple[Tensor | None, float]:
+def _encode_and_measure(base: Runs, weights: Runs, name: str) -> tuple[Tensor | None, float]:
     """Return the payload of `base - weights` and their squared distance; or None and NaN."""
+    codec = block_codec_of(name)
+    if codec is not None and base[0].device.type not in ("cpu", "meta"):
+        change = concatenated(base).sub_(in_one_piece(weights)).float()
+        payload = codec.encode(change, checks=False)  # it holds all values whose square is finite
+        squares = float(read_back(torch.linalg.vector_norm(change).square()))
+        return (payload, squares) if math.isfinite(squares) else (None, math.nan)
     found = kernels_with(name, base, weights)
     if found is None:
         return None, math.nan
@@ -176,14 +185,15 @@ def _encode_by_kernel(base: Runs, weights: Runs, name: str) -> tuple[Tensor | No
 
 def _subtract(base: Runs, update: Tensor, name: str, out: Runs) -> int | None:
     """Write `base` less an update's values to `out`; a kernel returns the sum of its words."""
-    found = kernels_with(name, base, out)
-    if found is not None:
+    numel = numel_of(base)
+    codec = block_codec_of(name)
+    is_finite = codec is not None and codec.largest_decoded(update, numel) <= _FLOAT_MAX
+    if is_finite and (found := kernels_with(name, base, out)):
         kernels, codec = found
-        numel = numel_of(base)
-        if codec.largest_decoded(update, numel) <= torch.finfo(torch.float32).max:
-            return kernels.subtract_decoded(base, codec.sections(update, numel), out)
-    merged = concatenated(base)
-    _store(merged.sub_(Coding(name).of(merged).read(update)), out)
+        return kernels.subtract_decoded(base, codec.sections(update, numel), out)
+    with as_one_piece(out) as merged:
+        vector = Coding(name).of(torch.cat(list(base), out=merged))
+        merged.sub_(vector.decode(update) if is_finite else vector.read(update))
     return None
 
 
@@ -195,9 +205,9 @@ def _advance(base: Runs, answer: Tensor, name: str, merged: Runs) -> None:
         return
     sent = concatenated(base)
     sent.sub_(Coding(name).of(sent).decode(answer))
-    values = in_one_piece(merged)
-    _store(values, base)
-    _store(torch.sub(values, sent, out=sent), merged)
+    with as_one_piece(merged) as values:
+        _store(values, base)
+        values.sub_(sent)
 
 
 def _store(values: Tensor, runs: Runs) -> None:
@@ -250,7 +260,7 @@ def _measure_on_ranks(
 ) -> float:
     blocks = block_placement(weights.placement, name)
     with borrowed(group, [anchor, [weights]], blocks) as (base, values):
-        payload, squares = _encode_by_kernel(base, values, name)
+        payload, squares = _encode_and_measure(base, values, name)
     if payload is not None:
         out.local.copy_(payload)
     return squares

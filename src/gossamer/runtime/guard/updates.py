@@ -41,6 +41,7 @@ from gossamer.training.layout import (
     temporary,
     views_of,
 )
+from gossamer.utils.streams import read_back
 from gossamer.utils.tensors import as_one_call, is_finite
 
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
@@ -354,6 +355,4 @@ def _squared_distance(vector: Tensor, base: Tensor | None, out: Tensor | None) -
     else:
         blocks = (torch.sub(a, b, out=c) for a, b, c in blocks_of(base, vector, out))
     squares = [torch.dot(block, block) for block in blocks]
-    if len(squares) == 1:
-        return float(squares[0])
-    return float(torch.stack(squares).sum())
+    return float(read_back(squares[0] if len(squares) == 1 else torch.stack(squares).sum()))
