@@ -20,9 +20,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossamer.comm.checks import checksum
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
-from gossamer.comm.manifest import PART_VALUES, Item, Part, Writing, parts_of
+from gossamer.comm.manifest import Item, Part, Writing, parts_of
 from gossamer.comm.state import (
     below,
     kept_of,
@@ -39,10 +40,8 @@ from gossamer.comm.transfers import announced
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.membership.spec import Moments
 from gossamer.runtime.identity.description import check_model
-from gossamer.sharding import gathered
 from gossamer.training.replica import Replica
 from gossamer.transfer.differing import digest_of
-from gossamer.utils.pieces import host_pieces
 
 _HEADER = ("tensors", "state", "steps_completed", "learning_rate")
 _AHEAD = 1  # parts that are sent before the previous one has arrived
@@ -274,27 +273,20 @@ def _check_items(
 
 
 def digest(tensors: Sequence[Tensor]) -> str | None:
-    """Return the tensors' blake2b digest in 32 hex digits; None for tensors without storage."""
+    """Return 32 hex digits that change with the tensors' bits; None for tensors without storage.
+
+    It hashes their checksums, which are taken where the values are, as fast as memory is read.
+    """
     if any(tensor.is_meta for tensor in tensors):
         return None
-    hasher = hashlib.blake2b(digest_size=16)
-    for tensor in tensors:
-        for piece in _pieces(tensor):
-            for data in host_pieces(gathered(piece)):
-                hasher.update(data)
-    return hasher.hexdigest()
-
-
-def _pieces(tensor: Tensor) -> list[Tensor]:
-    """Return flat slices of a tensor, of which any process has room for one."""
-    flat = tensor.detach().reshape(-1)
-    return [flat[start : start + PART_VALUES] for start in range(0, len(flat), PART_VALUES)]
+    checksums = [checksum(tensor.detach().reshape(-1)) for tensor in tensors]
+    return hashlib.blake2b(repr(checksums).encode(), digest_size=16).hexdigest()
 
 
 class _Hasher:
     """Computes a digest of tensors that are added one by one, to compare with another worker's.
 
-    Unlike `digest` it consists of checksums, which the ranks of a site compute on their own ranges.
+    Unlike `digest` it includes their CRCs, which also show values that have changed places.
     """
 
     def __init__(self) -> None:

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from gossamer.errors import ConfigError
 from gossamer.training.batches import each_tensor
 from gossamer.utils.forks import private
+from gossamer.utils.heartbeat import beat
 from gossamer.utils.streams import (
     finish_queued,
     ignore_graph_captures,
@@ -162,26 +163,32 @@ def queue_upload(tensor: Tensor, device: torch.device) -> Tensor:
 
 
 def _copied(tensor: Tensor, device: torch.device) -> Tensor:
-    """Return a copy on another device; long tensors go in pieces, each a heartbeat.
+    if tensor.numel() < _PINNED_LEAST or not tensor.is_contiguous():
+        return tensor.to(device)
+    return copy_across(tensor, private(torch.empty_like(tensor, device=device)))
+
+
+def copy_across(tensor: Tensor, copy: Tensor) -> Tensor:
+    """Write a tensor to a contiguous `copy` on any device, in pieces; each is a heartbeat.
 
     With CUDA the pieces pass through pinned memory, two at a time: one crosses the bus while the
     CPU copies the other. Whole tensors are not pinned, as PyTorch never returns such memory.
     """
     if tensor.numel() < _PINNED_LEAST or not tensor.is_contiguous():
-        return tensor.to(device)
-    copy = private(torch.empty_like(tensor, device=device))
+        return copy.copy_(tensor)
     pieces = zip(
         *(torch.split(each.view(-1), _PIECE_VALUES) for each in (tensor, copy)), strict=True
     )
     if tensor.is_cpu and copy.is_cuda:
-        with current_device(device):
-            _upload(pieces, device)
+        with current_device(copy.device):
+            _upload(pieces, copy.device)
     elif tensor.is_cuda and copy.is_cpu:
         with current_device(tensor.device):
             _download(pieces, tensor.device)
     else:
         for source, target in pieces:
             target.copy_(source)
+            beat()
     return copy
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from torch import Tensor
 
+from gossamer.utils.streams import read_back
 from gossamer.utils.tensors import raw_bytes
 
 PIECE_BYTES = 4 << 20
@@ -13,4 +14,4 @@ def host_pieces(tensor: Tensor) -> Iterator[memoryview]:
     """Yield a tensor's bytes in host memory, piece by piece."""
     raw = raw_bytes(tensor)
     for start in range(0, raw.numel(), PIECE_BYTES):
-        yield raw[start : start + PIECE_BYTES].cpu().numpy().data
+        yield read_back(raw[start : start + PIECE_BYTES]).numpy().data

@@ -280,14 +280,13 @@ def test_a_value_that_is_not_finite_on_the_last_rank_is_refused(
         part.put(part.of(named), named)
 
 
-def test_the_digest_of_a_state_is_taken_in_pieces(
-    sites: Sites, gathers: list[int], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_digest_of_a_state_gathers_no_vector(sites: Sites, gathers: list[int]) -> None:
     expected = digest(list(state_tensors(worker_of(None, 1)[1]).values()))
     tensors = list(state_tensors(worker_of(sites[3][0], 1)[1]).values())
-    monkeypatch.setattr("gossamer.runtime.state_transfer.PART_VALUES", 1000)
     gathers.clear()
-    assert digest(tensors) == expected and max(gathers) == 4000
+    assert digest(tensors) == expected and not gathers
+    tensors[0][-1:].add_(1)
+    assert digest(tensors) != expected
 
 
 def test_a_site_has_the_digests_of_a_single_process(sites: Sites) -> None:

@@ -17,6 +17,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from statistics import median_low
 from typing import Any, NamedTuple, Protocol
 
@@ -156,7 +157,7 @@ class Saver:
         """
         await self._wait_for_disk()
         self._began_s, self._held = time.monotonic(), None
-        copy = await self._in_thread(_COPYING, self._copy, take, workers_here)
+        copy = await self._in_thread(_COPYING, partial(self._copy, stages=True), take, workers_here)
         if copy is None:
             await self.save(take)
         else:
@@ -184,11 +185,14 @@ class Saver:
         self.writing_round = copy.number
         self._writing = asyncio.create_task(self._write(copy, _TRAINS_ON), name="saving")
 
-    def _copy(self, take: Callable[[], Snapshot], workers_here: int) -> Snapshot | None:
+    def _copy(
+        self, take: Callable[[], Snapshot], workers_here: int, *, stages: bool = False
+    ) -> Snapshot | None:
         snapshot = take()
         shortage = self._copies.shortage(snapshot.tensors, workers_here)
         if shortage is None:
-            return snapshot._replace(tensors=self._copies.of(snapshot.tensors))
+            tensors = self._copies.of(snapshot.tensors, staging_workers=workers_here * stages)
+            return snapshot._replace(tensors=tensors)
         if not self._has_warned_of_memory:
             self._has_warned_of_memory = True
             notify(
@@ -218,7 +222,11 @@ class Saver:
         await self.finish()
 
     async def _write(self, copy: Snapshot, if_failed: _Consequence) -> None:
-        writing = asyncio.to_thread(self._progress.run, _SAVING, self._checkpoints.write, copy)
+        def write() -> None:
+            self._copies.finish()
+            self._checkpoints.write(copy)
+
+        writing = asyncio.to_thread(self._progress.run, _SAVING, write)
         try:
             await self._written(writing, copy.number, if_failed)
         finally:

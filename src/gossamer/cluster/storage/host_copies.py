@@ -1,7 +1,11 @@
-"""Copies of a worker's state in host memory, from which a checkpoint is written during training."""
+"""Copies of a worker's state in host memory, from which a checkpoint is written during training.
+
+A copy from a GPU takes seconds, and far longer into fresh memory. So a GPU with room first *stages*
+a copy of its own, which takes milliseconds, and that goes to the host beside the steps.
+"""
 
 import socket
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -9,15 +13,17 @@ import torch
 from torch import Tensor
 
 from gossamer.runtime.host_budget import copies_fit
-from gossamer.runtime.memory import free_host_bytes
+from gossamer.runtime.memory import free_bytes, free_host_bytes
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, on_ranks
+from gossamer.training.devices import copy_across
 from gossamer.training.layout import new_like
 from gossamer.utils.forks import private
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import return_unused_memory
 from gossamer.utils.profiling import profiled
+from gossamer.utils.streams import finish_queued, new_stream, on_stream
 
-_PIECE_VALUES = 1 << 24  # copied at a time, so that copying has heartbeats
+_STAGING_SHARE = 1 / 3  # of a device's free memory; later steps may need more than earlier ones
 
 
 class Shortage(NamedTuple):
@@ -35,6 +41,7 @@ class HostCopies:
 
     def __init__(self) -> None:
         self._buffers: dict[str, Tensor] = {}
+        self._staged: dict[str, Tensor] = {}  # on devices, until `finish`
 
     def shortage(self, tensors: Mapping[str, Tensor], workers_here: int) -> Shortage | None:
         """Return a shortage if the copies do not fit on one of the machines now (`copies_fit`)."""
@@ -52,9 +59,16 @@ class HostCopies:
         return None
 
     @profiled("checkpoint_copy")
-    def of(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return copies of the tensors, which are overwritten by the next call."""
+    def of(self, tensors: Mapping[str, Tensor], *, staging_workers: int = 0) -> dict[str, Tensor]:
+        """Return copies of the tensors, which are overwritten by the next call.
+
+        Args:
+            staging_workers: those that may stage a copy on the same device. Unless it is 0, the
+                copies are valid only after `finish`.
+        """
         distinct = _distinct(tensors)
+        staged = _staged_names(distinct, staging_workers) if staging_workers else set()
+        self._staged = {name: distinct[name].detach().clone() for name in staged}
         self._buffers = {
             name: buffer
             for name, buffer in self._buffers.items()
@@ -66,12 +80,21 @@ class HostCopies:
                 self._buffers[name] = _new_buffer(tensor)
             if isinstance(tensor, ShardedTensor):
                 sharded.append((tensor, self._buffers[name]))
-            else:
-                _copy(tensor.detach(), self._buffers[name])
+            elif name not in staged:
+                copy_across(tensor.detach(), self._buffers[name])
+        for device in {tensor.device for tensor in self._staged.values()}:
+            finish_queued(device)
         if sharded:
             sharded[0][0].group.start(_copy_shards, sharded).result()
         copies = {id(tensor): self._buffers[name] for name, tensor in distinct.items()}
         return {name: copies[id(tensor)] for name, tensor in tensors.items()}
+
+    def finish(self) -> None:
+        """Copy the staged tensors to the host, and free them one by one; in any thread."""
+        for device in {tensor.device for tensor in self._staged.values()}:
+            with on_stream(new_stream(device)):
+                for name in [name for name, own in self._staged.items() if own.device == device]:
+                    copy_across(self._staged.pop(name), self._buffers[name])
 
     def release(self) -> None:
         """Free the memory of the copies."""
@@ -110,14 +133,21 @@ def _new_buffer(like: Tensor) -> Tensor:
     return private(new_like(shaped))
 
 
-def _copy(source: Tensor, target: Tensor) -> None:
-    if source.numel() <= _PIECE_VALUES or not source.is_contiguous():
-        target.copy_(source)
-        return
-    pieces = (torch.split(tensor.view(-1), _PIECE_VALUES) for tensor in (source, target))
-    for values, copy in zip(*pieces, strict=True):
-        copy.copy_(values)
-        beat()
+def _staged_names(tensors: Mapping[str, Tensor], workers_here: int) -> set[str]:
+    """Return the tensors whose devices have ample room for copies of them, beside the training.
+
+    PyTorch's allocator keeps the memory of the steps so far, so their peak does not count as free.
+    """
+    by_device = defaultdict[torch.device, set[str]](set)
+    for name, tensor in tensors.items():
+        if not tensor.is_cpu and not isinstance(tensor, ShardedTensor):
+            by_device[tensor.device].add(name)
+    staged = set()
+    for device, names in by_device.items():
+        free = free_bytes(device)[device.type] or 0
+        if workers_here * sum(tensors[name].nbytes for name in names) <= _STAGING_SHARE * free:
+            staged |= names
+    return staged
 
 
 @on_ranks
@@ -135,5 +165,5 @@ def _new_shard(group: ShardGroup, like: LocalShard) -> LocalShard:
 @profiled("checkpoint_copy")
 def _copy_shards(group: ShardGroup, pairs: Sequence[tuple[LocalShard, LocalShard]]) -> None:
     for source, target in pairs:
-        _copy(source.local.detach(), target.local)
+        copy_across(source.local.detach(), target.local)
         beat()
