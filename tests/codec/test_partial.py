@@ -5,11 +5,12 @@ import torch
 from torch import Tensor
 
 from gossamer.codec import decoded, encoded
-from gossamer.codec.factor_fit import refined_terms
+from gossamer.codec.factor_fit import fitted_terms
 from gossamer.codec.factors import decode_factors, encode_factors, factor_bytes
 from gossamer.codec.partial import DENSE, PartialCodec, PartialFormat, TileCodec, format_for
 from gossamer.codec.registry import unshortened
-from gossamer.codec.tile_values import TilePayload
+from gossamer.codec.slices import decode_slices, encode_slices
+from gossamer.codec.tile_values import TileBatch, TileMasks
 from gossamer.codec.tiles import Tile, TileKind, tiles_of
 from gossamer.errors import EncodingError
 
@@ -21,11 +22,17 @@ def normal(*shape: int, seed: int = 0) -> Tensor:
 
 
 def product(matrix: Tensor, rank: int) -> Tensor:
-    payload = torch.empty(factor_bytes(*matrix.shape, rank), dtype=torch.uint8)
-    sent = encode_factors(refined_terms(matrix, rank), payload)
-    left, right = decode_factors(payload, *matrix.shape, rank)
+    """Return the decoded factors' product, of one matrix or a batch."""
+    shape = matrix.shape[-2:]
+    payloads, sent = encode_factors(fitted_terms(matrix.view(-1, *shape), rank))
+    assert payloads.shape[1] == factor_bytes(*shape, rank)
+    left, right = decode_factors(payloads, *shape, rank)
     assert torch.equal(left, sent.left) and torch.equal(right, sent.right)
-    return left.T @ right
+    return (left.mT @ right).view_as(matrix)
+
+
+def encoded_batch(codec: TileCodec, values: Tensor) -> TileBatch:
+    return TileBatch.encode(codec, values, TileMasks(codec, [b""] * len(values)), None)
 
 
 @pytest.mark.parametrize("scale", [1e-25, 1, 1e15])
@@ -33,7 +40,7 @@ def test_factors_find_a_few_directions_below_noise(scale: float) -> None:
     # Several matrices, as an unlucky start misses a direction until the next merge.
     signals = normal(20, 200, 3) @ normal(20, 3, 301, seed=1)
     noisy = scale * (signals + 3 * normal(20, 200, 301, seed=2))
-    found = torch.stack([product(matrix, 3) for matrix in noisy]) / scale
+    found = product(noisy, 3) / scale
     # Three levels keep 81 % of each factor's squared length, and some noise is fitted too.
     assert (found - signals).square().sum() < 0.55 * signals.square().sum()
 
@@ -54,17 +61,38 @@ def test_rows_that_have_not_changed_stay_zero() -> None:
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, 1e36])
 def test_a_value_that_factors_cannot_hold_is_refused(value: float) -> None:
-    matrix = normal(70, 70)
-    matrix[3, 5] = value
+    matrices = normal(2, 70 * 70)
+    matrices[1, -5] = value  # outside the slice
+    codec = PartialCodec((Tile(MATRIX, 70, 70),) * 2, PartialFormat(32, 9))
+    batch = encoded_batch(codec.of_tiles[0], matrices)
+    assert codec.of_tiles[0].is_finite(batch.body[0].numpy())
     with pytest.raises(EncodingError, match="not finite, or too large"):
-        product(matrix, 2)
+        codec.payload(batch.body.flatten(), [b""] * 2)
+
+
+def test_a_matrix_gets_its_factors_whatever_the_others_in_its_batch() -> None:
+    matrix = normal(90, 2) @ normal(2, 70, seed=1)
+    batch = torch.stack([matrix * 2.0**-70, torch.zeros(90, 70), matrix * 2.0**50])
+    small, zero, large = product(batch, 6)
+    assert not zero.any()
+    for found in small * 2.0**70, large * 2.0**-50:
+        assert (found - matrix).square().sum() < 0.25 * matrix.square().sum()
+
+
+@pytest.mark.parametrize("numel", [0, 1, 7, 318, 320, 333, 961])
+def test_slices_in_a_batch_have_the_bytes_of_the_codec(numel: int) -> None:
+    values = normal(3, numel)
+    payloads = torch.cat(encode_slices(values), 1)
+    for own, payload, found in zip(values, payloads, decode_slices(payloads, numel), strict=True):
+        assert torch.equal(payload, DENSE.encode(own))
+        assert torch.equal(found, decoded(payload, "ternary", numel=numel, like=own))
 
 
 @pytest.mark.parametrize("exponent", [0, 120, 255])
 def test_any_factors_have_an_exact_product_even_from_bf16(exponent: int) -> None:
     payload = (normal(factor_bytes(90, 70, 64)) * 1e4).long().to(torch.uint8)
     payload[0] = exponent
-    left, right = decode_factors(payload, 90, 70, 64)
+    left, right = (factor[0] for factor in decode_factors(payload[None], 90, 70, 64))
     exact = left.bfloat16().double().T @ right.bfloat16().double()
     assert exact.isfinite().all() and torch.equal((left.T @ right).double(), exact)
 
@@ -73,9 +101,8 @@ def test_a_sweep_sends_most_of_each_slice() -> None:
     rest = normal(99 * 101)
     for index in range(7):
         codec = TileCodec.of(Tile(MATRIX, 99, 101), PartialFormat(32, 7, index))
-        payload = TilePayload(codec, torch.empty(codec.num_bytes, dtype=torch.uint8))
-        payload.encode(rest)
-        rest -= payload.decode(slice(0, len(rest)), None, torch.empty_like(rest))
+        batch = encoded_batch(codec, rest[None])
+        rest -= batch.decode(slice(0, len(rest)), None, torch.empty(1, len(rest)))[0]
     assert all(part.square().mean() < 0.3 for part in rest.chunk(7))
 
 

@@ -6,6 +6,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from gossamer.codec import mask_search
+from gossamer.codec.masks import EVERYTHING, Mask
 from gossamer.codec.partial import PartialCodec, PartialFormat, with_masks
 from gossamer.codec.tiles import tiles_of
 from gossamer.comm.checks import checksum_of_runs
@@ -383,3 +385,55 @@ def test_a_damaged_payload_changes_no_weights(damage) -> None:
 def test_the_link_sets_the_size_and_the_cpu_the_rank(changed, size: float, rank: int) -> None:
     usual = {"wanted_steps": 3, "step_s": 1, "dense_s": 120, "rank_s": 0}
     assert budget_for(**usual | changed) == pytest.approx((size, rank))
+
+
+def masks_of(answer: Tensor, part: Fragment = SQUARE) -> list[bytes]:
+    return checked_codec(part, answer).masks(answer)
+
+
+def test_a_few_values_that_are_unchanged_by_chance_need_no_search(monkeypatch) -> None:
+    monkeypatch.delattr(mask_search, "_searched")
+    rows = torch.arange(SIDE)[:, None]
+    frozen = [FROZEN["a few"] | (rows < 9), (CHANCE[0] > 2.3) | (rows == 5)]
+    changes = [normal(SIDE * SIDE, 2).view(SIDE, SIDE) * ~own / 100 for own in frozen]
+    anchor = START.flatten()
+    answers = [encode_answer(anchor, SQUARE, anchor + own.flatten(), FORM, {}) for own in changes]
+    update = Syncer(anchor.clone(), 0).merge(SQUARE, answers, [0.5, 0.5], torch.zeros_like(anchor))
+    expected = *frozen, frozen[0] & frozen[1]
+    for payload, unchanged in zip([*answers, update], expected, strict=True):
+        mask = Mask.read(*masks_of(payload), SIDE, SIDE)
+        free = torch.tensor(~mask.rows[:, None] & ~mask.columns).float()
+        mask.clear(free.view(-1), None, 0)
+        assert torch.equal(free == 0, unchanged)
+
+
+def test_many_values_that_a_warm_up_leaves_unchanged_get_a_second_look(monkeypatch) -> None:
+    anchor = START.flatten()
+    change = normal(SIDE * SIDE, 2) * (CHANCE.flatten() < 2)
+    residuals: dict[str, Tensor] = {}
+    with monkeypatch.context() as patch:
+        patch.delattr(mask_search, "_searched")
+        first = encode_answer(anchor, SQUARE, anchor + change, FORM, residuals)
+        assert masks_of(first) == [EVERYTHING]
+        assert masks_of(encode_answer(anchor, SQUARE, anchor + 1, FORM, {**residuals})) == [b""]
+    moved = merged_weights(anchor, SQUARE, first)[0] != anchor
+    assert 0 < moved.sum() <= SQUARE.numel / FORM.num_slices  # only the slice
+    second = encode_answer(anchor, SQUARE, anchor + change, FORM, residuals)
+    moved = merged_weights(anchor, SQUARE, second)[0] != anchor
+    assert not moved[change == 0].any() and moved.sum() > SQUARE.numel / FORM.num_slices
+
+
+def test_equal_tiles_that_lie_apart_keep_their_own_factors_and_masks() -> None:
+    shapes = [(SIDE, SIDE), (90, 70), (SIDE, SIDE), (SIDE, SIDE), (90, 70), (SIDE, SIDE)]
+    (part,) = equal_fragments(ParameterLayout.of(nn.ParameterList(map(torch.ones, shapes))), 1)
+    changes = [normal(r, i).outer(normal(c, 9 + i)) * 10**i for i, (r, c) in enumerate(shapes)]
+    changes[2] *= ~FROZEN["a few"]
+    changes[5] *= ~FROZEN["pruned"]
+    change = torch.cat([own.flatten() for own in changes])
+    anchor = (change != 0).float()
+    answer = encode_answer(anchor, part, anchor - change, PartialFormat(32, 100), {})
+    assert list(map(bool, masks_of(answer, part))) == [False, False, True, False, False, True]
+    sent = anchor - merged_weights(anchor, part, answer)[0]
+    assert not sent[change == 0].any()
+    for tensor in part.tensors:
+        assert (sent - change)[tensor].square().sum() < 0.6 * change[tensor].square().sum()

@@ -3,7 +3,9 @@
 The tensors are fake, so this needs PyTorch's CUDA build, but no driver.
 """
 
+from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 import pytest
@@ -13,10 +15,11 @@ from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map
 
-from gossamer.codec.partial import PartialFormat
+from gossamer.codec.partial import PartialFormat, tensor_of_masks
 from gossamer.decoupled.vectors import answers, partial_merge
-from gossamer.mixing.fragments import equal_fragments
-from gossamer.training.layout import ParameterLayout
+from gossamer.mixing.fragments import Fragment, count_for_size, equal_fragments
+from gossamer.training.layout import ParameterLayout, gather
+from gossamer.utils import streams
 
 pytestmark = [
     pytest.mark.extended,
@@ -94,8 +97,17 @@ def fake_mode() -> FakeTensorMode:
     return FakeTensorMode(allow_non_fake_inputs=True)
 
 
+@pytest.fixture(autouse=True)
+def waits(monkeypatch: pytest.MonkeyPatch) -> list[torch.device]:
+    """Stand in for the driver, and return the device of each wait for a stream."""
+    devices: list[torch.device] = []
+    monkeypatch.setattr(Tensor, "pin_memory", lambda tensor: tensor)
+    monkeypatch.setattr(streams, "mark_queued", devices.append)
+    return devices
+
+
 @pytest.mark.parametrize("merge", MERGES.values(), ids=MERGES)
-def test_a_merge_has_cuda_kernels_and_no_solver(merge: Callable[..., Tensor], fake_mode) -> None:
+def test_a_merge_has_cuda_kernels(merge: Callable[..., Tensor], fake_mode) -> None:
     vectors = torch.randn(2, PART.numel, generator=torch.Generator().manual_seed(0))
     with fake_mode, WithValues() as mode:
         result = merge(*(vector.to("cuda:0") for vector in vectors))
@@ -104,4 +116,77 @@ def test_a_merge_has_cuda_kernels_and_no_solver(merge: Callable[..., Tensor], fa
     assert len(mode.operators) > 10
     for name in mode.operators:
         assert torch._C._dispatch_has_computed_kernel_for_dispatch_key(name, "CUDA"), name
-        assert "linalg" not in name
+
+
+@dataclass
+class Counted(TorchDispatchMode):
+    """Counts the kernels and the copies of fake tensors; the host reads only zeros of them."""
+
+    kernels: int = 0
+    copied_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        super().__init__()
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        kwargs = kwargs or {}
+        if operator.namespace != "aten":
+            return operator(*args, **kwargs)
+        if not any(map(is_cuda, tree_leaves((args, kwargs)))):
+            with _disable_current_modes():
+                return operator(*args, **kwargs)
+        assert torch.Tag.data_dependent_output not in operator.tags, f"{operator} waits"
+        result = operator(*args, **kwargs)
+        name = operator.overloadpacket.__name__
+        self.kernels += not (operator.is_view or "empty" in name or name == "_unsafe_view")
+        if name == "_to_copy" and result.device != args[0].device:
+            self.copied_bytes += result.nbytes
+            if result.device.type == "cpu":
+                with _disable_current_modes():
+                    return torch.zeros(result.shape, dtype=result.dtype)
+        return result
+
+
+def llama_1b() -> ParameterLayout:
+    shapes = [(2048, 2048), (512, 2048), (512, 2048), (2048, 2048), (2048,), (2048,)]
+    shapes += [(8192, 2048), (8192, 2048), (2048, 8192)]
+    tensors = (torch.empty(shape, device="meta") for shape in [(128256, 2048), *shapes * 16])
+    return ParameterLayout.of(nn.ParameterList(tensors))
+
+
+def dense_site(anchor: Tensor, part: Fragment, weights: Tensor) -> None:
+    draft = answers.AnswerDraft(anchor, part.slices, weights, "ternary")
+    draft.measure()
+    answer = draft.payload("ternary")
+    merged, _ = answers.merged_weights(anchor, part.slices, answer.cpu(), "ternary")
+    answers.advance_anchor(anchor, part.slices, merged, answer, "ternary")
+
+
+def partial_site(anchor: Tensor, part: Fragment, weights: Tensor) -> None:
+    residuals = {f"masks.{part.index}": tensor_of_masks([b""] * len(partial_merge.tiles_in(part)))}
+    answer = partial_merge.encode_answer(anchor, part, weights, PartialFormat(32, 16, 3), residuals)
+    merged, _ = partial_merge.merged_weights(anchor, part, answer)
+    partial_merge.advance_anchor(anchor, part, merged, answer)
+
+
+@pytest.mark.parametrize(("merge", "kernels_max"), [(dense_site, 3_000), (partial_site, 21_000)])
+def test_a_large_models_merge_has_few_kernels_and_moves_only_payloads(
+    merge: Callable[..., None], kernels_max: int, fake_mode, waits: list[torch.device]
+) -> None:
+    layout = llama_1b()
+    parts = equal_fragments(layout, count_for_size(layout.numel))
+    kinds = [(*sorted(partial_merge.tiles_in(part)), len(part.slices)) for part in parts]
+    totals = Counter[str]()
+    for kind, part in dict(zip(kinds, parts, strict=True)).items():
+        waits.clear()
+        with fake_mode:
+            anchor = torch.empty(layout.numel, device="cuda:0")
+            weights = gather(anchor, part.slices)
+            with Counted() as counted:
+                merge(anchor, part, weights)
+        assert len(waits) == 2  # for the answer, and for the checksum of the new weights
+        totals["kernels"] += kinds.count(kind) * counted.kernels
+        totals["bytes"] += kinds.count(kind) * counted.copied_bytes
+    print(totals)
+    assert 0 < totals["kernels"] <= kernels_max
+    assert 0 < totals["bytes"] <= 0.5 * layout.numel

@@ -13,21 +13,38 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn.functional import embedding, pad
 
 from gossamer.codec.factor_fit import Terms
 from gossamer.codec.ternary import DIGITS
-from gossamer.errors import EncodingError
 
 _SCALE_MAX = 255
 _EXPONENT_LEAST = -120  # products stay normal numbers, which no device flushes to zero
 _EXPONENT_MAX = 100  # and they stay finite
 
+FIRST_BYTE_MAX = _EXPONENT_MAX - _EXPONENT_LEAST
+"""A larger first byte says that the encoded matrix had a value that is not finite, or too large."""
+
 
 class Factors(NamedTuple):
-    """The matrix `left.T @ right`, as [rank, rows] and [rank, columns] in fp32."""
+    """The matrices `left.mT @ right`, as [matrices, rank, rows] and [.., columns] in fp32."""
 
     left: Tensor
     right: Tensor
+
+
+class _Tables(NamedTuple):
+    """Constants on one device.
+
+    Args:
+        units, limits: by the exponent's byte, the unit of the scales, and a bound on them.
+        places, levels: the value of each digit in a byte, and each byte's five levels.
+    """
+
+    units: Tensor
+    limits: Tensor
+    places: Tensor
+    levels: Tensor
 
 
 def factor_bytes(rows: int, columns: int, rank: int) -> int:
@@ -35,48 +52,36 @@ def factor_bytes(rows: int, columns: int, rank: int) -> int:
     return 1 + rank + math.ceil(rank * (rows + columns) / DIGITS)
 
 
-def encode_factors(terms: Terms, out: Tensor) -> Factors:
-    """Write a matrix's terms to the bytes `out`, and return them as they are decoded.
-
-    Raises `EncodingError` if a scale is not finite, or too large.
-    """
+def encode_factors(terms: Terms) -> tuple[Tensor, Factors]:
+    """Return the bytes [matrices, `factor_bytes`] of terms, and their factors as decoded."""
     scales, left, right = terms
-    rank = len(scales)
-    exponent = _exponent_for(float(scales.max()))
-    scales = (scales * 2.0**-exponent).round_()
-    out[0] = exponent - _EXPONENT_LEAST
-    out[1 : 1 + rank] = scales
-    out[1 + rank :] = _packed(torch.cat([left, right], 1))
-    return Factors(left * (scales * 2.0**exponent)[:, None], right)
+    tables = _tables(scales.device)
+    exponents = torch.bucketize(scales.amax(1), tables.limits, right=True)
+    units = embedding(exponents, tables.units)
+    scales = (scales / units).round_()
+    digits = torch.cat([left, right], 2).flatten(1).add_(1)
+    codes = pad(digits, (0, -digits.shape[1] % DIGITS)).unflatten(1, (-1, DIGITS)) @ tables.places
+    encoded = torch.cat([exponents.float(), scales.flatten(1), codes], 1).to(torch.uint8)
+    return encoded, Factors(left * (scales * units), right)
 
 
-def decode_factors(payload: Tensor, rows: int, columns: int, rank: int) -> Factors:
-    """Return the factors in `factor_bytes` bytes. Any bytes give a finite product."""
-    exponent = min(int(payload[0]) + _EXPONENT_LEAST, _EXPONENT_MAX)
-    scales = payload[1 : 1 + rank].float() * 2.0**exponent
-    digits = _levels_by_byte(payload.device).index_select(0, payload[1 + rank :].int())
-    levels = digits.view(-1)[: rank * (rows + columns)].view(rank, -1)
-    return Factors(levels[:, :rows] * scales[:, None], levels[:, rows:])
-
-
-def _exponent_for(largest_scale: float) -> int:
-    if not largest_scale < 2.0**_EXPONENT_MAX:
-        raise EncodingError("factors: a value is not finite, or too large")
-    _, exponent = math.frexp(largest_scale / _SCALE_MAX)
-    return max(exponent, _EXPONENT_LEAST)
-
-
-def _packed(levels: Tensor) -> Tensor:
-    """Return each five levels as a number in base 3, the lowest digit first."""
-    digits = torch.nn.functional.pad(levels.flatten() + 1, (0, -levels.numel() % DIGITS))
-    return digits.view(-1, DIGITS) @ _places(levels.device)
+def decode_factors(encoded: Tensor, rows: int, columns: int, rank: int) -> Factors:
+    """Undo `encode_factors`. Any bytes give a finite product."""
+    tables = _tables(encoded.device)
+    exponents, scales, codes = encoded.int().tensor_split([1, 1 + rank], 1)
+    digits = embedding(codes, tables.levels).flatten(1)[:, : rank * (rows + columns)]
+    left, right = digits.unflatten(1, (rank, -1)).tensor_split([rows], 2)
+    return Factors(left * (scales.unsqueeze(2) * embedding(exponents, tables.units)), right)
 
 
 @cache
-def _places(device: torch.device) -> Tensor:
-    return torch.tensor([3**digit for digit in range(DIGITS)], dtype=torch.float32, device=device)
-
-
-@cache
-def _levels_by_byte(device: torch.device) -> Tensor:
-    return torch.arange(256, device=device)[:, None] // _places(device) % 3 - 1
+def _tables(device: torch.device) -> _Tables:
+    exponents = [min(byte + _EXPONENT_LEAST, _EXPONENT_MAX) for byte in range(256)]
+    places = [3**digit for digit in range(DIGITS)]
+    tables = (
+        [[2.0**exponent] for exponent in exponents],
+        [_SCALE_MAX * 2.0**exponent for exponent in exponents[: FIRST_BYTE_MAX + 1]],
+        places,
+        [[byte // place % 3 - 1 for place in places] for byte in range(256)],
+    )
+    return _Tables(*(torch.tensor(each, dtype=torch.float32, device=device) for each in tables))

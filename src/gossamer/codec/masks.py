@@ -1,16 +1,14 @@
 """Masks: the values of a matrix that its factors must leave as they are.
 
 A product of factors is dense, so it would move weights that a program keeps fixed. A mask covers at
-least all unchanged values, in a bounded number of bytes. It is the union of:
+least all unchanged values, in a bounded number of bytes (`gossamer.codec.mask_search`). It is the
+union of:
 
 - whole rows and columns, as of an embedding's unseen tokens;
 - the values whose global weight is zero, as in a pruned model;
 - those whose global weight has at least some magnitude, as small steps do not move large weights
   in bf16;
 - single values, which must be few or form a regular pattern.
-
-If that cannot describe the unchanged values exactly, a mask covers more. Those others are only
-delayed, until their dense slice comes (`gossamer.codec.partial`).
 
 Layout: the flag for zeros, the magnitude, then a deflated bit for each row, column and value,
 without the zero bytes at the end. A mask of no bytes covers nothing.
@@ -19,25 +17,28 @@ without the zero bytes at the end. A mask of no bytes covers nothing.
 import math
 import struct
 import zlib
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
-from functools import cached_property
+from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
-from gossamer.codec.tiles import rows_around
 from gossamer.errors import EncodingError
+from gossamer.utils.streams import queue_copy
 
 Flags = NDArray[np.bool_]
-Matrix = NDArray[np.float32]
+Indices = NDArray[np.int64]
 
 _HEADER = struct.Struct("<?f")
 _RAW_DEFLATE = -15  # zlib's `wbits` for a stream without header and checksum
 _FAST_LEVEL = 4  # the lowest that shortens long runs well
-_BYTES_PER_SINGLE = 6  # twice the usual cost of a scattered value
-_SMALLEST = 2.0**-126  # machines differ on whether a smaller fp32 number equals zero
+_WIDE_SHARE = 1 / 64  # of a matrix's values; fewer singles hardly disturb the search for factors
+
+SMALLEST = 2.0**-126
+"""The least weight that does not count as zero; machines differ on whether smaller ones equal 0."""
 
 NOTHING = b""
 EVERYTHING = _HEADER.pack(False, 0.0)
@@ -45,144 +46,90 @@ EVERYTHING = _HEADER.pack(False, 0.0)
 
 @dataclass(frozen=True)
 class Mask:
-    """A decoded mask."""
+    """A decoded mask.
+
+    Args:
+        singles: ascending positions in the flat matrix.
+    """
 
     rows: Flags
     columns: Flags
-    singles: Flags
+    singles: Indices
     has_zeros: bool = False
     magnitude: float = math.inf
 
     @classmethod
     def read(cls, mask: bytes, rows: int, columns: int) -> Mask:
         """Decode the mask of a matrix of this shape. Raises `EncodingError`."""
-        num_bits = rows + columns + rows * columns
-        num_bytes = math.ceil(num_bits / 8)
+        num_lines = rows + columns
+        num_bits = num_lines + rows * columns
         try:
             has_zeros, magnitude = _HEADER.unpack_from(mask)
-            packed = zlib.decompressobj(_RAW_DEFLATE).decompress(mask[_HEADER.size :], num_bytes)
+            inflater = zlib.decompressobj(_RAW_DEFLATE)
+            packed = inflater.decompress(mask[_HEADER.size :], math.ceil(num_bits / 8))
         except (struct.error, zlib.error) as error:
             raise EncodingError(f"factors: a mask is damaged: {error}") from None
-        padded = np.frombuffer(packed.ljust(num_bytes, b"\0"), np.uint8)
-        bits = np.unpackbits(padded, count=num_bits).view(np.bool_)
-        singles = bits[rows + columns :].reshape(rows, columns)
-        return cls(bits[:rows], bits[rows : rows + columns], singles, has_zeros, magnitude)
+        bits = np.flatnonzero(np.unpackbits(np.frombuffer(packed, np.uint8)).view(np.bool_))
+        first, end = np.searchsorted(bits, [num_lines, num_bits])
+        lines = np.zeros(num_lines, np.bool_)
+        lines[bits[:first]] = True
+        if magnitude <= 0:  # all values have it
+            return cls(np.ones(rows, np.bool_), lines[rows:], bits[:0])
+        return cls(lines[:rows], lines[rows:], bits[first:end] - num_lines, has_zeros, magnitude)
 
     def encoded(self) -> bytes:
-        bits = np.concatenate([self.rows, self.columns, self.singles.ravel()])
+        """Undo `read`."""
+        lines = np.concatenate([self.rows, self.columns])
+        if self.has_only_lines and not lines.any():
+            return NOTHING
+        bits = np.zeros(len(lines) + self.singles.max(initial=0) + 1, np.bool_)
+        bits[: len(lines)] = lines
+        bits[len(lines) + self.singles] = True
         packed = np.packbits(bits).tobytes().rstrip(b"\0")
         header = _HEADER.pack(self.has_zeros, self.magnitude)
         return header + zlib.compress(packed, _FAST_LEVEL, _RAW_DEFLATE)
 
-    @cached_property
+    @property
+    def needs_weights(self) -> bool:
+        """True if the values that it covers depend on the global weights."""
+        return self.has_zeros or self.magnitude < math.inf
+
+    @property
     def has_only_lines(self) -> bool:
         """True if the mask covers only whole rows and columns, which factors can leave out."""
-        return not (self.has_zeros or self.magnitude < math.inf or self.singles.any())
+        return not (self.needs_weights or len(self.singles))
 
-    def covered(self, weights: Matrix, start: int = 0) -> Flags:
-        """Return which of these global weights it covers; they are the matrix's from `start` on."""
-        rows, within = rows_around(slice(start, start + weights.size), len(self.columns))
-        in_rows = self.singles[rows] | self.columns
-        in_rows[self.rows[rows]] = True
-        flags = in_rows.ravel()[within].reshape(weights.shape)
-        if self.has_zeros:
-            flags |= _is_below(weights, _SMALLEST)
-        if self.magnitude < math.inf:
-            flags |= ~_is_below(weights, self.magnitude)
-        return flags
+    @property
+    def is_wide(self) -> bool:
+        """True if it may cover many values outside its rows and columns."""
+        numel = len(self.rows) * len(self.columns)
+        return self.needs_weights or len(self.singles) > _WIDE_SHARE * numel
+
+    def clear(self, values: Tensor, weights: Tensor | None, start: int) -> None:
+        """Multiply the covered values by zero, but for those of whole rows and columns.
+
+        Args:
+            values, weights: flat, and the matrix's from `start` on; only a mask that
+                `needs_weights` takes the latter.
+        """
+        first, end = np.searchsorted(self.singles, [start, start + len(values)])
+        if first < end:
+            places = queue_copy(torch.from_numpy(self.singles[first:end] - start), values.device)
+            values.index_copy_(0, places, values.index_select(0, places).mul_(0))
+        if weights is not None and self.needs_weights:
+            magnitudes = weights.float().abs()
+            if self.has_zeros:
+                values.mul_(magnitudes >= SMALLEST)
+            if self.magnitude < math.inf:
+                values.mul_(magnitudes < self.magnitude)
 
 
 def needs_weights(mask: bytes) -> bool:
-    """Return whether the values that a checked mask covers depend on the global weights."""
+    """Return `Mask.needs_weights` of a checked mask, without decoding it."""
     if mask == NOTHING:
         return False
     has_zeros, magnitude = _HEADER.unpack_from(mask)
     return bool(has_zeros or 0 < magnitude < math.inf)
-
-
-def narrowed(
-    masks: Sequence[bytes], weights: Matrix, bytes_max: int, unchanged: Flags | None = None
-) -> bytes:
-    """Return a mask for the values that all `masks` cover, and that are `unchanged` if given.
-
-    It has at most `bytes_max` bytes, unless it is `EVERYTHING`.
-    """
-    if unchanged is None and len(set(masks)) == 1 and len(masks[0]) <= bytes_max:
-        return masks[0]
-    wanted = np.ones(weights.shape, np.bool_) if unchanged is None else unchanged.copy()
-    counts = {EVERYTHING: wanted.size}  # of the values that each usable mask covers
-    for mask in dict.fromkeys(masks):
-        flags = Mask.read(mask, *weights.shape).covered(weights)
-        wanted &= flags
-        if len(mask) <= bytes_max:
-            counts[mask] = _count(flags)
-    num_wanted = _count(wanted)
-    if not num_wanted:
-        return NOTHING
-    if num_wanted not in counts.values():
-        for candidate in _candidates(wanted, weights, bytes_max):
-            mask = candidate.encoded()
-            if len(mask) <= bytes_max:
-                counts[mask] = _count(candidate.covered(weights))
-            if num_wanted in counts.values():
-                break
-    return min(counts, key=counts.__getitem__)
-
-
-def _candidates(wanted: Flags, weights: Matrix, bytes_max: int) -> Iterator[Mask]:
-    """Yield masks that cover the `wanted` values: the closest, then some with few singles."""
-    closest = _closest(wanted, weights)
-    yield closest
-    singles_max = bytes_max // _BYTES_PER_SINGLE
-    if _count(closest.singles) > singles_max:
-        yield _with_magnitude(closest, weights, singles_max)
-        yield _with_more_lines(closest, singles_max)
-
-
-def _closest(wanted: Flags, weights: Matrix) -> Mask:
-    rows = np.asarray(wanted.all(1))
-    columns = np.asarray(wanted.all(0))
-    elsewhere = _outside(rows, columns)
-    singles = wanted & elsewhere
-    if not singles.any():
-        return Mask(rows, columns, singles)
-    zeros = _is_below(weights, _SMALLEST) & elsewhere
-    has_zeros = 2 * _count(zeros & wanted) > _count(zeros)
-    if has_zeros:
-        singles &= ~zeros
-    return Mask(rows, columns, singles, has_zeros)
-
-
-def _with_magnitude(mask: Mask, weights: Matrix, singles_max: int) -> Mask:
-    """Return the mask with a magnitude that covers all but the smallest singles."""
-    magnitudes = np.abs(weights.take(np.flatnonzero(mask.singles)))
-    magnitude = float(max(np.partition(magnitudes, singles_max)[singles_max], _SMALLEST))
-    return replace(mask, magnitude=magnitude, singles=mask.singles & _is_below(weights, magnitude))
-
-
-def _with_more_lines(mask: Mask, singles_max: int) -> Mask:
-    """Return the mask with those rows and columns in which singles are the most frequent."""
-    row_shares = mask.singles.mean(1, dtype=np.float32)
-    column_shares = mask.singles.mean(0, dtype=np.float32)
-    shares = np.maximum.outer(row_shares, column_shares).take(np.flatnonzero(mask.singles))
-    least = np.partition(shares, singles_max)[singles_max]
-    rows = mask.rows | (row_shares >= least)
-    columns = mask.columns | (column_shares >= least)
-    return replace(mask, rows=rows, columns=columns, singles=mask.singles & _outside(rows, columns))
-
-
-def _outside(rows: Flags, columns: Flags) -> Flags:
-    flags = np.tile(~columns, (len(rows), 1))
-    flags[rows] = False
-    return flags
-
-
-def _is_below(weights: Matrix, magnitude: float) -> Flags:
-    return (weights < magnitude) & (weights > -magnitude)  # `abs` would copy the weights
-
-
-def _count(flags: Flags) -> int:
-    return int(np.count_nonzero(flags))
 
 
 def joined_masks(masks: Sequence[bytes]) -> bytes:

@@ -13,22 +13,25 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
-from gossamer.codec.factors import factor_bytes
-from gossamer.codec.masks import NOTHING, Mask, Matrix, joined_masks, narrowed, split_masks
+from gossamer.codec.factors import FIRST_BYTE_MAX, factor_bytes
+from gossamer.codec.masks import NOTHING, Mask, joined_masks, split_masks
 from gossamer.codec.registry import codec_of
+from gossamer.codec.ternary import TernaryCodec
 from gossamer.codec.tiles import Tile, TileKind
 from gossamer.errors import EncodingError
 
-DENSE = codec_of("ternary")
+DENSE = cast(TernaryCodec, codec_of("ternary"))
 RANK_MAX = 32  # more adds less than the same bits in the slice
 SLICES_MAX = 255
 
+_BF16_EXPONENT = 0x7F80  # all these bits are set in a scale that is not finite
 _REFERENCE_SIDE = 1024
 _FACTOR_SHARE = 0.7  # of a payload's bytes, at most
 _MASK_BYTES_LEAST = 128  # allowed even beside tiny factors
@@ -84,32 +87,19 @@ class TileCodec:
     def num_bytes(self) -> int:
         return self.factor_bytes + DENSE.num_bytes(self.num_dense)
 
-    def mask_for(self, masks: Sequence[bytes], base: Tensor, change: Tensor | None = None) -> bytes:
-        """Return a mask for the values that all `masks` cover, and whose `change` is zero.
-
-        Args:
-            base: the tile's global weights before the merge.
-        """
-        if not self.rank or NOTHING in masks:
-            return NOTHING
-        # A payload must stay smaller than a dense one.
+    @cached_property
+    def mask_bytes_max(self) -> int:
+        """The size of its largest mask: a payload must stay smaller than a dense one."""
         saved_bytes = max(0, DENSE.num_bytes(self.tile.numel) - self.num_bytes)
-        bytes_max = min(max(self.num_bytes // 2, _MASK_BYTES_LEAST), saved_bytes // 2)
-        unchanged = None if change is None else self._on_host(change) == 0
-        return narrowed(masks, self._on_host(base), bytes_max, unchanged)
+        return min(max(self.num_bytes // 2, _MASK_BYTES_LEAST), saved_bytes // 2)
 
-    def _on_host(self, values: Tensor) -> Matrix:
-        return values.view(self.tile.rows, -1).float().cpu().numpy()
-
-    def dense_values(self, payload: Tensor) -> Tensor:
-        """Return the values that a payload adds to its factors' product, in `dense`."""
-        values = payload.new_empty(self.num_dense, dtype=torch.float32)
-        DENSE.decode(payload[self.factor_bytes :], values)
-        return values
-
-    def is_finite(self, payload: Tensor) -> bool:
-        """Return whether a payload decodes to finite values."""
-        return math.isfinite(DENSE.largest_decoded(payload[self.factor_bytes :], self.num_dense))
+    def is_finite(self, body: NDArray[np.uint8]) -> bool:
+        """Return whether a tile's bytes were encoded from finite values, and decode to such."""
+        if self.rank and body[0] > FIRST_BYTE_MAX:
+            return False
+        num_scales = math.ceil(self.num_dense / DENSE.block)
+        scales = np.frombuffer(body, "<u2", num_scales, self.factor_bytes)
+        return not (scales & _BF16_EXPONENT == _BF16_EXPONENT).any()
 
 
 @dataclass(frozen=True)
@@ -130,9 +120,12 @@ class PartialCodec:
         return codec
 
     def check(self, payload: Tensor) -> None:
-        """Raise `EncodingError` unless a payload decodes to finite values."""
-        if not all(map(TileCodec.is_finite, self.of_tiles, self.split(payload), strict=True)):
-            raise EncodingError("factors: a value is not finite")
+        """Raise `EncodingError` unless a payload in host memory has only finite values."""
+        rest = payload.contiguous().numpy()[_HEADER_BYTES:]
+        for codec in self.of_tiles:
+            if not codec.is_finite(rest):
+                raise EncodingError("factors: a value is not finite, or too large")
+            rest = rest[codec.num_bytes :]
         for tile, mask in zip(self.tiles, self.masks(payload), strict=True):
             if mask != NOTHING:
                 Mask.read(mask, tile.rows, tile.columns)
@@ -147,19 +140,18 @@ class PartialCodec:
         """The size of a payload without masks."""
         return _HEADER_BYTES + sum(codec.num_bytes for codec in self.of_tiles)
 
-    def new_payload(self, device: torch.device) -> Tensor:
-        """Return a payload whose `body` is still to be written."""
-        payload = torch.empty(self.num_bytes, dtype=torch.uint8, device=device)
-        payload[:_HEADER_BYTES].copy_(torch.tensor(self.form, dtype=torch.uint8, device="cpu"))
-        return payload
-
-    def body(self, payload: Tensor) -> Tensor:
-        """Return the bytes of all tiles, as a view."""
-        return payload[_HEADER_BYTES : self.num_bytes]
+    def payload(self, body: Tensor, masks: Sequence[bytes]) -> Tensor:
+        """Return the payload of the tiles' bytes, on the host. Raises as `check` does."""
+        header = torch.tensor(self.form, dtype=torch.uint8, device="cpu")
+        payload = torch.cat([header, body])
+        self.check(payload)
+        return with_masks(payload, masks)
 
     def split(self, payload: Tensor) -> Sequence[Tensor]:
         """Return each tile's bytes, as views."""
-        return torch.split(self.body(payload), [codec.num_bytes for codec in self.of_tiles])
+        return payload[_HEADER_BYTES : self.num_bytes].split(
+            [each.num_bytes for each in self.of_tiles]
+        )
 
     def masks(self, payload: Tensor) -> list[bytes]:
         """Return each tile's mask. Raises `EncodingError` if their sizes do not fit."""
@@ -172,7 +164,7 @@ def with_masks(payload: Tensor, masks: Sequence[bytes]) -> Tensor:
     """Return a new payload, completed by its tiles' masks."""
     if not any(masks):
         return payload
-    return torch.cat([payload, tensor_of_masks(masks).to(payload.device)])
+    return torch.cat([payload, tensor_of_masks(masks)])
 
 
 def tensor_of_masks(masks: Sequence[bytes]) -> Tensor:

@@ -1,10 +1,10 @@
-"""The arithmetic between a tile's values and its bytes in a partial payload.
+"""The arithmetic between the values of equal tiles and their bytes in a partial payload.
 
-Any range of a tile can be decoded alone, with the same bits on all machines. So a site's ranks
-decode the rows that they hold.
+It is the same on CPUs and GPUs, and reads no value on the host. Any range of a tile can be decoded
+alone, with the same bits on all machines. So a site's ranks decode the rows that they hold.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -13,136 +13,170 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from gossamer.codec.factor_fit import masked_terms, refined_terms
+from gossamer.codec.factor_fit import Terms, fitted_terms
 from gossamer.codec.factors import Factors, decode_factors, encode_factors
-from gossamer.codec.masks import NOTHING, Flags, Mask
-from gossamer.codec.partial import DENSE, TileCodec
+from gossamer.codec.masks import NOTHING, Mask
+from gossamer.codec.partial import TileCodec
+from gossamer.codec.slices import decode_slices, encode_slices
 from gossamer.codec.tiles import rows_around
+from gossamer.utils.streams import queue_copy
+
+Bases = Callable[[int], Tensor]
+"""Returns a tile's global weights before the merge, by its place in the batch; masks need them."""
+
+_DIVISOR_LEAST = 2.0**-120
+
+
+class TileMasks:
+    """The masks of a batch of tiles, as operations on their values."""
+
+    def __init__(self, codec: TileCodec, masks: Sequence[bytes]) -> None:
+        self._shape = codec.tile.rows, codec.tile.columns
+        self._count = len(masks)
+        self._masks = {
+            index: Mask.read(mask, *self._shape)
+            for index, mask in enumerate(masks)
+            if mask != NOTHING
+        }
+
+    @property
+    def has_only_lines(self) -> bool:
+        """True unless a mask covers single values, which takes further passes over them."""
+        return all(mask.has_only_lines for mask in self._masks.values())
+
+    def wide(self) -> Iterator[tuple[int, Mask]]:
+        """Yield the masks that may cover many values outside their lines, with their places."""
+        return ((index, mask) for index, mask in self._masks.items() if mask.is_wide)
+
+    def free_lines(self, device: torch.device) -> Factors | None:
+        """Return 0 for each masked row and column, else 1, as one term; None for all 1."""
+        if not any(mask.rows.any() or mask.columns.any() for mask in self._masks.values()):
+            return None
+        free = np.ones((self._count, 1, sum(self._shape)), np.float32)
+        for index, mask in self._masks.items():
+            free[index, 0] = ~np.concatenate([mask.rows, mask.columns])
+        return Factors(*queue_copy(torch.from_numpy(free), device).split(self._shape, 2))
+
+    def without_lines(self, factors: Factors) -> Factors:
+        """Return factors with zeros in the masked rows and columns."""
+        free = self.free_lines(factors.left.device)
+        return factors if free is None else Factors(*map(torch.mul, factors, free, strict=True))
+
+    def clear(self, values: Tensor, bases: Bases, start: int) -> None:
+        """Zero the masked values outside the lines; `values` and `bases` begin at `start`."""
+        for index, mask in self._masks.items():
+            if not mask.has_only_lines:
+                mask.clear(values[index], bases(index) if mask.needs_weights else None, start)
 
 
 @dataclass
-class TilePayload:
-    """A tile's part of a payload.
+class TileBatch:
+    """The bytes [tiles, bytes] of equal tiles in a payload, with their masks.
 
-    Its methods work on a *span*, a range of the tile's flat values, and take `free_values` of it.
+    A *span* is a range of each tile's flat values.
     """
 
     codec: TileCodec
     body: Tensor
-    mask: bytes = NOTHING
+    masks: TileMasks
 
-    @cached_property
-    def _mask(self) -> Mask | None:
-        if self.mask == NOTHING:
-            return None
-        return Mask.read(self.mask, self.codec.tile.rows, self.codec.tile.columns)
-
-    @property
-    def masks_values(self) -> bool:
-        """True if the tile has a mask of single values, which takes further passes over them."""
-        return self._mask is not None and not self._mask.has_only_lines
-
-    def free_values(self, base: Tensor, start: int = 0) -> Tensor | None:
-        """Return 0 for the values that the product must leave out, else 1; None for all 1.
-
-        Args:
-            base: the global weights before the merge, of a span that begins at `start`.
-        """
-        if self._mask is None or self._mask.has_only_lines:
-            return None
-        return self._zeros_at(self._mask.covered(base.float().cpu().numpy(), start))
-
-    def _zeros_at(self, flags: Flags) -> Tensor:
-        return torch.from_numpy((~flags).view(np.uint8)).to(self.body.device).float()
-
-    def _without_masked_lines(self, factors: Factors) -> Factors:
-        if self._mask is None:
-            return factors
-        left = factors.left * self._zeros_at(self._mask.rows)
-        return Factors(left, factors.right * self._zeros_at(self._mask.columns))
-
-    def encode(self, values: Tensor, free: Tensor | None = None) -> None:
-        """Write the encoding of all of the tile's fp32 values to `body`. Raises `EncodingError`."""
-        codec = self.codec
-        rest = values[codec.dense]
-        if codec.rank:
-            matrix = values.view(codec.tile.rows, -1)
-            if free is not None:
-                terms = masked_terms(matrix, codec.rank, free.view_as(matrix))
-                free = free[codec.dense]
-            else:
-                terms = refined_terms(self._cleared_lines(matrix), codec.rank)
-            factors = encode_factors(terms, self.body[: codec.factor_bytes])
-            self.factors = self._without_masked_lines(factors)  # saves their decoding
-            rest = rest - _product(self.factors, codec.dense, free, torch.empty_like(rest))
-        self.body[codec.factor_bytes :] = DENSE.encode(rest)
-
-    def _cleared_lines(self, matrix: Tensor) -> Tensor:
-        """Return the matrix without masked lines: changes that wait there would attract terms."""
-        if self._mask is None:
-            return matrix
-        matrix = matrix * self._zeros_at(self._mask.rows)[:, None]
-        if self._mask.columns.any():
-            matrix *= self._zeros_at(self._mask.columns)
-        return matrix
+    @classmethod
+    def encode(cls, codec: TileCodec, values: Tensor, masks: TileMasks, bases: Bases) -> TileBatch:
+        """Encode fp32 values [tiles, values]; `PartialCodec.check` shows if that was possible."""
+        dense = codec.dense
+        if not codec.rank:
+            return cls(codec, torch.cat(encode_slices(values[:, dense]), 1), masks)
+        matrices = values.unflatten(1, (codec.tile.rows, -1))
+        encoded, factors = encode_factors(_masked_terms(matrices, codec.rank, masks, bases))
+        factors = masks.without_lines(factors)
+        product = _product(factors, dense, values.new_empty(len(values), codec.num_dense))
+        masks.clear(product, lambda index: bases(index)[dense], dense.start)
+        rest = torch.sub(values[:, dense], product, out=product)
+        batch = cls(codec, torch.cat([encoded, *encode_slices(rest)], 1), masks)
+        batch.factors = factors  # saves their decoding
+        return batch
 
     @cached_property
     def factors(self) -> Factors:
-        """Those of a matrix, with zeros in the mask's rows and columns."""
+        """Those of matrices, with zeros in the masks' rows and columns."""
         codec = self.codec
         shape = codec.tile.rows, codec.tile.columns
-        factors = decode_factors(self.body[: codec.factor_bytes], *shape, codec.rank)
-        return self._without_masked_lines(factors)
+        factors = decode_factors(self.body[:, : codec.factor_bytes], *shape, codec.rank)
+        return self.masks.without_lines(factors)
 
     @cached_property
     def dense_values(self) -> Tensor:
         """The values that it adds to the factors' product, in the codec's slice."""
-        return self.codec.dense_values(self.body)
+        return decode_slices(self.body[:, self.codec.factor_bytes :], self.codec.num_dense)
 
-    def product(self, span: slice, free: Tensor | None, out: Tensor) -> Tensor:
-        """Write a span of the factors' product to `out`, and return that."""
-        if not self.codec.rank:
-            return out.zero_()
-        # Libraries differ in the signs of zeros, but no sum with a term of +0 is -0.
-        padded = Factors(*(pad(factor, (0, 0, 0, 1)) for factor in self.factors))
-        return _product(padded, span, free, out)
-
-    def add_dense(self, span: slice, out: Tensor) -> Tensor:
-        """Add the dense values within a span to `out`, and return that."""
+    def decode(self, span: slice, bases: Bases, out: Tensor) -> Tensor:
+        """Write a span's values to the fp32 `out`, and return that; `bases` are the span's."""
+        if self.codec.rank:
+            # Libraries differ in the signs of zeros, but no sum with a term of +0 is -0.
+            _product(Factors(*(pad(factor, (0, 0, 0, 1)) for factor in self.factors)), span, out)
+            self.masks.clear(out, bases, span.start)
+        else:
+            out.zero_()
         dense = self.codec.dense
         start = max(span.start, dense.start)
         stop = min(span.stop, dense.stop)
         if start < stop:
-            values = self.dense_values[start - dense.start : stop - dense.start]
-            out[start - span.start : stop - span.start].add_(values)
+            values = self.dense_values[:, start - dense.start : stop - dense.start]
+            out[:, start - span.start : stop - span.start].add_(values)
         return out
-
-    def decode(self, span: slice, free: Tensor | None, out: Tensor) -> Tensor:
-        """Write a span's values to `out`, and return that."""
-        return self.add_dense(span, self.product(span, free, out))
 
 
 def add_products(
-    payloads: Sequence[TilePayload], shares: Sequence[float], free: Tensor | None, out: Tensor
+    batches: Sequence[TileBatch], shares: Sequence[float], bases: Bases, out: Tensor, room: Tensor
 ) -> None:
-    """Add each payload's whole product, times its share, in one pass."""
-    if not payloads[0].codec.rank:
-        return
-    scaled = [each.factors.left * share for each, share in zip(payloads, shares, strict=True)]
-    left = torch.cat(scaled).T
-    right = torch.cat([each.factors.right for each in payloads])
-    if free is None:
-        out.view(len(left), -1).addmm_(left, right)
+    """Add each batch's whole product, times its share, in one pass; their masks must act alike.
+
+    Args:
+        room: like `out`, to be overwritten.
+    """
+    first = batches[0]
+    scaled = [each.factors.left * share for each, share in zip(batches, shares, strict=True)]
+    factors = Factors(torch.cat(scaled, 1), torch.cat([each.factors.right for each in batches], 1))
+    if first.masks.has_only_lines:
+        out.unflatten(1, (first.codec.tile.rows, -1)).baddbmm_(factors.left.mT, factors.right)
     else:
-        out.addcmul_((left @ right).view(-1), free)
+        first.masks.clear(_product(factors, slice(0, out.shape[1]), room), bases, 0)
+        out.add_(room)
 
 
-def _product(factors: Factors, span: slice, free: Tensor | None, out: Tensor) -> Tensor:
-    columns = factors.right.shape[1]
+def _masked_terms(matrices: Tensor, rank: int, masks: TileMasks, bases: Bases) -> Terms:
+    """Return terms for the values outside the masks: changes that wait there would attract some."""
+    free = masks.free_lines(matrices.device)
+    wide = list(masks.wide())
+    if free is not None:
+        matrices = (matrices * free.left.mT).mul_(free.right)
+    elif wide:
+        matrices = matrices.clone()
+    for index, mask in wide:
+        mask.clear(matrices[index].view(-1), bases(index), 0)
+    terms = fitted_terms(matrices, rank)
+    for index, mask in wide:
+        _lengthen(Terms(*(field[index] for field in terms)), matrices[index], mask, bases(index))
+    return terms
+
+
+def _lengthen(terms: Terms, matrix: Tensor, mask: Mask, base: Tensor) -> None:
+    """Scale one matrix's terms to fit the values outside its mask.
+
+    Otherwise a matrix that is pruned to a tenth would go only a tenth of the way.
+    """
+    scales = terms.scales.div_(terms.scales.max().clamp(min=_DIVISOR_LEAST))  # the fit squares them
+    product = ((terms.left * scales).T @ terms.right).view(-1)
+    mask.clear(product, base, 0)
+    scales *= (product @ matrix.view(-1)).clamp(min=0) / (product @ product).clamp(min=1)
+
+
+def _product(factors: Factors, span: slice, out: Tensor) -> Tensor:
+    columns = factors.right.shape[2]
     rows, within = rows_around(span, columns)
-    left = factors.left[:, rows].T
-    if len(left) * columns == len(out):
-        torch.mm(left, factors.right, out=out.view(-1, columns))
+    left = factors.left[:, :, rows].mT
+    if left.shape[1] * columns == out.shape[1]:
+        torch.bmm(left, factors.right, out=out.unflatten(1, (left.shape[1], columns)))
     else:
-        out.copy_((left @ factors.right).view(-1)[within])
-    return out if free is None else out.mul_(free)
+        out.copy_((left @ factors.right).flatten(1)[:, within])
+    return out

@@ -9,7 +9,9 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import NamedTuple
 
-_VALUES_MAX = 1 << 21
+TILE_VALUES_MAX = 1 << 21
+"""The size above which a tile is halved, if it has enough rows."""
+
 _ROWS_UNSPLIT = 512  # fewer would spend most bits on the right factor
 _THIN = 64  # rows or columns of a tensor, up to which factors cost more than they save
 _ROWS_LEAST = 16  # of a matrix that a fragment holds only in part
@@ -73,7 +75,7 @@ def _by_kind(rows: int, columns: int, start: int, stop: int) -> list[Tile]:
 
 
 def _halved(tile: Tile) -> Iterator[Tile]:
-    if tile.numel <= _VALUES_MAX or 1 < tile.rows <= _ROWS_UNSPLIT:
+    if tile.numel <= TILE_VALUES_MAX or 1 < tile.rows <= _ROWS_UNSPLIT:
         yield tile
         return
     side = "rows" if tile.kind == TileKind.MATRIX else "columns"

@@ -12,72 +12,79 @@ values that are unchanged now, and that the learner's previous answer has covere
 covers those that all its answers do. So the masks of most matrices are soon empty.
 """
 
+from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import replace
-from itertools import compress
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from gossamer.codec.kernels import Runs
+from gossamer.codec.mask_search import answer_masks, common_mask
 from gossamer.codec.masks import NOTHING
+from gossamer.codec.partial import TileCodec
 from gossamer.codec.tile_passes import take_sent
-from gossamer.codec.tile_values import TilePayload, add_products
+from gossamer.codec.tile_values import Bases, TileBatch, TileMasks, add_products
 from gossamer.codec.tiles import TileKind
 from gossamer.decoupled.merging.outer_step import Coefficients
 from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.merging.relearning import Overlap
-from gossamer.training.layout import as_one_piece, in_one_piece
+from gossamer.training.layout import as_one_piece
 
 
 class TileState(NamedTuple):
-    """A syncer's Theta, v and e of one tile.
+    """A syncer's Theta, v and e of one tile, and its codec in this merge.
 
     Args:
         has_weights: false while `weights` are placeholders; no answer's mask then refers to them.
     """
 
+    codec: TileCodec
     weights: Tensor
     momentum: Runs
     error: Tensor
     has_weights: bool = True
 
+    def base(self, index: int) -> Tensor:
+        """Return the weights, as the `Bases` of a batch of this one tile."""
+        return self.weights
+
+
+class TileAnswer(NamedTuple):
+    """A tile's bytes and mask in a site's answer."""
+
+    body: Tensor
+    mask: bytes
+
 
 class MergedTile(NamedTuple):
-    """The results of `merge_tile`: the update's mask, and the overlap if one is measured."""
+    """The results of `merge_tile`: the update's bytes and mask, and the overlap of a matrix."""
 
+    body: Tensor
     mask: bytes
     overlap: Overlap | None
 
 
-def encode_tile(earlier: TilePayload, base: Runs, change: Tensor) -> bytes:
-    """Write a site's answer C(`change`) to a payload, and return its mask.
+def encode_tiles(
+    codec: TileCodec, change: Tensor, earlier: Sequence[bytes] | None, bases: Bases
+) -> tuple[Tensor, list[bytes]]:
+    """Return the bytes and the masks of a site's answer C(`change`), for a batch of equal tiles.
 
     Args:
-        earlier: the payload to write, with the mask of the previous answer.
-        base: the global weights, which only a mask needs.
+        earlier: the masks of its previous answer, if there was one.
     """
-    answer = earlier
-    free = None
-    if earlier.mask != NOTHING:
-        weights = in_one_piece(base)
-        answer = replace(earlier, mask=earlier.codec.mask_for([earlier.mask], weights, change))
-        free = answer.free_values(weights)
-    answer.encode(change, free)
-    return answer.mask
+    masks = answer_masks(codec, earlier, change, bases)
+    return TileBatch.encode(codec, change, TileMasks(codec, masks), bases).body, masks
 
 
 def merge_tile(
     state: TileState,
-    answers: Sequence[TilePayload],
+    answers: Sequence[TileAnswer],
     shares: Sequence[float],
     plan: MergePlan,
-    *,
-    body: Tensor,
     scratch: tuple[Tensor, Tensor],
 ) -> MergedTile:
-    """Merge a tile's answers into the syncer's state, and write the update's bytes to `body`.
+    """Merge a tile's answers into the syncer's state, and return its part of the update.
 
     With the means F of the answers' factors and S of their slices:
 
@@ -89,50 +96,54 @@ def merge_tile(
         shares: the answers' weights, which sum to 1.
         scratch: two fp32 vectors of the tile's size.
     """
-    codec = answers[0].codec
+    codec = state.codec
     outer = plan.step
+    masks = [answer.mask for answer in answers]
+    decoded = {mask: TileMasks(codec, [mask]) for mask in dict.fromkeys(masks)}
+    given = [TileBatch(codec, body.unsqueeze(0), decoded[mask]) for body, mask in answers]
     step, sent = scratch
     step.copy_(state.error)
 
-    rates = [outer.plain_rate * share for share in shares]
-    free_by_mask = _add_factors(step, answers, rates, state.weights)
+    if codec.rank:
+        _add_factors(state, given, masks, [outer.plain_rate * share for share in shares], scratch)
 
-    mean = _mean_of_slices(answers, shares)
+    mean = _mean_of_slices(given, shares)
     of_slice = outer.coefficients
     if codec.tile.kind == TileKind.THIN:  # it is in each merge, and so merged frequently
         of_slice = Coefficients(outer.plain_rate)
     _add_slice(step, codec.dense, mean, of_slice, state.momentum)
-
     overlap = Overlap.of(state.error[codec.dense], mean) if codec.rank else None
 
-    update = TilePayload(codec, body, _common_mask(answers, state))
-    if update.mask not in free_by_mask:
-        free_by_mask[update.mask] = update.free_values(state.weights)
-    free = free_by_mask[update.mask]
-    update.encode(step, free)
-    update.decode(slice(0, len(step)), free, sent)
+    # Without weights any answer's mask serves: it covers at least what no site has changed.
+    mask = common_mask(codec, masks, state.weights) if state.has_weights else min(masks, key=len)
+    own_masks = decoded.get(mask) or TileMasks(codec, [mask])
+    update = TileBatch.encode(codec, step.unsqueeze(0), own_masks, state.base)
+    update.decode(slice(0, len(step)), state.base, sent.unsqueeze(0))
     take_sent(state.weights, state.error, step, sent)
-    return MergedTile(update.mask, overlap)
+    return MergedTile(update.body[0], mask, overlap)
 
 
 def _add_factors(
-    step: Tensor, answers: Sequence[TilePayload], rates: Sequence[float], weights: Tensor
-) -> dict[bytes, Tensor | None]:
-    """Add the answers' products to a tile's step, and return the `free_values` used, by mask."""
-    masks = [answer.mask if answer.masks_values else NOTHING for answer in answers]
-    free = {}
-    for mask in dict.fromkeys(masks):  # answers with the same mask take one pass
-        is_alike = [own == mask for own in masks]
-        alike = list(compress(answers, is_alike))
-        free[mask] = alike[0].free_values(weights)
-        add_products(alike, list(compress(rates, is_alike)), free[mask], step)
-    return free
+    state: TileState,
+    answers: Sequence[TileBatch],
+    masks: Sequence[bytes],
+    rates: Sequence[float],
+    scratch: tuple[Tensor, Tensor],
+) -> None:
+    """Add the answers' products to the first scratch vector; one pass for all with equal masks."""
+    alike = defaultdict[bytes, list[tuple[TileBatch, float]]](list)
+    for answer, mask, rate in zip(answers, masks, rates, strict=True):
+        alike[NOTHING if answer.masks.has_only_lines else mask].append((answer, rate))
+    step, room = (vector.unsqueeze(0) for vector in scratch)
+    for group in alike.values():
+        batches, own_rates = zip(*group, strict=True)
+        add_products(batches, own_rates, state.base, step, room)
 
 
-def _mean_of_slices(answers: Sequence[TilePayload], shares: Sequence[float]) -> Tensor:
-    mean = torch.zeros_like(answers[0].dense_values)
+def _mean_of_slices(answers: Sequence[TileBatch], shares: Sequence[float]) -> Tensor:
+    mean = torch.zeros_like(answers[0].dense_values[0])
     for answer, share in zip(answers, shares, strict=True):
-        mean.add_(answer.dense_values, alpha=share)
+        mean.add_(answer.dense_values[0], alpha=share)
     return mean
 
 
@@ -144,11 +155,3 @@ def _add_slice(
         with as_one_piece(momentum) as values:
             values[dense].mul_(coefficients.decay).add_(mean, alpha=coefficients.intake)
             step[dense].add_(values[dense], alpha=coefficients.momentum_rate)
-
-
-def _common_mask(answers: Sequence[TilePayload], state: TileState) -> bytes:
-    """Return a mask of the values that no site has changed."""
-    masks = [answer.mask for answer in answers]
-    if not state.has_weights:  # any answer's mask covers at least those
-        return min(masks, key=len)
-    return answers[0].codec.mask_for(masks, state.weights)

@@ -1,39 +1,47 @@
 """The passes of a partial merge (`gossamer.decoupled.merging.partial`) over a fragment's tiles.
 
-A learner's three passes are those of `answers`. They need memory for one tile, and the syncer's
-pass for two on each thread. In a site no weights change their rank, but for a mask's sake; only an
-answer's change does (`tile_ranks`). That has the digits of bf16 in any process, so payloads do not
-depend on the number of ranks.
+A learner's three passes are those of `answers`. They run where the weights are, batch by batch
+(`tile_batches`). Payloads are small, so they are kept, parsed and checked in host memory.
+
+In a site no weights change their rank, but for a mask's sake; only an answer's change does
+(`tile_ranks`). That has the digits of bf16 in any process, which halves its bytes.
 """
 
-from collections.abc import Iterator, Sequence
-from itertools import compress, repeat
+from collections.abc import Callable, Sequence
+from itertools import accumulate, compress
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from gossamer.codec.kernels import Runs
-from gossamer.codec.masks import EVERYTHING, NOTHING, needs_weights
-from gossamer.codec.partial import (
-    PartialCodec,
-    PartialFormat,
-    masks_in,
-    tensor_of_masks,
-    with_masks,
-)
+from gossamer.codec.masks import NOTHING, Mask, needs_weights
+from gossamer.codec.partial import PartialCodec, PartialFormat, masks_in, tensor_of_masks
 from gossamer.codec.tile_passes import advance_by, short_difference
-from gossamer.codec.tile_values import TilePayload
+from gossamer.codec.tile_values import Bases, TileBatch, TileMasks
 from gossamer.codec.tiles import Tile, tiles_of
 from gossamer.comm.checks import checksum
 from gossamer.decoupled.merging.outer_step import OuterState
-from gossamer.decoupled.merging.partial import MergedTile, TileState, encode_tile, merge_tile
+from gossamer.decoupled.merging.partial import (
+    MergedTile,
+    TileAnswer,
+    TileState,
+    encode_tiles,
+    merge_tile,
+)
 from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.merging.relearning import Overlap
 from gossamer.decoupled.vectors.answers import memory_for_update, placement_of
+from gossamer.decoupled.vectors.tile_batches import (
+    Batch,
+    Piece,
+    ScatteredVector,
+    batches_with_memory,
+    whole_pieces,
+)
 from gossamer.decoupled.vectors.tile_ranks import (
+    held_pieces,
     held_sizes,
-    held_spans,
     moved_to_owners,
     owners_of,
     placements_by_tile,
@@ -59,6 +67,7 @@ from gossamer.sharding.group import OnFirstRank
 from gossamer.training.layout import as_one_piece, in_one_piece, new_like, views_of
 from gossamer.utils.cores import on_threads, thread_shares
 from gossamer.utils.heartbeat import beat
+from gossamer.utils.streams import queue_copy, read_back
 from gossamer.utils.tensors import as_one_call
 
 _MASKS = "masks."  # in `residuals`: those of a fragment's last partial answer
@@ -71,6 +80,7 @@ def tiles_in(part: Fragment) -> tuple[Tile, ...]:
 
 def checked_codec(part: Fragment, payload: Tensor) -> PartialCodec:
     """Return the codec of a peer's partial payload. Raises `PayloadCorrupt` if that is damaged."""
+    payload = read_back(payload)
     try:
         codec = PartialCodec.of_payload(tiles_in(part), payload)
         codec.check(payload)
@@ -83,8 +93,13 @@ def num_masked_values(part: Fragment, payload: Tensor) -> int:
     """Return the values of those tiles of a checked payload whose masks take further passes."""
     if payload.is_meta:
         return 0
-    tiles = _by_tile(PartialCodec.of_payload(tiles_in(part), payload), payload)
-    return sum(each.codec.tile.numel for each in tiles if each.masks_values)
+    by_tile = zip(tiles_in(part), _masks_of(part, payload), strict=True)
+    masks = ((tile, Mask.read(mask, tile.rows, tile.columns)) for tile, mask in by_tile if mask)
+    return sum(tile.numel for tile, mask in masks if not mask.has_only_lines)
+
+
+def _masks_of(part: Fragment, payload: Tensor) -> list[bytes]:
+    return PartialCodec.of_payload(tiles_in(part), payload).masks(payload)
 
 
 # ---------------------------------------------------------------------------------------- a learner
@@ -100,23 +115,21 @@ def encode_answer(
 ) -> Tensor:
     """Encode a fragment's pseudo-gradient, its `anchor` less its `weights`.
 
+    Raises `EncodingError` if a value is not finite, or too large.
+
     Args:
         residuals: the learner's, which keep the masks for the next answer.
     """
     codec = PartialCodec(tiles_in(part), form)
-    payload = codec.new_payload(weights.device)
     if weights.is_meta:
-        return payload
+        return weights.new_empty(codec.num_bytes, dtype=torch.uint8)
     name = f"{_MASKS}{part.index}"
-    if name in residuals:
-        earlier = masks_in(gathered(residuals[name]), len(codec.tiles))
-    else:
-        earlier = [EVERYTHING] * len(codec.tiles)
+    earlier = masks_in(gathered(residuals[name]), len(codec.tiles)) if name in residuals else None
     base = views_of(anchor, part.slices)
     encode = _encode_in_site if isinstance(weights, ShardedTensor) else _encode_here
-    masks = encode(codec, payload, base, weights, earlier)
-    residuals[name] = tensor_of_masks(masks).to(payload.device)
-    return with_masks(payload, masks)
+    body, masks = encode(codec, base, weights, earlier)
+    residuals[name] = tensor_of_masks(masks)
+    return codec.payload(read_back(body), masks)
 
 
 @as_one_call
@@ -124,7 +137,7 @@ def merged_weights(anchor: Tensor, part: Fragment, update: Tensor) -> tuple[Tens
     """Return a fragment's `anchor` less an update, and its checksum. Raises `PayloadCorrupt`."""
     if anchor.is_meta:
         return anchor[: part.numel], 0
-    update = gathered(update)
+    update = read_back(gathered(update))
     base = views_of(anchor, part.slices)
     merged = memory_for_update(anchor, base)
     _apply("subtract", checked_codec(part, update), update, base, merged)
@@ -134,7 +147,7 @@ def merged_weights(anchor: Tensor, part: Fragment, update: Tensor) -> tuple[Tens
 @as_one_call
 def advance_anchor(anchor: Tensor, part: Fragment, merged: Tensor, answer: Tensor) -> Tensor:
     """Store `merged` in the `anchor`, and overwrite it with its difference to the weights sent."""
-    answer = gathered(answer)
+    answer = read_back(gathered(answer))
     base = views_of(anchor, part.slices)
     if isinstance(anchor, ShardedTensor):  # exact weights may have arrived at any rank
         merged = placed(anchor.group, merged, placement_of(base))
@@ -144,87 +157,93 @@ def advance_anchor(anchor: Tensor, part: Fragment, merged: Tensor, answer: Tenso
 
 
 def _encode_here(
+    codec: PartialCodec, runs: Runs, weights: Tensor, earlier: list[bytes] | None
+) -> tuple[Tensor, list[bytes]]:
+    base = ScatteredVector(runs)
+
+    def write_change(batch: Batch, memory: Tensor) -> None:
+        for old, new, out in base.beside(batch, weights, memory):
+            short_difference(old, new, out)
+
+    edges = list(accumulate((tile.numel for tile in codec.tiles), initial=0))
+
+    def read_base(index: int) -> Tensor:
+        return base.read(slice(edges[index], edges[index + 1]))
+
+    return _encode(codec, read_base, earlier, write_change, weights)
+
+
+def _encode(
     codec: PartialCodec,
-    payload: Tensor,
-    base: Runs,
-    weights: Tensor,
-    earlier: list[bytes],
-) -> list[bytes]:
-    """Write a payload's body, and return its masks."""
-    sizes = [tile.numel for tile in codec.tiles]
-    scratch = _new_scratch(weights, sizes)
-    answers = map(TilePayload, codec.of_tiles, codec.split(payload), earlier, strict=True)
-    masks = []
-    for answer, old, new in zip(
-        answers, split_runs(base, sizes), torch.split(weights, sizes), strict=True
-    ):
-        change = short_difference(in_one_piece(old), new, scratch[: len(new)])
-        masks.append(encode_tile(answer, old, change))
+    read_base: Bases,
+    earlier: list[bytes] | None,
+    write_change: Callable[[Batch, Tensor], None],
+    like: Tensor,
+) -> tuple[Tensor, list[bytes]]:
+    """Return the bytes of an answer's tiles, on the device of `like`, and their masks."""
+    bodies = [like.new_empty(0, dtype=torch.uint8)] * max(1, len(codec.tiles))
+    masks = [NOTHING] * len(codec.tiles)
+    for batch, change in batches_with_memory(codec.tiles, whole_pieces(codec.tiles), like):
+        write_change(batch, change)
+        own_earlier = None if earlier is None else batch.of(earlier)
+        tile_codec = codec.of_tiles[batch.tile_indices[0]]
+        encoded = encode_tiles(
+            tile_codec, change, own_earlier, _among(read_base, batch.tile_indices)
+        )
+        for index, body, mask in zip(batch.tile_indices, *encoded, strict=True):
+            bodies[index] = body
+            masks[index] = mask
         beat()
-    return masks
+    return torch.cat(bodies), masks
 
 
-def _subtract(update: TilePayload, span: slice, base: Tensor, out: Tensor, scratch: Tensor) -> None:
-    if out.dtype is scratch.dtype:  # one array less has to pass the cache
-        scratch = out
-    step = update.decode(span, update.free_values(base, span.start), scratch)
-    torch.sub(base, step, out=out)
+def _among[T](read: Callable[[T], Tensor], keys: Sequence[T]) -> Bases:
+    return lambda index: read(keys[index])
 
 
-def _advance(
-    answer: TilePayload, span: slice, base: Tensor, merged: Tensor, scratch: Tensor
-) -> None:
-    product = answer.product(span, answer.free_values(base, span.start), scratch)
-    advance_by(base, merged, product)
-    answer.add_dense(span, merged)
+def _subtract(base: Tensor, merged: Tensor, step: Tensor) -> None:
+    torch.sub(base, step, out=merged)
 
 
-_PASSES = {"subtract": _subtract, "advance": _advance}
+_PASSES = {"subtract": _subtract, "advance": advance_by}
 
 
 def _apply(name: str, codec: PartialCodec, payload: Tensor, base: Runs, values: Tensor) -> None:
-    """Do one of `_PASSES` on all values, here or on a site's ranks."""
+    """Do one of `_PASSES` with a payload's values, here or on a site's ranks."""
     if isinstance(values, ShardedTensor):
         values.group.call(_apply_on_ranks, name, codec.tiles, OnFirstRank(payload), base, values)
-        return
-    spans = [[slice(0, tile.numel)] for tile in codec.tiles]
-    _apply_here(name, _by_tile(codec, payload.to(values.device)), spans, base, values)
+    else:
+        _apply_here(name, codec, payload, whole_pieces(codec.tiles), base, values)
 
 
-def _by_tile(codec: PartialCodec, payload: Tensor) -> Iterator[TilePayload]:
-    return map(TilePayload, codec.of_tiles, codec.split(payload), codec.masks(payload), strict=True)
-
-
-def _apply_here(
-    name: str, payloads: Iterator[TilePayload], spans: list[list[slice]], base: Runs, values: Tensor
+def _apply_here(  # noqa: PLR0917
+    name: str,
+    codec: PartialCodec,
+    payload: Tensor,
+    pieces: tuple[Piece, ...],
+    runs: Runs,
+    values: Tensor,
 ) -> None:
-    """Do a pass on vectors that consist of these spans of each tile."""
-    sizes = [span.stop - span.start for of_tile in spans for span in of_tile]
-    scratch = _new_scratch(values, sizes)
-    pieces = zip(split_runs(base, sizes), torch.split(values, sizes), strict=True)
-    for payload, of_tile in zip(payloads, spans, strict=True):
-        for span in of_tile:
-            base_runs, own = next(pieces)
-            with as_one_piece(base_runs) as own_base:
-                _PASSES[name](payload, span, own_base, own, scratch[: len(own)])
+    """Do a pass on vectors that consist of these pieces of the tiles."""
+    base = ScatteredVector(runs)
+    bodies = codec.split(queue_copy(payload, values.device))
+    masks = codec.masks(payload)
+    for batch, decoded in batches_with_memory(codec.tiles, pieces, values):
+        tile_codec = codec.of_tiles[batch.tile_indices[0]]
+        body = torch.stack(batch.of(bodies))
+        tiles = TileBatch(tile_codec, body, TileMasks(tile_codec, batch.of(masks)))
+        tiles.decode(batch.span, _among(base.read, batch.places), decoded)
+        for views in base.beside(batch, values, decoded):
+            _PASSES[name](*views)
         beat()
-
-
-def _new_scratch(like: Tensor, sizes: Sequence[int]) -> Tensor:
-    """Return fp32 memory for the largest tile, whose pages the next pass can use again."""
-    return new_like(like.new_empty(()).expand(max(sizes, default=0)), torch.float32)
 
 
 # ---------------------------------------------------------------------------------------- in a site
 
 
 def _encode_in_site(
-    codec: PartialCodec,
-    payload: Tensor,
-    base: Runs,
-    weights: Tensor,
-    earlier: list[bytes],
-) -> list[bytes]:
+    codec: PartialCodec, base: Runs, weights: Tensor, earlier: list[bytes] | None
+) -> tuple[Tensor, list[bytes]]:
     """Do `_encode_here`, with each tile at its owner."""
     assert isinstance(weights, ShardedTensor)
     group = weights.group
@@ -236,12 +255,11 @@ def _encode_in_site(
     change = placed(group, change, Placement.of(travelling, owners))
     sizes = [each.num_bytes for each in codec.of_tiles]
     body = new_sharded(group, Placement.of(sizes, owners), torch.uint8)
-    hex_masks = [mask.hex() for mask in earlier]
+    hex_masks = None if earlier is None else [mask.hex() for mask in earlier]
     by_rank = group.call(
         _encode_on_ranks, codec.tiles, codec.form, hex_masks, body, base, weights, change
     )
-    codec.body(payload).copy_(gathered(body))
-    return [bytes.fromhex(by_rank[rank].pop(0)) for rank in owners]
+    return gathered(body), [bytes.fromhex(by_rank[rank].pop(0)) for rank in owners]
 
 
 @on_ranks
@@ -252,8 +270,7 @@ def _change_on_ranks(
     tiles = tuple(map(Tile._make, shapes))
     travelling = travelling_sizes(tiles, weights.placement, group.size)
     placement = Placement.joined(compress(placements_by_tile(tiles, weights.placement), travelling))
-    like = weights.local[: placement.local_numel(group.rank)]
-    change = new_like(like, torch.bfloat16)
+    change = new_like(weights.local[: placement.local_numel(group.rank)], torch.bfloat16)
     sizes = held_sizes(tiles, weights.placement, group.rank)
     scratch = _new_scratch(change, sizes)
     olds = compress(split_runs([shard.local for shard in base], sizes), travelling)
@@ -272,7 +289,7 @@ def _encode_on_ranks(  # noqa: PLR0917
     group: ShardGroup,
     shapes: list[Any],
     form: list[int],
-    hex_masks: list[str],
+    hex_masks: list[str] | None,
     body: LocalShard,
     base: list[LocalShard],
     weights: LocalShard,
@@ -282,27 +299,28 @@ def _encode_on_ranks(  # noqa: PLR0917
     held = weights.placement
     owners = owners_of(tiles, held, group.size)
     is_own = [owner == group.rank for owner in owners]
-    codecs = list(compress(PartialCodec(tiles, PartialFormat(*form)).of_tiles, is_own))
-    bodies = torch.split(body.local, [codec.num_bytes for codec in codecs])
-    answers = map(
-        TilePayload, codecs, bodies, map(bytes.fromhex, compress(hex_masks, is_own)), strict=True
-    )
-    news = compress(torch.split(weights.local, held_sizes(tiles, held, group.rank)), is_own)
+    codec = PartialCodec(tuple(compress(tiles, is_own)), PartialFormat(*form))
+    earlier = None if hex_masks is None else list(map(bytes.fromhex, compress(hex_masks, is_own)))
+    news = list(compress(torch.split(weights.local, held_sizes(tiles, held, group.rank)), is_own))
     travelling = travelling_sizes(tiles, held, group.size)
     arrived = torch.split(change.local, list(compress(travelling, is_own)))
-    target = moved_to_owners(tiles, held, owners, moves=list(map(bool, hex_masks)))
-    masks = []
-    with borrowed(group, [base], target) as (base_runs,):
-        olds = compress(split_runs(base_runs, held_sizes(tiles, target, group.rank)), is_own)
-        scratch = _new_scratch(weights.local, [codec.tile.numel for codec in codecs])
-        for answer, old, new, received in zip(answers, olds, news, arrived, strict=True):
-            values = scratch[: answer.codec.tile.numel]
-            if len(received):
-                values.copy_(received)
-            else:
-                short_difference(in_one_piece(old), new, values)
-            masks.append(encode_tile(answer, old, values))
-            beat()
+    has_masks = [True] * len(tiles) if hex_masks is None else list(map(bool, hex_masks))
+    target = moved_to_owners(tiles, held, owners, moves=has_masks)
+    with borrowed(group, [base], target) as (runs,):
+        olds = list(compress(split_runs(runs, held_sizes(tiles, target, group.rank)), is_own))
+
+        def write_change(batch: Batch, memory: Tensor) -> None:
+            for index, out in zip(batch.tile_indices, memory, strict=True):
+                if len(arrived[index]):
+                    out.copy_(arrived[index])
+                else:
+                    short_difference(in_one_piece(olds[index]), news[index], out)
+
+        def read_base(index: int) -> Tensor:
+            return in_one_piece(olds[index])
+
+        encoded, masks = _encode(codec, read_base, earlier, write_change, weights.local)
+    body.local.copy_(encoded)
     return [mask.hex() for mask in masks]
 
 
@@ -316,11 +334,15 @@ def _apply_on_ranks(  # noqa: PLR0917
     base: list[LocalShard],
     values: LocalShard,
 ) -> None:
-    payload = group.broadcast(source)
+    payload = read_back(group.broadcast(source))
     codec = PartialCodec.of_payload(tuple(map(Tile._make, shapes)), payload)
-    payloads = _by_tile(codec, payload.to(values.local.device))
-    spans = held_spans(codec.tiles, values.placement, group.rank)
-    _apply_here(name, payloads, spans, [shard.local for shard in base], values.local)
+    pieces = held_pieces(codec.tiles, values.placement, group.rank)
+    _apply_here(name, codec, payload, pieces, [shard.local for shard in base], values.local)
+
+
+def _new_scratch(like: Tensor, sizes: Sequence[int]) -> Tensor:
+    """Return fp32 memory for the largest tile, whose pages the next pass can use again."""
+    return new_like(like.new_empty(()).expand(max(sizes, default=0)), torch.float32)
 
 
 # ----------------------------------------------------------------------------------------- a syncer
@@ -328,9 +350,7 @@ def _apply_on_ranks(  # noqa: PLR0917
 
 def refers_to_weights(part: Fragment, answer: Tensor) -> bool:
     """Return whether a checked answer's masks can be read only with the global weights."""
-    if answer.is_meta:
-        return False
-    return any(map(needs_weights, PartialCodec.of_payload(tiles_in(part), answer).masks(answer)))
+    return not answer.is_meta and any(map(needs_weights, _masks_of(part, answer)))
 
 
 @as_one_call
@@ -351,31 +371,30 @@ def merge_answers(  # noqa: PLR0917
         has_weights: False if `outer` has only placeholders; no answer then `refers_to_weights`.
     """
     codec = PartialCodec.of_payload(tiles_in(part), answers[0])
-    update = codec.new_payload(error.device)
     sizes = [tile.numel for tile in codec.tiles]
     weights = split_runs(views_of(outer.weights, part.slices), sizes)
     momentum = split_runs(views_of(outer.momentum, part.slices), sizes)
     errors = torch.split(error, sizes)
-    bodies = codec.split(update)
-    answer_bodies = list(zip(*map(codec.split, answers), strict=True))
-    answer_masks = list(zip(*map(codec.masks, answers), strict=True))
-    merged = [MergedTile(NOTHING, None)] * len(sizes)
+    by_answer = [
+        list(map(TileAnswer, codec.split(each.to(error.device)), codec.masks(each), strict=True))
+        for each in answers
+    ]
     outer.prepare(plan.step, part.slices)
+    by_index: dict[int, MergedTile] = {}
 
     def merge_tiles(indices: slice) -> None:
         first = _new_scratch(error, sizes)
         second = _new_scratch(error, sizes)
         for i in range(len(sizes))[indices]:
-            # Made here, so that a tile's decoded factors are freed before the next tile's.
-            given = list(
-                map(TilePayload, repeat(codec.of_tiles[i]), answer_bodies[i], answer_masks[i])
-            )
+            given = [of_answer[i] for of_answer in by_answer]
             scratch = first[: sizes[i]], second[: sizes[i]]
             with as_one_piece(weights[i]) as base:
-                state = TileState(base, momentum[i], errors[i], has_weights)
-                merged[i] = merge_tile(state, given, shares, plan, body=bodies[i], scratch=scratch)
+                state = TileState(codec.of_tiles[i], base, momentum[i], errors[i], has_weights)
+                by_index[i] = merge_tile(state, given, shares, plan, scratch)
             beat()
 
     on_threads(merge_tiles, thread_shares(len(sizes)))
+    merged = [by_index[i] for i in range(len(sizes))]
+    body = read_back(torch.cat([tile.body for tile in merged]))
     overlaps = [tile.overlap for tile in merged if tile.overlap is not None]
-    return with_masks(update, [tile.mask for tile in merged]), overlaps
+    return codec.payload(body, [tile.mask for tile in merged]), overlaps

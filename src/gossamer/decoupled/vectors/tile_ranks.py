@@ -12,6 +12,7 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from gossamer.codec.tiles import Tile
+from gossamer.decoupled.vectors.tile_batches import Piece
 from gossamer.sharding import Placement
 
 _LOAD_MAX = 1.2  # times a rank's share of the values; further tiles go to idle ranks
@@ -25,9 +26,11 @@ def placements_by_tile(tiles: tuple[Tile, ...], placement: Placement) -> list[Pl
 
 
 @lru_cache(maxsize=1024)
-def held_spans(tiles: tuple[Tile, ...], placement: Placement, rank: int) -> list[list[slice]]:
-    """Return the ranges of each tile's values that a rank holds."""
-    return [[span for span, _ in held.runs(rank)] for held in placements_by_tile(tiles, placement)]
+def held_pieces(tiles: tuple[Tile, ...], placement: Placement, rank: int) -> tuple[Piece, ...]:
+    """Return the ranges of the tiles' values that a rank holds."""
+    by_tile = enumerate(placements_by_tile(tiles, placement))
+    spans = ((index, span) for index, held in by_tile for span, _ in held.runs(rank))
+    return tuple(Piece(index, span.start, span.stop) for index, span in spans)
 
 
 @lru_cache(maxsize=1024)
