@@ -23,6 +23,7 @@ import gossamer as gm
 from gossamer.mixing.fragments import equal_fragments
 from gossamer.program.engine.exchange import Exchange
 from gossamer.program.ranks.process_group import site_of
+from gossamer.program.state.state_device import ANYWHERE
 from gossamer.program.zero.parameters import ZeroParameters
 from gossamer.program.zero.partitions import partitions_of
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
@@ -280,7 +281,7 @@ def write_weights(plan: Plan, out: Path, folder: Path) -> None:
     engine, site = engine_of(Tied(), plan), site_of(dist.group.WORLD)
     torch.manual_seed(0)
     plain = Tied().to(DTYPES[plan.precision])
-    values = ZeroParameters(engine, partitions_of(engine, site), site, "auto")
+    values = ZeroParameters(engine, partitions_of(engine, site), site, ANYWHERE)
     values.read()
     slots, named = range(len(values.shapes)), dict(plain.named_parameters())
     first = [named[name].detach().float().clone() for name in values.layout.names]

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -34,7 +35,6 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.transport.copier import Copier, Copy
-from gossamer.codec.factor_fit import refined_terms
 from gossamer.codec.partial import PartialFormat
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
@@ -43,7 +43,7 @@ from gossamer.decoupled.vectors import partial_merge
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.launch.recipe_session import LaunchPlan, Measurer
 from gossamer.measure.settings import Measure
-from gossamer.methods import METHODS, Method
+from gossamer.methods import METHODS, RECOMMENDED, Method, build_method
 from gossamer.mixing.fragments import equal_fragments
 from gossamer.program.engine.sample_counts import SampleCounts
 from gossamer.program.ranks.process_group import GroupSite
@@ -51,9 +51,11 @@ from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.held_weights import HeldWeights
 from gossamer.program.state.parameters import UserParameters
 from gossamer.program.state.projection_search import ProjectionSearch
+from gossamer.program.state.state_device import ANYWHERE
 from gossamer.program.trainer_gradients import GradientCheck
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
+from gossamer.runtime.compiling import prepare_kernels
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
@@ -210,7 +212,7 @@ def test_a_sampled_js_distance_is_that_of_the_cpu() -> None:
 def test_merges_in_few_bits_give_what_they_give_on_the_cpu(
     codec: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.codec.blocks._DEVICE_PIECE", 100)
+    monkeypatch.setattr("gossamer.codec.blocks.DEVICE_BLOCK_VALUES", 100)
     method = gm.DecoupledDiLoCo(inner_steps=2, codec=codec, codec_down=codec)
     assert_same(run(method, "toy"), run(method, "cpu"))
 
@@ -541,8 +543,8 @@ def test_ranks_wait_for_no_stream_while_idle_or_writing_copies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Such a wait would fail the user's capture of a CUDA graph."""
-    waits: list[Stream] = []
-    monkeypatch.setattr(Stream, "synchronize", lambda stream: waits.append(stream))  # noqa: PLW0108
+    waits: list[Event] = []
+    monkeypatch.setattr(Event, "synchronize", lambda event: waits.append(event))  # noqa: PLW0108
     monkeypatch.setattr("gossamer.sharding.group.TICK_S", 0.01)
     sites = thread_sites(2)
 
@@ -824,6 +826,8 @@ class OwnMethod(gm.DiLoCo):
     [
         (gm.DiLoCo, 53, "auto", "toy", "only payloads"),
         (gm.DiLoCo, 52, "auto", "cpu", "more than 10%"),  # three of them go to training
+        (partial(build_method, RECOMMENDED, {}), 28, "auto", "toy", "only payloads"),
+        (partial(build_method, RECOMMENDED, {}), 27, "auto", "cpu", "more than 10%"),
         (gm.DiLoCo, 0, "device", "toy", "only payloads"),
         (gm.DiLoCo, 1000, "host", "cpu", 'state_on is "host"'),
         (OwnMethod, 1000, "auto", "cpu", "of your own"),
@@ -901,7 +905,7 @@ def test_a_turns_copies_need_no_wait_of_the_loop(dtype: torch.dtype, state_on: s
         model = vectors(dtype).to("toy")
         default_stream.synchronize()
         with on_stream(Stream()):
-            check_writes_and_copies(model, state_on=state_on)
+            check_writes_and_copies(model, place=ANYWHERE._replace(state_on=state_on))
     assert not sanitizer.races
     waits = [at for thread, at in sanitizer.waits if thread.startswith(LOOP_THREAD)]
     assert waits and not [at for at in waits if "exchange" in at or "write_checks" in at]
@@ -1001,22 +1005,53 @@ def test_frozen_parameters_need_no_wait_each() -> None:
             assert len(sanitizer.waits) == 1
 
 
-def test_a_learner_computes_factors_on_its_device() -> None:
-    class WithoutSolver(torch.overrides.TorchFunctionMode):
-        def __torch_function__(self, function, types, args=(), kwargs=None):
-            assert not function.__name__.startswith("linalg_") or args[0].is_cpu
-            return function(*args, **kwargs or {})
-
-    (part,) = equal_fragments(ParameterLayout.of(nn.Linear(90, 70)), 1)
+def test_a_learner_merges_factors_on_its_device_without_a_race() -> None:
+    shapes = [(70, 90), (90,), (80, 70), (70, 90)]
+    (part,) = equal_fragments(ParameterLayout.of(nn.ParameterList(map(torch.ones, shapes))), 1)
 
     def merge(anchor: Tensor, weights: Tensor) -> Tensor:
         answer = partial_merge.encode_answer(anchor, part, weights, PartialFormat(32, 3), {})
-        merged, _ = partial_merge.merged_weights(anchor, part, answer.cpu())
+        merged, _ = partial_merge.merged_weights(anchor, part, answer)
         change = partial_merge.advance_anchor(anchor, part, merged, answer)
         return torch.cat([anchor, change]).cpu()
 
     vectors = torch.randn(2, part.numel)
-    vectors[:, ::3] = 0  # for a mask
-    assert torch.equal(merge(*vectors.to("toy")), merge(*vectors))
-    with WithoutSolver():
-        refined_terms(torch.randn(70, 90).to("toy"), 2)
+    vectors[:, : 70 * 90 : 3] = 0  # a mask that is searched for, and one that is listed
+    vectors[:, -200:-90] = 1
+    with sanitized() as sanitizer:
+        on_device = merge(*vectors.to("toy"))
+    assert not sanitizer.races
+    assert torch.equal(on_device, merge(*vectors))
+
+
+def test_a_device_that_flushes_tiny_numbers_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    method, parameters = build_method(RECOMMENDED, {}), torch.zeros(3, device="toy")
+    prepare_kernels(method, parameters, 3)
+
+    def flushing(base: Tensor, merged: Tensor, step: Tensor) -> None:
+        torch.sub(base, step, out=merged)
+        if not merged.is_cpu:
+            merged.mul_(merged.abs() > 1e-38)
+
+    monkeypatch.setitem(partial_merge._PASSES, "subtract", flushing)
+    with pytest.raises(ConfigError, match=r"toy:0 decodes an update to other bits.*state_on"):
+        prepare_kernels(method, parameters, 3)
+
+
+@pytest.mark.parametrize(("free_copies", "is_staged"), [(6, True), (5.9, False)])
+def test_a_checkpoints_copy_leaves_a_device_with_room_only_later(
+    free_copies: float, is_staged: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = torch.arange(100_000.0)
+    monkeypatch.setattr(Module, "free_bytes", free_copies * values.nbytes)
+    copies = HostCopies()
+    with sanitized() as sanitizer:
+        state = {"moment": values.to("toy"), "counter": torch.tensor(7)}
+        crossings.clear()
+        copied = copies.of(state, staging_workers=2)
+        assert sum(crossings) == (0 if is_staged else values.nbytes)
+        for tensor in state.values():  # the training goes on
+            tensor.zero_()
+        copies.finish()
+    assert not sanitizer.races and sum(crossings) == values.nbytes
+    assert torch.equal(copied["moment"], values) and copied["counter"] == 7

@@ -35,6 +35,8 @@ _HOW_TO_DECLARE = (
     "gm.Sends()` if it sends changes or gradients, without an annotation"
 )
 
+SITE_VECTORS = 5  # the flat vector, anchor, momentum, scratch, and payloads
+
 
 @dataclass(frozen=True, slots=True)
 class Sends:
@@ -407,6 +409,11 @@ class Method(Settings):
         The memory estimate counts them. Mostly they are what it sends, and what it receives.
         """
         return 3.5 if self.makes_own_steps else 2
+
+    @property
+    def site_vectors(self) -> float:
+        """Return about how many vectors [P] a program's site needs beside its model."""
+        return SITE_VECTORS
 
     @property
     def payload_vectors_max(self) -> int:

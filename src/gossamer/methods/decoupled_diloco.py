@@ -314,6 +314,11 @@ class DecoupledDiLoCo(OuterMethod):
         return self.syncers_at == "sites"
 
     @property
+    def site_vectors(self) -> float:
+        is_lean = self.fragments is None and self.encoding(MethodState()).keeps_error
+        return 2.5 if is_lean else super().site_vectors  # two, and the fragments under way
+
+    @property
     def moves_fragments(self) -> bool:
         are_spread = self.spreads_syncers and self.syncers > 1
         is_default_rule = self._due_steps(self.quorum) is None

@@ -23,7 +23,7 @@ from gossamer.program.state.models import (
     with_outside,
 )
 from gossamer.program.state.parameters import UserParameters
-from gossamer.program.state.state_device import checked_state_on
+from gossamer.program.state.state_device import state_place
 from gossamer.program.state.user_state import UserState
 from gossamer.stored.programs import STAYS_LOCAL, lacks_outside
 
@@ -40,7 +40,7 @@ class GivenProgram:
     """Keeps the arguments of `Run.use`, and wraps them for the engine. All ranks make each call."""
 
     def __init__(self, method: Method, options: Options, site: Site) -> None:
-        self._state_on = checked_state_on(options.state_on, method)
+        self._place = state_place(options.state_on, method)
         self._method = method
         self._options = options
         self._site = site
@@ -83,7 +83,7 @@ class GivenProgram:
                 self.scheduler,
                 master_weights=self._options.master_weights,
                 site=self._site,
-                state_on=self._state_on,
+                place=self._place,
                 values_type=PointParameters if takes_closure else UserParameters,
             )
             if takes_closure and program.optimizer is not None:  # else `use` may still give one
@@ -122,4 +122,4 @@ class GivenProgram:
         if options.state_on != self._options.state_on:
             self._options = options
             self._made_program = None
-            self._state_on = options.state_on
+            self._place = state_place(options.state_on, self._method)

@@ -1,4 +1,4 @@
-"""A large run compiles its codecs' kernels before it trains, or says that it has to do without."""
+"""The preparation of a run's arithmetic before it trains: a CPU's kernels, or a device's check."""
 
 import threading
 from collections.abc import Iterator
@@ -10,9 +10,12 @@ from torch import Tensor
 from gossamer.codec.kernels import LARGE_VALUES, load_kernels
 from gossamer.codec.payloads import has_kernels
 from gossamer.comm.context import MethodState
+from gossamer.decoupled.vectors.device_check import decodes_like_host
+from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.notices import notify, notify_once
 from gossamer.sharding import ShardedTensor, ShardGroup, on_ranks
+from gossamer.sharding.group import uses_device
 from gossamer.utils.shell import install_command
 
 _SILENT_S = 5.0  # loading kernels that were compiled before takes less
@@ -21,10 +24,14 @@ _SILENT_S = 5.0  # loading kernels that were compiled before takes less
 def prepare_kernels(method: Method, parameters: Tensor, num_values: int) -> None:
     """Load the kernels on all ranks, if the method would use them on a model of this size.
 
+    Raises `ConfigError` if the vectors' device would not keep the other sites' global weights.
+
     Args:
         parameters: lie where the method's vectors do.
     """
     encoding = method.encoding(MethodState())
+    if encoding.keeps_error_down and not (parameters.is_cpu or parameters.is_meta):
+        _check_device(parameters)
     codecs = encoding.codec, encoding.codec_down, encoding.codec_across
     is_large_on_cpu = num_values >= LARGE_VALUES and parameters.is_cpu
     if not is_large_on_cpu or not any(map(has_kernels, codecs)):
@@ -41,6 +48,25 @@ def prepare_kernels(method: Method, parameters: Tensor, num_values: int) -> None
             f"several times as long, with the same results; install it with: "
             f"{install_command('cluster')}",
         )
+
+
+def _check_device(parameters: Tensor) -> None:
+    if isinstance(parameters, ShardedTensor):
+        is_exact = all(parameters.group.call(_check_on_ranks))
+    else:
+        is_exact = decodes_like_host(parameters.device)
+    if not is_exact:
+        raise ConfigError(
+            f"{parameters.device} decodes an update to other bits than a CPU does, so this site's "
+            f'weights would differ from the others\'; merge on its CPU: state_on="host" in a '
+            f'program, train.device = "cpu" in a recipe'
+        )
+
+
+@on_ranks
+@uses_device
+def _check_on_ranks(group: ShardGroup) -> bool:
+    return decodes_like_host(group.device)
 
 
 @contextmanager

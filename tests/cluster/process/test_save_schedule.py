@@ -89,9 +89,9 @@ def test_the_run_chooses_the_place_of_the_state(
 ) -> None:
     asked, choose = [], vars(parameters)["choose_state_device"]
 
-    def noted(state_on: str, *more: Any) -> Any:
-        asked.append(state_on)
-        return choose(state_on, *more)
+    def noted(place: Any, *more: Any) -> Any:
+        asked.append(place.state_on)
+        return choose(place, *more)
 
     monkeypatch.setattr(parameters, "choose_state_device", noted)
     assert saved_after(tmp_path, 1, state_on="host") == [1] and asked[-1] == "host"

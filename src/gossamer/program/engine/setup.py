@@ -13,7 +13,6 @@ from torch import Tensor, nn
 from gossamer.cluster.process.position import Position
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import OwnData
-from gossamer.membership.settings import StateOn
 from gossamer.program.engine.evaluation import Evaluate
 from gossamer.program.ranks.site import ALONE, Site
 from gossamer.program.schedule.loop_rates import LoopRates
@@ -22,6 +21,7 @@ from gossamer.program.state.ema import Ema
 from gossamer.program.state.optimizer import KeepsSchedule, UserOptimizer
 from gossamer.program.state.parameters import MasterWeights, UserParameters, unwrapped
 from gossamer.program.state.projections import ProjectSetting
+from gossamer.program.state.state_device import ANYWHERE, StatePlace
 from gossamer.program.state.user_state import UserState
 from gossamer.program.state.zero_engines import is_engine
 from gossamer.program.zero.optimizer import ZeroOptimizer
@@ -55,7 +55,7 @@ class UserProgram:
         *,
         master_weights: MasterWeights | None = None,
         site: Site = ALONE,
-        state_on: StateOn = "auto",
+        place: StatePlace = ANYWHERE,
         values_type: type[UserParameters] = UserParameters,
     ) -> UserProgram:
         """Wrap the arguments of `gm.join`. Raises `ConfigError` for bad ones."""
@@ -71,7 +71,7 @@ class UserProgram:
                     "`master_weights=` out, and choose a method that takes no closure"
                 )
             partitions = partitions_of(model, site)
-            values = ZeroParameters(model, partitions, site, state_on)
+            values = ZeroParameters(model, partitions, site, place)
             wrapped = ZeroOptimizer(model, partitions, site=site)
         elif optimizers:
             wrapped = UserOptimizer(
@@ -84,7 +84,7 @@ class UserProgram:
             schedule = wrapped.schedule_of(schedulers)
         rates = LoopRates(wrapped, schedule, site)
         if values is None:
-            values = values_type(model, master_weights, site, state_on)
+            values = values_type(model, master_weights, site, place)
         return cls(site, values, wrapped, rates, has_master_weights=master_weights is not None)
 
 

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.membership.settings import StateOn
 from gossamer.program.ranks.site import (
     ALONE,
     Extent,
@@ -29,7 +28,7 @@ from gossamer.program.ranks.site import (
     share_of,
     whole_of,
 )
-from gossamer.program.state.state_device import choose_state_device
+from gossamer.program.state.state_device import ANYWHERE, StatePlace, choose_state_device
 from gossamer.runtime.identity.description import describe, frozen_checksum
 from gossamer.runtime.identity.weights import totals_of
 from gossamer.training.buffers import BufferLayout
@@ -119,7 +118,7 @@ class UserParameters:
         model: nn.Module,
         master_weights: MasterWeights | None,
         site: Site,
-        state_on: StateOn = "auto",
+        place: StatePlace = ANYWHERE,
     ) -> None:
         self.model = model if isinstance(model, WithOutside) else unwrapped(model, site)
         self.runnable = self.model
@@ -145,7 +144,7 @@ class UserParameters:
         numel = self._offsets[-1]
         dtype = self.layout.dtype
         self.device, self.device_note = choose_state_device(
-            state_on, self._stepped(), numel * dtype.itemsize, site
+            place, self._stepped(), numel * dtype.itemsize, site
         )
         self.flat = new_like(torch.empty((), dtype=dtype, device=self.device).expand(numel))
         inherited(self.flat)  # the model may become a view of it

@@ -6,37 +6,47 @@ state goes there only if it takes a small fraction of the free memory.
 """
 
 from collections.abc import Sequence
-from typing import get_args
+from typing import NamedTuple, get_args
 
 import torch
 from torch import Tensor
 
 from gossamer.errors import ConfigError
 from gossamer.membership.settings import StateOn
-from gossamer.methods.base import Method
+from gossamer.methods.base import SITE_VECTORS, Method
 from gossamer.program.ranks.site import Site, local_part
 from gossamer.runtime.memory import free_bytes
 from gossamer.utils.units import format_bytes
 
-STATE_VECTORS = 5  # the flat vector, anchor, momentum, scratch, and payloads
 TRAINING_VECTORS = 3  # that training has yet to allocate: a gradient and two moments
 ROOM_SHARE = 0.1  # of the remaining free memory; the rest is left for activations
 
 _HOST = torch.device("cpu")
 
 
-def checked_state_on(state_on: StateOn, method: Method) -> StateOn:
+class StatePlace(NamedTuple):
+    """The `state_on` setting, and the state's size: see `Method.site_vectors`."""
+
+    state_on: StateOn
+    vectors: float
+
+
+ANYWHERE = StatePlace("auto", SITE_VECTORS)
+
+
+def state_place(state_on: StateOn, method: Method) -> StatePlace:
     """Validate the `state_on` setting, and turn "auto" into "host" for a user-defined method.
 
     Such a method may create tensors on the CPU. Raises `ConfigError` for an unknown value.
     """
     if state_on not in get_args(StateOn):
         raise ConfigError(f'state_on: got {state_on!r}; allowed: "auto", "device", "host"')
-    return "host" if state_on == "auto" and not method.is_built_in else state_on
+    needs_host = state_on == "auto" and not method.is_built_in
+    return StatePlace("host" if needs_host else state_on, method.site_vectors)
 
 
 def choose_state_device(
-    state_on: StateOn, parameters: Sequence[Tensor], vector_bytes: int, site: Site
+    place: StatePlace, parameters: Sequence[Tensor], vector_bytes: int, site: Site
 ) -> tuple[torch.device, str | None]:
     """Choose the model's device or host memory for the outer state, alike on all ranks of a site.
 
@@ -49,6 +59,8 @@ def choose_state_device(
 
     Raises `ConfigError` if `state_on` is "device", and a rank's parameters are on several devices.
     """
+    state_on = place.state_on
+    state_bytes = round(place.vectors * vector_bytes)
     parts = [local_part(parameter) for parameter in parameters]
     devices = list(dict.fromkeys(part.device for part in parts))
     device = devices[0] if len(devices) == 1 else _HOST
@@ -61,7 +73,7 @@ def choose_state_device(
         obstacle = 'state_on is "host", or the method is one of your own'
     elif state_on == "auto":
         training_bytes = TRAINING_VECTORS * sum(part.nbytes for part in parts)
-        obstacle = _lack_of_room(device, STATE_VECTORS * vector_bytes, training_bytes)
+        obstacle = _lack_of_room(device, state_bytes, training_bytes)
     num_obstacles, num_spread = site.sum([obstacle is not None, len(devices) > 1])
     if state_on == "device" and num_spread:
         raise ConfigError(
@@ -70,7 +82,7 @@ def choose_state_device(
         )
     if all(device.type in ("cpu", "meta") for device in devices):
         return _HOST, None
-    state = f"the outer state (about {format_bytes(STATE_VECTORS * vector_bytes)})"
+    state = f"the outer state (about {format_bytes(state_bytes)})"
     if num_obstacles:
         why = obstacle or "another process of the site has no room for its part on a device"
         return _HOST, f"{state} is in host memory: {why}"

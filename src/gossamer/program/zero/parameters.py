@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossamer.membership.settings import StateOn
 from gossamer.program.ranks.partitioned import Partitioned
 from gossamer.program.ranks.site import Section, Shapes, Site, elements_of, local_part
 from gossamer.program.state.parameters import Slots, UserParameters, unwrapped
+from gossamer.program.state.state_device import StatePlace
 from gossamer.program.zero.outline import Outline, is_partitioned
 from gossamer.program.zero.partitions import Partition
 from gossamer.training.layout import plain_name
@@ -34,13 +34,13 @@ class ZeroParameters(UserParameters):
     _makes_views = False  # the weights are views of DeepSpeed's vectors
 
     def __init__(
-        self, engine: Any, partitions: Mapping[str, Partition], site: Site, state_on: StateOn
+        self, engine: Any, partitions: Mapping[str, Partition], site: Site, place: StatePlace
     ) -> None:
         module = unwrapped(engine, site)
         self._wrapper, self._outline = engine.optimizer, Outline(module, site)
         self._is_partitioned = is_partitioned(module)
         self._flats = [*dict.fromkeys(partition.flat for partition in partitions.values())]
-        super().__init__(self._outline.updated(), None, site, state_on)
+        super().__init__(self._outline.updated(), None, site, place)
         self.engine = engine
         self.runnable = module
         named: dict[str, Any] = {plain_name(n): weight for n, weight in module.named_parameters()}
