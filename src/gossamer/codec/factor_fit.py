@@ -67,7 +67,7 @@ def _leading_directions(matrices: Tensor, rank: int) -> Tensor:
     """Return an estimate of the leading right singular vectors, as [matrices, rank, columns]."""
     # Sums of rows are as good a start as a random product, at half its cost.
     num_summed, num_left = divmod(matrices.shape[1], rank)
-    start = matrices[:, num_left:].unflatten(1, (num_summed, rank)).sum(1)
+    start = torch.unflatten(matrices[:, num_left:], 1, (num_summed, rank)).sum(1)
     start[:, :num_left] += matrices[:, :num_left]
     start /= _largest(start, _MATRIX)  # each product multiplies by the matrix's scale
     left = _projected(matrices, start)

@@ -60,7 +60,9 @@ def encode_factors(terms: Terms) -> tuple[Tensor, Factors]:
     units = embedding(exponents, tables.units)
     scales = (scales / units).round_()
     digits = torch.cat([left, right], 2).flatten(1).add_(1)
-    codes = pad(digits, (0, -digits.shape[1] % DIGITS)).unflatten(1, (-1, DIGITS)) @ tables.places
+    codes = (
+        pad(digits, (0, -digits.shape[1] % DIGITS)).view(len(digits), -1, DIGITS) @ tables.places
+    )
     encoded = torch.cat([exponents.float(), scales.flatten(1), codes], 1).to(torch.uint8)
     return encoded, Factors(left * (scales * units), right)
 
@@ -70,7 +72,7 @@ def decode_factors(encoded: Tensor, rows: int, columns: int, rank: int) -> Facto
     tables = _tables(encoded.device)
     exponents, scales, codes = encoded.int().tensor_split([1, 1 + rank], 1)
     digits = embedding(codes, tables.levels).flatten(1)[:, : rank * (rows + columns)]
-    left, right = digits.unflatten(1, (rank, -1)).tensor_split([rows], 2)
+    left, right = torch.unflatten(digits, 1, (rank, -1)).tensor_split([rows], 2)
     return Factors(left * (scales.unsqueeze(2) * embedding(exponents, tables.units)), right)
 
 

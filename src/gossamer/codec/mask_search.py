@@ -42,7 +42,7 @@ def answer_masks(
     masks = [EVERYTHING] * len(change) if earlier is None else list(earlier)
     if not codec.rank or not any(masks):
         return [NOTHING] * len(change)
-    matrices = change.unflatten(1, (codec.tile.rows, -1))
+    matrices = torch.unflatten(change, 1, (codec.tile.rows, -1))
     for index, (count, found) in enumerate(_unchanged(matrices, _singles_max(codec))):
         if masks[index] == NOTHING:
             continue

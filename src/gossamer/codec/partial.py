@@ -149,9 +149,8 @@ class PartialCodec:
 
     def split(self, payload: Tensor) -> Sequence[Tensor]:
         """Return each tile's bytes, as views."""
-        return payload[_HEADER_BYTES : self.num_bytes].split(
-            [each.num_bytes for each in self.of_tiles]
-        )
+        body = payload[_HEADER_BYTES : self.num_bytes]
+        return torch.split(body, [codec.num_bytes for codec in self.of_tiles])
 
     def masks(self, payload: Tensor) -> list[bytes]:
         """Return each tile's mask. Raises `EncodingError` if their sizes do not fit."""

@@ -45,7 +45,9 @@ class _Sizes(NamedTuple):
 
     def last_digits(self, padded: Tensor) -> Tensor:
         """Return the last block's places in padded slices, as [slices, 5, `rest_width`]."""
-        return padded[:, self.whole :].unflatten(1, (DIGITS, _WIDTH))[:, :, : self.rest_width]
+        return torch.unflatten(padded[:, self.whole :], 1, (DIGITS, _WIDTH))[
+            :, :, : self.rest_width
+        ]
 
     def sections(self, payload: Tensor, count: int) -> tuple[Tensor, Tensor]:
         """Return each slice's scales and codes within the payload of `count` padded slices."""
@@ -64,7 +66,7 @@ def encode_slices(values: Tensor) -> tuple[Tensor, Tensor]:
     padded = pad(values[:, : sizes.whole], (0, DENSE.block if sizes.rest else 0))
     if sizes.rest:
         rest = pad(values[:, sizes.whole :], (0, -sizes.rest % DIGITS))
-        sizes.last_digits(padded).copy_(rest.unflatten(1, (DIGITS, -1)))
+        sizes.last_digits(padded).copy_(torch.unflatten(rest, 1, (DIGITS, -1)))
     return sizes.sections(DENSE.encode(padded.flatten(), checks=False), count)
 
 

@@ -55,7 +55,7 @@ class TileMasks:
         free = np.ones((self._count, 1, sum(self._shape)), np.float32)
         for index, mask in self._masks.items():
             free[index, 0] = ~np.concatenate([mask.rows, mask.columns])
-        return Factors(*queue_copy(torch.from_numpy(free), device).split(self._shape, 2))
+        return Factors(*torch.split(queue_copy(torch.from_numpy(free), device), [*self._shape], 2))
 
     def without_lines(self, factors: Factors) -> Factors:
         """Return factors with zeros in the masked rows and columns."""
@@ -86,7 +86,7 @@ class TileBatch:
         dense = codec.dense
         if not codec.rank:
             return cls(codec, torch.cat(encode_slices(values[:, dense]), 1), masks)
-        matrices = values.unflatten(1, (codec.tile.rows, -1))
+        matrices = torch.unflatten(values, 1, (codec.tile.rows, -1))
         encoded, factors = encode_factors(_masked_terms(matrices, codec.rank, masks, bases))
         factors = masks.without_lines(factors)
         product = _product(factors, dense, values.new_empty(len(values), codec.num_dense))
@@ -138,7 +138,9 @@ def add_products(
     scaled = [each.factors.left * share for each, share in zip(batches, shares, strict=True)]
     factors = Factors(torch.cat(scaled, 1), torch.cat([each.factors.right for each in batches], 1))
     if first.masks.has_only_lines:
-        out.unflatten(1, (first.codec.tile.rows, -1)).baddbmm_(factors.left.mT, factors.right)
+        torch.unflatten(out, 1, (first.codec.tile.rows, -1)).baddbmm_(
+            factors.left.mT, factors.right
+        )
     else:
         first.masks.clear(_product(factors, slice(0, out.shape[1]), room), bases, 0)
         out.add_(room)
@@ -176,7 +178,7 @@ def _product(factors: Factors, span: slice, out: Tensor) -> Tensor:
     rows, within = rows_around(span, columns)
     left = factors.left[:, :, rows].mT
     if left.shape[1] * columns == out.shape[1]:
-        torch.bmm(left, factors.right, out=out.unflatten(1, (left.shape[1], columns)))
+        torch.bmm(left, factors.right, out=torch.unflatten(out, 1, (left.shape[1], columns)))
     else:
         out.copy_((left @ factors.right).flatten(1)[:, within])
     return out

@@ -11,9 +11,9 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.cuda import is_initialized
 
 _HOST = torch.device("cpu")
+_has_context: Callable[[], bool] = torch.cuda.is_initialized
 _HIGH_PRIORITY = -1
 _CAPTURE_MODE_RELAXED = 2  # <cuda.h>
 
@@ -37,7 +37,7 @@ def ignore_graph_captures() -> None:
 
     By default CUDA refuses such calls in all threads, and invalidates the capture.
     """
-    if is_initialized() and torch.version.hip is None:
+    if _has_context() and torch.version.hip is None:
         mode = ctypes.c_int(_CAPTURE_MODE_RELAXED)
         ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(mode))
 
