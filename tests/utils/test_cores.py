@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from gossamer.utils.cores import on_threads, share_of_cores, use_share_of_cores
+from gossamer.utils.cores import computing_s, on_threads, share_of_cores, use_share_of_cores
 from gossamer.utils.heartbeat import beat, listening
 
 
@@ -74,3 +74,15 @@ def test_an_error_is_raised_only_when_no_part_still_works() -> None:
     with pytest.raises(ValueError, match="first"):
         on_threads(work, range(2))
     assert ended == [1]
+
+
+def test_the_slowest_part_counts_as_the_callers_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = threading.local()
+    monkeypatch.setattr(time, "thread_time", lambda: getattr(clock, "seconds", 0))
+
+    def work(seconds: int) -> None:
+        clock.seconds = time.thread_time() + seconds
+
+    before_s = computing_s()
+    on_threads(work, [3, 5, 4])
+    assert computing_s() - before_s == pytest.approx(5)

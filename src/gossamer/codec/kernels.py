@@ -164,7 +164,7 @@ class Kernels:
         momentum: Runs,
         error: Tensor | None,
     ) -> tuple[int, float]:
-        """Encode an outer step as `update`, and apply its decoded values; threads share the work.
+        """Encode an outer step as `update`, and apply its decoded values.
 
         Args:
             delta: the pseudo-gradient, or payloads in the format of `update` with their shares.
@@ -187,13 +187,7 @@ class Kernels:
             _table(momentum, numel if momentum else 0),
             0 if error is None else error.data_ptr(),
         )
-        is_alone = torch.get_num_threads() == 1
-        ranges = _ranges(numel, update.block, _CALL_VALUES if is_alone else _THREAD_VALUES)
-
-        def merge_share(share: slice) -> list[Any]:
-            return self._run_ranges("merge", ranges[share], update.block, given)
-
-        results = list(chain.from_iterable(on_threads(merge_share, thread_shares(len(ranges)))))
+        results = self._run("merge", numel, update.block, given)
         refused = [magnitude for _, magnitude in results if magnitude != 0]
         return sum(total for total, _ in results), refused[0] if refused else 0.0
 
@@ -230,8 +224,14 @@ class Kernels:
         return self._module.Payload(*addresses, numel, block, values_per_byte, int(is_unshortened))
 
     def _run(self, name: str, numel: int, block: int, given: Sequence[Any]) -> list[Any]:
-        """Run a loop on all blocks of a vector, and return the result of each call."""
-        return self._run_ranges(name, _ranges(numel, block, _CALL_VALUES), block, given)
+        """Run a loop on all blocks of a vector, and return each call's result; threads share it."""
+        is_alone = torch.get_num_threads() == 1
+        ranges = _ranges(numel, block, _CALL_VALUES if is_alone else _THREAD_VALUES)
+
+        def run_share(share: slice) -> list[Any]:
+            return self._run_ranges(name, ranges[share], block, given)
+
+        return list(chain.from_iterable(on_threads(run_share, thread_shares(len(ranges)))))
 
     def _run_ranges(
         self, name: str, ranges: Iterable[range], block: int, given: Sequence[Any]

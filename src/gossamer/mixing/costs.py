@@ -1,8 +1,8 @@
 """The CPU time of merges through a syncer, for the simulator, the planner and the interval rule.
 
 A merge takes time in three places. A site's loop copies the values to its host and back. Beside the
-loop, one thread of each rank encodes and applies its share of them. The syncer decodes the sites'
-answers and takes the outer step, on several threads.
+loop, each rank encodes and applies its share of them. The syncer decodes the sites' answers and
+takes the outer step. Both use several threads where they have the cores.
 
 `COMPILED` is measured between real processes, by `benchmarks/merge_costs.py`. It leaves out the
 part that falls with a fragment's size, and that other threads do. The other costs are estimates.

@@ -6,6 +6,7 @@ would then be idle in the pause at a round's end. The user's own threads keep th
 
 import os
 import threading
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextvars import copy_context
@@ -18,6 +19,11 @@ from gossamer.utils.cgroups import usable_cores
 THREADS_MAX = 8  # memory is no faster with more
 
 
+class _Delegated(threading.local):
+    seconds = 0.0
+
+
+_delegated = _Delegated()
 _setting_threads = threading.Lock()
 
 
@@ -69,15 +75,25 @@ def on_threads[Part, Result](work: Callable[[Part], Result], parts: Sequence[Par
     if len(parts) == 1:
         return [work(parts[0])]
     is_inference = torch.is_inference_mode_enabled()
+    times_s = [0.0]
 
     def run(part: Part) -> Result:
+        began_s = time.thread_time()
         with torch.inference_mode(is_inference):
-            return work(part)
+            result = work(part)
+        times_s.append(time.thread_time() - began_s)
+        return result
 
     # The context carries the listener for heartbeats.
     calls = [_pool(os.getpid()).submit(copy_context().run, run, part) for part in parts]
     wait(calls)
+    _delegated.seconds += max(times_s)
     return [call.result() for call in calls]
+
+
+def computing_s() -> float:
+    """Return this thread's CPU time, with that of the slowest part of each `on_threads`."""
+    return time.thread_time() + _delegated.seconds
 
 
 @cache
