@@ -333,3 +333,9 @@ def test_a_circle_through_a_sub_package_is_seen() -> None:
 def test_circles_are_seen() -> None:
     imports = {"a": {"b"}, "b": {"c", "d"}, "c": {"a"}, "d": {"e"}, "e": set(), "f": {"f"}}
     assert circles(imports) == [["a", "b", "c"], ["f"]]
+
+
+def test_the_default_rule_and_the_papers_do_not_import_each_other() -> None:
+    imports = part_imports(module_imports(), "gossamer.decoupled")
+    assert {part for part, used in imports.items() if used & {"default", "paper"}} == set()
+    assert imports["merging"] == set()

@@ -24,7 +24,8 @@ class MergeRule:
         is_frequent: merges come by `merge_interval`, and not once in the period of `schedule`.
         outer: chooses each merge's outer step.
         tells_speedup: pulls carry `Replica.speedup`, for learning-rate scaling.
-        tells_rates: reports carry the limits that the inner learning rate sets on the outer step.
+        tells_rates: reports carry the wanted interval, and the limits that the inner learning rate
+            sets on the outer step; always true with frequent merges.
         has_data_weights: each learner has a fixed share in a merge, however slow it is.
     """
 

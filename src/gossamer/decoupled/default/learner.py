@@ -435,11 +435,10 @@ class DefaultLearner:
     def _report(self) -> None:
         ctx = self.ctx
         report = Report(step=self.state.step, step_ns=round(self._step_s * 1e9))
-        if self.rule.is_frequent or self.rule.tells_rates:
+        if self.rule.tells_rates:
             run_steps = ctx.num_rounds * self.rule.schedule.period
             share = ctx.replica.share_of_run or ctx.replica.steps_completed / run_steps
             report = replace(report, interval=self._interval, progress=round(share * WHOLE_RUN))
-        if self.rule.tells_rates:
             report = self._with_rates(report)
         self._routes.send_report(report)
 

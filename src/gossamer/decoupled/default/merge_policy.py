@@ -51,7 +51,7 @@ ROUNDS_SILENT = 0.5  # timeout in rounds for a report, or for an answer to begin
 _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
 _CUT_S = 5.0  # without reports; transfers outlast a shorter outage
-STRAGGLER_MISSES = 2  # missed merges in a row; a single miss may be a lost message
+_STRAGGLER_MISSES = 2  # missed merges in a row; a single miss may be a lost message
 _FULL_INTERVALS = 1.5  # wanted ones; a longer interval shows that the links set the pace
 _HELD_INTERVALS = 3  # usual ones
 _HELD_SHARE = 0.85  # of the steps after which a merge is overdue
@@ -388,7 +388,7 @@ class MergePolicy:
         """Return whether a usual merge has a single learner, and lacks several that keep up."""
         exchange = self._exchanges[fragment]
         others = self._reached.keys() - learners
-        num_missing = sum(exchange.missed(other) < STRAGGLER_MISSES for other in others)
+        num_missing = sum(exchange.missed(other) < _STRAGGLER_MISSES for other in others)
         return len(learners) == 1 and num_missing > 1 and not exchange.is_last
 
     def needs_dense(self, fragment: int) -> bool:
@@ -620,7 +620,7 @@ class MergePolicy:
         for learner in (m for m in exchange.asked if m not in answered):
             if not self._is_reporting(learner):
                 missing[learner] = Reason.SILENT if learner in self._connected else Reason.LEFT
-            elif has_quorum and exchange.missed(learner) >= STRAGGLER_MISSES:
+            elif has_quorum and exchange.missed(learner) >= _STRAGGLER_MISSES:
                 missing[learner] = Reason.STRAGGLER
             elif answered and self._is_behind(learner, seen):
                 missing[learner] = Reason.BEHIND
@@ -693,7 +693,7 @@ class MergePolicy:
                 exchange.forgive(learner)
             elif missed or learner in exchange.asked:
                 exchange.misses[str(learner)] = missed + 1
-                if missed < STRAGGLER_MISSES and learner in read.begun:
+                if missed < _STRAGGLER_MISSES and learner in read.begun:
                     self._mark_straggler(learner, read.fragment)
 
     def _on_late_answer(self, late: LateAnswer) -> None:
@@ -704,7 +704,7 @@ class MergePolicy:
         """Stop waiting for a slow learner on all fragments of at least half this one's size."""
         for size, exchange in zip(self._sizes, self._exchanges, strict=True):
             if 2 * size >= self._sizes[fragment]:
-                exchange.misses[str(learner)] = max(exchange.missed(learner), STRAGGLER_MISSES)
+                exchange.misses[str(learner)] = max(exchange.missed(learner), _STRAGGLER_MISSES)
 
     def _overdue_after(self, exchange: _Exchange) -> int:
         usual_steps = max(exchange.usual_steps, _JITTER_STEPS)  # jitter alone is never unusual

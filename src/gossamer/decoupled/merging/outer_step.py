@@ -206,7 +206,7 @@ class IntervalRule:
         return rate_for_momentum(self.outer_values(steps).outer_momentum)
 
 
-def rarity(steps: float, rare_steps: float = _RARE_STEPS) -> float:
+def rarity(steps: float, rare_steps: float) -> float:
     """Return 1 for a merge of `rare_steps` or more, 0 up to half as many, and a share between."""
     frequent_steps = rare_steps / 2
     return min(1.0, max(0.0, (steps - frequent_steps) / frequent_steps))

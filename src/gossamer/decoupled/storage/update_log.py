@@ -20,7 +20,7 @@ The rule has no clock or disk of its own; both are its `LogStore`'s.
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -40,33 +40,22 @@ _UPDATES_IN_MEMORY = 2  # of each fragment, however large: a learner's answer co
 _URGENT_SHARE = 7 / 8  # of a chain's greatest length
 _BURST_S = 60.0  # of credit at the start, so that a small model's log never waits
 
-
-class LogRule(NamedTuple):
-    """The limits of an update log.
-
-    Args:
-        chain_share, serving_share: of the disk's time, for a log with chains and for one without.
-        due_copies: a snapshot is due when the updates since the last are so many times its size.
-        chain_copies: a chain is given up when they are so many times its size.
-    """
-
-    chain_share: float = 0.07
-    serving_share: float = 0.02
-    due_copies: float = 1.0
-    chain_copies: float = 2.0
-
-
-RULE = LogRule()
+# Shares of the disk's time, for a log with chains and for one without.
+_CHAIN_SHARE = 0.07
+_SERVING_SHARE = 0.02
+# In sizes of a snapshot: the updates after which the next is due, or the chain is given up.
+_DUE_COPIES = 1.0
+_CHAIN_COPIES = 2.0
 
 
 def written_bytes_per_s(
     update_bytes_per_s: float, disk_bytes_per_s: float, owned_share: float = 1 / 4
 ) -> float:
     """Return what the logs of a host write at most, whose syncer merges a share of the model."""
-    chains = update_bytes_per_s * (1 + 1 / RULE.due_copies)
+    chains = update_bytes_per_s * (1 + 1 / _DUE_COPIES)
     served = update_bytes_per_s * owned_share
-    written = min(chains, RULE.chain_share * disk_bytes_per_s)
-    return written + min(served, RULE.serving_share * disk_bytes_per_s)
+    written = min(chains, _CHAIN_SHARE * disk_bytes_per_s)
+    return written + min(served, _SERVING_SHARE * disk_bytes_per_s)
 
 
 class LogStore(LogFiles, Protocol):
@@ -151,14 +140,11 @@ class UpdateLog(LogIndex):
         neighbour: in a syncer, returns the log of a worker on its machine, if there is one.
     """
 
-    def __init__(
-        self, store: LogStore, memory: LogMemory | None = None, rule: LogRule = RULE
-    ) -> None:
+    def __init__(self, store: LogStore, memory: LogMemory | None = None) -> None:
         super().__init__(store)
         self.neighbour: Callable[[], LogFiles | None] = lambda: None
         self._store = store
         self._memory = memory or LogMemory()
-        self._rule = rule
         self._has_chains = True
         self._next_number = 0
         if self._memory.credited_s is None:
@@ -243,7 +229,7 @@ class UpdateLog(LogIndex):
 
     def _cost_s(self, num_bytes: float) -> float:
         """Return the time in which the log earns the writing of so many bytes."""
-        share = self._rule.chain_share if self._has_chains else self._rule.serving_share
+        share = _CHAIN_SHARE if self._has_chains else _SERVING_SHARE
         return num_bytes * self._store.byte_s() / share
 
     def _full_credit_s(self) -> float:
@@ -316,9 +302,9 @@ class UpdateLog(LogIndex):
         is_affordable = memory.credit_s >= self._cost_s(size) + _BURST_S / 4
         snapshot = self.snapshot(fragment)
         since = self.path(fragment, [snapshot.result], newest) if snapshot else None
-        if since is None or _num_bytes(since) > _URGENT_SHARE * self._rule.chain_copies * size:
+        if since is None or _num_bytes(since) > _URGENT_SHARE * _CHAIN_COPIES * size:
             return is_affordable
-        is_large = _num_bytes(since) > self._rule.due_copies * size
+        is_large = _num_bytes(since) > _DUE_COPIES * size
         is_long = sum(entry.num_updates for entry in since) >= SNAPSHOT_EVERY
         return (is_large or is_long) and self._has_spare_credit()
 
@@ -354,7 +340,7 @@ class UpdateLog(LogIndex):
         while _num_bytes(updates) > SERVED_COPIES * size:
             if not self._is_in_chain(updates[0]):
                 self.discard(updates[0])
-            elif _num_bytes(updates) > self._rule.chain_copies * size:
+            elif _num_bytes(updates) > _CHAIN_COPIES * size:
                 self._give_up(updates[0])
             else:
                 return
