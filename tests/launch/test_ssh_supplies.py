@@ -20,6 +20,7 @@ from gossamer.launch.ssh import (
     data_paths,
     gpu_use,
     growth,
+    keys,
     login,
     models,
     node,
@@ -453,6 +454,7 @@ def stored_run(name: str, code: str | None, **fields: object) -> Path:
     record = record_of({"hosts": "localhost", "words": ("x",)}, None)
     put(Path("runs", name), {"prepared.json": PREPARED, "model/model.safetensors": ""})
     record.model_copy(update={"remote": f"project/{name}", **fields}).write(Path("runs", name))
+    (keys._root() / "0").mkdir(parents=True, exist_ok=True)
     there = folders.root() / "project" / name
     put(there, {"site-0/run/worker-000/round-000001/state.json": "x" * 100_000})
     put(there, {"coordinator/exit": code or ""})
