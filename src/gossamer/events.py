@@ -157,6 +157,8 @@ class Measurement(TypedDict):
     """An evaluation, with the task's own metrics; `replica`: not of one common model."""
 
     round: int
+    step: NotRequired[int]  # this and the next: see `HeldOut`
+    within: NotRequired[float]
     eval_loss: NotRequired[float | None]
     replica: NotRequired[bool]
     sites: NotRequired[list[dict[str, Any]]]  # this and the next: see `measure.pooled`
@@ -169,6 +171,9 @@ class HeldOut(TypedDict):
     """A site's held-out loss; `replica`: of its own weights, which differ from the others'."""
 
     round: int
+    step: NotRequired[int]  # this and the next two: of a Trainer, which evaluates at any step
+    within: NotRequired[float]  # the share of the next round that is done
+    span: NotRequired[int]  # the steps since the site's previous evaluation
     loss_sum: float
     count: float
     replica: bool

@@ -1,10 +1,13 @@
 """One held-out result from those of all sites: by their data weights, or else by their counts."""
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 Sums = Mapping[str, Sequence[float]]
 """A site's evaluation: the sum and the count of "loss", and of each named metric."""
+
+Event = Mapping[str, Any]
 
 _NAMED_MAX = 8  # workers in a message
 
@@ -39,8 +42,9 @@ def pool(sites: Mapping[int, Sums], weights: Sequence[float] | None) -> dict[str
     }
 
 
-def pool_events(events: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the `pool` of "held_out" events of different workers, with `replica`."""
+def pool_events(events: Sequence[Event]) -> dict[str, Any]:
+    """Return the `pool` of each worker's last "held_out" event, with `replica`."""
+    events = list({event["worker"]: event for event in events}.values())
     sites = {event["worker"]: dict(event.get("metrics", {})) for event in events}
     for event in events:
         if event["loss_sum"] is not None:  # a file has None for NaN
@@ -49,6 +53,49 @@ def pool_events(events: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     if any(event["loss_sum"] is None for event in events):
         pooled["loss"] = None
     return pooled | {"replica": any(event["replica"] for event in events)}
+
+
+def by_step(events: Sequence[Event]) -> list[list[Event]]:
+    """Return the "held_out" events of one round, oldest first, in groups to pool, by their step.
+
+    Sites pass a step at different times, and may skip it. So an event joins the nearest group that
+    is within half of its `span`. Events without a step are one group. A group's first event stands
+    for it; of each site, only the last one counts.
+    """
+    groups: list[list[Event]] = []
+    for event in events:
+        distances = [_distance(event, group) for group in groups]
+        if min(distances, default=math.inf) < math.inf:
+            groups[distances.index(min(distances))].append(event)
+        else:
+            groups.append([event])
+    return sorted(groups, key=lambda group: step_of(group[0]))
+
+
+def _distance(event: Event, group: Sequence[Event]) -> float:
+    """Return the steps from an event to a group; infinite if it cannot join that."""
+    first = group[0]
+    if "step" not in event or "step" not in first:
+        return math.inf if "step" in event or "step" in first else 0
+    if any(own["worker"] == event["worker"] and own["step"] != event["step"] for own in group):
+        return math.inf
+    distance: int = abs(event["step"] - first["step"])
+    return distance if 2 * distance <= min(event["span"], first["span"]) else math.inf
+
+
+def step_of(event: Event) -> float:
+    """Return what orders the evaluations of a round; one without a step is of its last model."""
+    return float(event.get("step", math.inf))
+
+
+def place_of(event: Event) -> dict[str, Any]:
+    """Return the fields that place an evaluation within its round."""
+    return {key: event[key] for key in ("step", "within") if key in event}
+
+
+def rounds_of(event: Event) -> float:
+    """Return the rounds that were done at an event, with the share of the one under way."""
+    return float(event["round"] + event.get("within", 0))
 
 
 def measure_fields(pooled: Mapping[str, Any]) -> dict[str, Any]:

@@ -48,6 +48,9 @@ class _SiteRound(_AtRound):
 
 
 class _HeldOut(_AtRound):
+    step: _Count = 0
+    within: float = Field(default=0.0, ge=0, le=1)
+    span: _Count = 0
     loss_sum: float | None
     count: _Amount
     replica: bool

@@ -16,7 +16,8 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.coordinator.history import INCIDENTS, is_abandoned
+from gossamer.cluster.coordinator.history import INCIDENTS, is_abandoned, order_of
+from gossamer.measure.pooled import step_of
 from gossamer.recipe.loading import flat
 from gossamer.report.ages import age_lines
 from gossamer.report.event_lines import event_line
@@ -102,15 +103,16 @@ class RunHistory:
             found[event["kind"], worker].append(event)
         rollbacks = self.of("rollback")
         for (kind, _), events in found.items():
-            if kind != "boundary":  # the newest of each round has all sites' shares
-                newest = {(event["generation"], event["round"]): event for event in events}
+            if kind != "boundary":  # the newest of each round or step has all sites' shares
+                newest = {order_of(event): event for event in events}
                 events[:] = [newest[position] for position in sorted(newest)]
-            repeated_from = math.inf
+            repeated_from = math.inf, math.inf
             for index, event in reversed(list(enumerate(events))):
                 is_undone = any(is_abandoned(event, rollback) for rollback in rollbacks)
-                is_repeated = event["round"] >= repeated_from
+                place = event["round"], step_of(event) if kind == "measure" else 0
+                is_repeated = place >= repeated_from
                 events[index] = {**event, "is_abandoned": is_undone or is_repeated}
-                repeated_from = min(repeated_from, event["round"])
+                repeated_from = min(repeated_from, place)
         return dict(found)
 
     def incidents(self) -> list[Event]:

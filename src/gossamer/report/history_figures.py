@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from gossamer.measure.pooled import rounds_of
 from gossamer.metrics import METRICS, RECORD_TITLES, logged_names
 from gossamer.report.drawing import Drawing, DrawnAxis, columns_as
 from gossamer.report.figures import Plot
@@ -102,7 +103,8 @@ def _columns(name: str, events: Sequence[Event], key: str) -> dict[str, Columns]
     """Return the sources of a curve: the rounds that count, and a segment to each abandoned one."""
 
     def column(events: Sequence[Event], field: str) -> Any:
-        return np.array([event[field] for event in events], dtype=np.float64)
+        values = [rounds_of(event) if field == "round" else event[field] for event in events]
+        return np.array(values, dtype=np.float64)
 
     kept = [event for event in events if not event.get("is_abandoned")]
     steps = [pair for pair in pairwise([*events[:1], *events]) if pair[1].get("is_abandoned")]

@@ -14,6 +14,7 @@ import numpy as np
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import ConfigError
 from gossamer.events import INCIDENTS
+from gossamer.measure.pooled import rounds_of
 from gossamer.measure.verdict import answer_in, lines_in
 from gossamer.recipe.loading import flat
 from gossamer.report.comparison import Comparison, is_comparison, with_targets
@@ -188,7 +189,7 @@ class Record:
                     done.get("samples_total", 0),
                     done.get("bytes_sent_total", 0) / num_senders,
                     value,
-                    float(np.interp(event["round"], known[0], known[1])),
+                    float(np.interp(rounds_of(event), known[0], known[1])),
                 )
             )
         return found

@@ -1,5 +1,6 @@
 """The results of `evaluate=`, and their way over ranks and sites into one figure."""
 
+import json
 import math
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,8 +14,10 @@ from torch import nn
 import gossamer as gm
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store
+from gossamer.cluster.storage.fold import RunFold
 from gossamer.measure.pooled import pool
 from gossamer.program.engine.evaluation import sums_of
+from gossamer.report.history import RunHistory
 
 
 @pytest.mark.parametrize(
@@ -94,3 +97,47 @@ def test_a_program_that_trains_alone_has_its_metrics() -> None:
         run.step()
     assert (run.summary["eval_loss"], run.summary["eval_accuracy"]) == (2, 0.5)
     assert [(own.loss, own.metrics) for own in run.held_out] == [(2, {"accuracy": 0.5})] * 2
+
+
+# By worker: the round, the step and the loss. Rounds have 30 steps, and worker 1 skips some steps.
+TRAINERS = [
+    (0, 0, 10, 8.0), (0, 0, 20, 6.0), (1, 0, 11, 10.0), (1, 0, 20, 4.0), (0, 1, 30, 3.0),
+    (0, 1, 40, 2.0), (1, 1, 41, 4.0), (0, 1, 50, 1.0), (1, 1, 49, 2.0),
+]  # fmt: skip
+BY_STEP = [(10, 9.0), (20, 5.0), (30, 3.0), (40, 3.0), (50, 1.5)]
+
+
+def of_trainers() -> Iterator[dict[str, Any]]:
+    for worker, index, step, loss in TRAINERS:
+        place = {"round": index, "step": step, "within": step / 30 - index, "span": 10}
+        yield {"worker": worker, **place, "loss_sum": loss, "count": 1, "replica": True}
+
+
+def shown(history: History) -> list[tuple[int, float]]:
+    events = [json.loads(document) for document in history.page(0).events]
+    rows = RunHistory(events, Path(), "running").series["measure", None]
+    return [(row["step"], row["eval_loss"]) for row in rows if not row["is_abandoned"]]
+
+
+def test_the_history_has_all_evaluations_of_a_round_until_they_are_undone(history: History) -> None:
+    for fields in of_trainers():
+        history.add("held_out", fields, 0)
+        history.complete_evaluations([0, 1], 0, is_in_step=False)
+    assert shown(history) == BY_STEP
+    assert (history.latest_held_out() or {})["loss"] == 1.5
+    assert history.evaluations(0, 0)[0].loss == 9.0  # the first of its round
+    history.add("rollback", {"from_round": 1, "to_round": 1}, 1)
+    assert shown(history) == BY_STEP[:3]
+    assert history.latest_held_out() is None
+
+
+def test_the_record_has_all_evaluations_of_a_round_until_they_are_undone() -> None:
+    def measured() -> list[tuple[int, float]]:
+        return [(event["step"], event["eval_loss"]) for event in fold.events() if "step" in event]
+
+    fold = RunFold(2)
+    for fields in of_trainers():
+        fold.add("held_out", fields, time_s=fields["step"])
+    assert measured() == BY_STEP and fold.row()["eval_loss"] == 1.5
+    fold.add("rollback", {"from_round": 1, "to_round": 1, "generation": 1}, time_s=60)
+    assert measured() == BY_STEP[:3]

@@ -8,7 +8,7 @@ import json
 import math
 from collections.abc import Sequence
 
-from gossamer.cluster.coordinator.history import History, Row
+from gossamer.cluster.coordinator.history import History, Row, order_of
 from gossamer.cluster.coordinator.store import Store
 from gossamer.measure.overshoot import comparable_losses
 from gossamer.membership.lineage import is_abandoned
@@ -20,13 +20,17 @@ from gossamer.membership.state_machine import Membership
 def evaluations(store: Store, run: Membership, first: int = 0, last: float = math.inf) -> list[Row]:
     """Return the pooled evaluations of these rounds that lack no site's data, in order."""
     found = store.query(
-        "SELECT round, document FROM history INDEXED BY by_round WHERE run = ? AND "
+        "SELECT document FROM history INDEXED BY by_round WHERE run = ? AND "
         "kind = 'measure' AND round BETWEEN ? AND ? ORDER BY round, generation, id",
         *(run.run_id, first, last),
     )
+    newest = {order_of(row): row for row in (json.loads(document) for (document,) in found)}
+    by_round: dict[int, Row] = {}  # of the last generation, the one nearest to the checkpoint
+    for row in sorted(newest.values(), key=lambda row: (row["generation"], -row.get("step", -1))):
+        by_round[row["round"]] = row
     return [
         row
-        for row in map(json.loads, dict(found).values())
+        for _, row in sorted(by_round.items())
         if row["eval_loss"] is not None and not row.get("missing")
         if not is_abandoned(run.rollbacks, row["generation"], row["round"])
     ]

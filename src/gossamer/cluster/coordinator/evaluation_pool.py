@@ -1,6 +1,6 @@
 """Pools each of the programs' evaluations over the sites, for their early stopping.
 
-The run's history has at most one evaluation in a round, but a program's patience counts all of its
+`Run.held_out` has at most one evaluation in a round, but a program's patience counts all of its
 own. No site waits for another: each gets what has been pooled since its last evaluation. Nothing is
 stored, so evaluations while the coordinator is away do not count.
 """

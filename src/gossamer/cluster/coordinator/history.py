@@ -6,7 +6,7 @@ bounded number, however long the run is.
 
 An event is a flat dict with `kind`, `worker`, `generation` and `at_s`, the coordinator's Unix time.
 `RunFold` sums the sites up: "round", once all who take part have done it, and "measure", the
-held-out loss so far, which replaces an earlier one of its round. "thinned" says that rounds are
+held-out loss so far, which replaces an earlier one of its step. "thinned" says that rounds are
 hidden. Of "ages" only the newest is kept. "pooled" is an evaluation that waits for no further site.
 """
 
@@ -23,7 +23,14 @@ from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import CheckpointError
 from gossamer.events import INCIDENTS as TRAINING_INCIDENTS
-from gossamer.measure.pooled import measure_fields, pool_events
+from gossamer.measure.pooled import (
+    by_step,
+    measure_fields,
+    place_of,
+    pool_events,
+    rounds_of,
+    step_of,
+)
 from gossamer.measure.site_shares import SiteWork
 from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
@@ -173,13 +180,17 @@ class History:
         return HistoryPage(run_id=self._run_id, events=tuple(documents), last=after)
 
     def _at(self, kind: str, generation: int, round_index: int) -> list[Row]:
-        """Return each site's newest event of a round."""
+        """Return each site's newest event of a round; of a Trainer's evaluations, the first."""
+        rows = sorted(self._all_at(kind, generation, round_index), key=_first_last)
+        return list({row["worker"]: row for row in rows}.values())
+
+    def _all_at(self, kind: str, generation: int, round_index: int) -> list[Row]:
         found = self._store.query(
-            "SELECT worker, document FROM history "
+            "SELECT document FROM history "
             "WHERE run = ? AND kind = ? AND generation = ? AND round = ? ORDER BY id",
             *(self._run_id, kind, generation, round_index),
         )
-        return [json.loads(document) for document in dict(found).values()]
+        return [json.loads(document) for (document,) in found]
 
     # -------------------------------------------------------------------------------------- writing
 
@@ -311,16 +322,20 @@ class History:
             row[f"{key}_total"] = before.get(f"{key}_total", 0) + added
         return row
 
-    def _pool_held_out(self, db: sqlite3.Connection, sites: Sequence[Row]) -> None:
+    def _pool_held_out(
+        self, db: sqlite3.Connection, sites: Sequence[Row], *, is_first: bool = True
+    ) -> None:
         if not any(site["count"] for site in sites):
             return
         row, last = _pooled("measure", sites), self._newest.get(("pooled", _NOBODY))
-        if last is not None and _position(last) == _position(row):  # late, or of the final average
+        # A late share, or an evaluation of the final average.
+        if is_first and last is not None and _position(last) == _position(row):
             self._insert(db, {**row, "kind": "pooled"})
         db.execute(
             "UPDATE history SET shown = 0 "
-            "WHERE run = ? AND kind = 'measure' AND generation = ? AND round = ?",
-            (self._run_id, *_position(row)),
+            "WHERE run = ? AND kind = 'measure' AND generation = ? AND round = ? "
+            "AND json_extract(document, '$.step') IS ?",
+            (self._run_id, *_position(row), row.get("step")),
         )
         self._insert(db, row)
 
@@ -358,7 +373,7 @@ class History:
             (self._run_id, *series, *_position(row), kind not in _UNSHOWN, document),
         ).lastrowid
         count = self._counts[series] = self._counts.get(series, 0) + 1
-        if kind == "measure" and _position(row) < _position(self._newest.get(series, row)):
+        if kind == "measure" and order_of(row) < order_of(self._newest.get(series, row)):
             index = None  # a straggler's share of an earlier evaluation
         else:
             self._newest[series] = row
@@ -369,7 +384,9 @@ class History:
         )
         self._written.append(row)
         if kind == "held_out":
-            self._pool_held_out(db, self._at("held_out", *_position(row)))
+            groups = by_step(self._all_at(kind, *_position(row)))
+            sites = next(group for group in groups if row in group)
+            self._pool_held_out(db, sites, is_first=sites is groups[0] or "step" not in row)
         elif kind != "ages" and count > 4 * self._num_spans and count % (2 * self._num_spans) == 0:
             self._thin(db, *series)
 
@@ -381,7 +398,7 @@ class History:
             (self._run_id, kind, worker),
         ).fetchall()[: -self._num_spans]
         if kind == "measure":  # stragglers' shares come out of order
-            found.sort(key=lambda cells: _position(json.loads(cells[2])))
+            found.sort(key=lambda cells: order_of(json.loads(cells[2])))
         rows = [json.loads(document) for _, _, document in found]
         peaks = _peaks(kind, rows)
         kept = set(thinned([round_index for _, round_index, _ in found], peaks, self._num_spans))
@@ -395,7 +412,9 @@ def is_abandoned(row: Mapping[str, Any], rollback: Mapping[str, Any] | None) -> 
     """Return whether an event is of the rounds that a rollback has undone."""
     if rollback is None:
         return False
-    return bool(row["generation"] < rollback["generation"] and row["round"] > rollback["to_round"])
+    return bool(
+        row["generation"] < rollback["generation"] and rounds_of(row) > rollback["to_round"]
+    )
 
 
 def _peaks(kind: str, rows: Sequence[Row]) -> list[list[float]]:
@@ -420,7 +439,8 @@ def _folded(sites: Sequence[Row]) -> Row:
 
 def _pooled(kind: str, sites: Sequence[Row]) -> Row:
     generation, index = max(map(_position, sites))
-    about = {"kind": kind, "generation": generation, "round": index}
+    first = next(site for site in sites if _position(site) == (generation, index))
+    about = {"kind": kind, "generation": generation, "round": index, **place_of(first)}
     return {**about, "at_s": max(s["at_s"] for s in sites), **measure_fields(pool_events(sites))}
 
 
@@ -428,6 +448,15 @@ def _held_out_of(row: Row) -> Row:
     values = {key.removeprefix("eval_"): row[key] for key in row if key.startswith("eval_")}
     about = {"round": row["round"], "replica": row["replica"], "missing": row.get("missing", [])}
     return {**about, "loss": values.pop("loss"), "metrics": values}
+
+
+def order_of(row: Mapping[str, Any]) -> tuple[int, int, float]:
+    """Return what orders the events of a series of the whole run; equal ones replace each other."""
+    return *_position(row), step_of(row)
+
+
+def _first_last(row: Row) -> float:
+    return -row.get("step", -1) if row["kind"] == "held_out" else 0
 
 
 def _position(row: Mapping[str, Any]) -> tuple[int, int]:

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.measure.pooled import step_of
 from gossamer.metrics import flattened, site_metrics
 from gossamer.tracking import Tracking
 
@@ -17,7 +18,7 @@ class TrackerFeed:
             Tracking(tracker, name=name, folder=folder, settings=settings.configuration)
             for tracker in settings.track
         ]
-        self._evaluations: dict[int, dict[str, Any]] = {}  # by round; sites may still add to them
+        self._evaluations: dict[tuple[int, float], dict[str, Any]] = {}  # sites may add to them
 
     def __call__(self, row: Mapping[str, Any]) -> None:
         """Log the figures of an event."""
@@ -34,7 +35,7 @@ class TrackerFeed:
                 values = {key: row[key] for key in row if key.startswith("eval_")}
                 if row.get("missing"):
                     values["eval_missing_sites"] = len(row["missing"])
-                self._evaluations[row["round"]] = values
+                self._evaluations[row["round"], step_of(row)] = values
             case "disagreement":
                 self._log(row["round"], {"consensus_l2": row["l2"], "js_distance": row.get("js")})
 
@@ -45,8 +46,8 @@ class TrackerFeed:
             self._trackers.pop().close()
 
     def _log_evaluations(self, *, before: float) -> None:
-        for index in sorted(index for index in self._evaluations if index < before):
-            self._log(index, self._evaluations.pop(index))
+        for index, step in sorted(place for place in self._evaluations if place[0] < before):
+            self._log(index, self._evaluations.pop((index, step)))
 
     def _log(self, round_index: int, values: Mapping[str, Any]) -> None:
         for tracker in self._trackers:

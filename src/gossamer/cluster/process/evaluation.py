@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -30,6 +30,14 @@ from gossamer.utils.tensors import is_finite
 EVALUATION_S = 3600.0  # how long peers wait for an evaluation; `Run.busy` can extend it
 DELIVERY_S = 1.0  # how long training waits while an evaluation is sent to the coordinator
 _LAST_POOLED_S = 10.0  # how long a finished site waits for the other sites' evaluations
+
+
+class AtStep(NamedTuple):
+    """The place in a run of a Trainer's evaluation; see `HeldOut`."""
+
+    step: int
+    within: float
+    span: int
 
 
 @runtime_checkable
@@ -53,6 +61,7 @@ def report_held_out(
     *,
     is_own: bool,
     data_weights: Sequence[float] | None = None,
+    at: AtStep | None = None,
 ) -> bool:
     """Emit a "held_out" event with a round's evaluation metrics, and return whether it was sent.
 
@@ -75,7 +84,7 @@ def report_held_out(
         fields["metrics"] = finite
     if data_weights is not None:
         fields["data_weights"] = list(data_weights)
-    emit("held_out", dict(fields))
+    emit("held_out", dict(fields) | ({} if at is None else at._asdict()))
     return True
 
 
@@ -147,18 +156,18 @@ class Evaluator:
             await asyncio.wait([task], timeout=DELIVERY_S)
 
     async def report(
-        self, round_index: int, sums: Sums, *, is_own: bool, awaits: bool = True
+        self, round_index: int, sums: Sums, *, is_own: bool, at: AtStep | None = None
     ) -> None:
         """Send evaluation results to the coordinator at once, instead of with the next events.
 
         The last site to send its results thus gets the result pooled over all sites in the reply.
         """
         is_sent = report_held_out(
-            self.emit, round_index, sums, is_own=is_own, data_weights=self.data_weights
+            self.emit, round_index, sums, is_own=is_own, data_weights=self.data_weights, at=at
         )
         self.progress.count()
         await self.client.send_events(DELIVERY_S)
-        self._awaited = (round_index, is_own) if is_sent and awaits else None
+        self._awaited = (round_index, is_own) if is_sent and at is None else None
 
     async def await_pooled(self) -> None:
         """Wait briefly until the coordinator has combined all sites' latest evaluations.

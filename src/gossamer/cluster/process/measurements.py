@@ -12,7 +12,7 @@ from torch import Tensor
 
 from gossamer.cluster.process.checkpointer import Checkpointer
 from gossamer.cluster.process.ending import ends_with_average
-from gossamer.cluster.process.evaluation import Evaluator
+from gossamer.cluster.process.evaluation import AtStep, Evaluator
 from gossamer.cluster.process.member import Member
 from gossamer.comm.context import MethodState
 from gossamer.measure.pooled import Sums
@@ -42,7 +42,7 @@ class Measurements:
         self._running: tuple[WorkerContext, MethodState] | None = None
         self._first_round = 0  # at which the worker has entered the run
         self._recorded_round: int | None = None  # of a Trainer's newest evaluations
-        self._pooled_step: int | None = None
+        self._evaluated_step: int | None = None
 
     @contextmanager
     def following(self, ctx: WorkerContext, state: MethodState, entry: Entry) -> Iterator[None]:
@@ -112,13 +112,15 @@ class Measurements:
         return member.has_own_replica and not member.job.method.num_syncers
 
     async def report_evaluation(self, rounds: int, step: int, sums: Sums, *, is_own: bool) -> None:
-        """Pool a Trainer's evaluation, once in a step, and record it if it is its round's first."""
-        if self._recorded_round != rounds:
-            self._recorded_round = rounds
-            await self.evaluator.report(rounds, sums, is_own=is_own, awaits=False)
-        if self._pooled_step != step:
-            self._pooled_step = step
-            await self.evaluator.pool(rounds, step, sums, is_own=is_own)
+        """Record and pool a Trainer's evaluation, once in a step."""
+        if self._evaluated_step == step:
+            return
+        inner_steps = self._member().job.method.inner_steps
+        within = min(1.0, max(0.0, step / inner_steps - rounds))
+        at = AtStep(step, within, span=abs(step - (self._evaluated_step or 0)))
+        self._recorded_round, self._evaluated_step = rounds, step
+        await self.evaluator.report(rounds, sums, is_own=is_own, at=at)
+        await self.evaluator.pool(rounds, step, sums, is_own=is_own)
 
     async def report_last_evaluation(self, rounds: int, sums: Sums) -> None:
         """Record a Trainer's first evaluation of the run's final model."""

@@ -122,6 +122,7 @@ class WorkerProcess(Process, Worker):
     job: WorkerJob
     member: Member  # since its last join
     _offers: CheckpointOffers  # in the present run
+    _evaluated_round: int | None = None
     _saved: SavedStates | None = None  # if it has a folder
     _source: StateFetcher  # loads the state for its latest join
     _has_reopened = False  # it has resumed from its last checkpoint, as of the round before
@@ -545,7 +546,9 @@ class WorkerProcess(Process, Worker):
             assert self._ctx is not None
             loss = fields["loss_sum"] / fields["count"]
             self._reporter.note_held_out(fields["round"], loss)
-            self._checkpointer.hold(self._ctx, fields["round"], loss)
+            if fields["round"] != self._evaluated_round or "step" not in fields:
+                self._evaluated_round = fields["round"]  # its first is nearest to its checkpoint
+                self._checkpointer.hold(self._ctx, fields["round"], loss)
         super()._emit(kind, fields)
 
     def _warn_of_cut_off(self) -> None:

@@ -7,6 +7,7 @@ Rounds that the run does again, after a rollback or a resume from an earlier che
 `abandoned`. Their samples, bytes and time stay in the totals, as they were spent.
 """
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from operator import itemgetter
@@ -14,7 +15,7 @@ from typing import Any
 
 from gossamer.cluster.storage.totals import RunTotals
 from gossamer.events import ENDINGS
-from gossamer.measure.pooled import measure_fields, pool_events
+from gossamer.measure.pooled import by_step, measure_fields, place_of, pool_events, rounds_of
 from gossamer.metrics import over_sites, site_metrics
 
 Event = dict[str, Any]
@@ -46,7 +47,7 @@ class RunFold:
         self._latest_s = 0.0 if earlier is None else float(earlier["time_s"])
         self.rounds_reported = 0 if earlier is None else int(earlier["round"])
         self._rows: dict[int, dict[int, Event]] = {}  # by round and worker
-        self._evaluations: dict[int, dict[int | None, Event]] = {}  # likewise; None: disagreement
+        self._evaluations: dict[int, list[Event]] = {}  # and disagreements, by round
         self._passed: dict[int, int] = {}  # worker: rounds completed
         self._joined_at: dict[int, int] = {}  # worker: the round whose result it was given
         self._generation = 0
@@ -84,10 +85,9 @@ class RunFold:
         if worker is not None:
             event["worker"] = worker
         if kind in ("held_out", "disagreement"):
-            self._begin(generation, fields["round"] - 1)
-            if self._keeps and not self._is_outdated(generation, fields["round"]):
-                own = worker if kind == "held_out" else None
-                self._evaluations.setdefault(fields["round"], {})[own] = event
+            self._begin(generation, math.ceil(rounds_of(event)) - 1)
+            if self._keeps and not self._is_outdated(generation, rounds_of(event)):
+                self._evaluations.setdefault(fields["round"], []).append(event)
             return
         if kind == "rollback":
             self._begin(fields.get("generation", generation), fields["to_round"], for_all=True)
@@ -159,7 +159,7 @@ class RunFold:
             self._passed = {worker: min(done, rounds) for worker, done in self._passed.items()}
             self.rounds_reported = min(self.rounds_reported, rounds)
 
-    def _is_outdated(self, generation: int, index: int) -> bool:
+    def _is_outdated(self, generation: int, index: float) -> bool:
         return generation < self._generation and any(
             later > generation and index > rounds for later, rounds in self._began_at.items()
         )
@@ -167,7 +167,12 @@ class RunFold:
     def _go_back(self, rounds: int, worker: int | None = None) -> None:
         """Abandon what a worker, or the whole run, has done after so many rounds."""
         self._abandon(_take_after(self._rows, rounds, worker))
-        _take_after(self._evaluations, rounds, worker)
+        for index in [index for index in self._evaluations if index >= rounds]:
+            self._evaluations[index] = [
+                event
+                for event in self._evaluations[index]
+                if rounds_of(event) <= rounds or worker not in (None, event.get("worker"))
+            ]
 
     def _abandon(self, rows: list[Event]) -> None:
         if self._keeps:
@@ -224,15 +229,17 @@ class RunFold:
 
     def _measures(self) -> list[Event]:
         found = []
-        for index, parts in sorted(self._evaluations.items()):
-            time_s = max(part["time_s"] for part in parts.values())
-            event = {"kind": "measure", "round": index, "time_s": time_s}
-            sites = [part for worker, part in parts.items() if worker is not None]
-            if any(site["count"] for site in sites):
-                event |= measure_fields(pool_events(sites))
-            if None in parts:
-                event.update(consensus_l2=parts[None]["l2"], js_distance=parts[None].get("js"))
-            found.append(event)
+        for index, events in sorted(self._evaluations.items()):
+            for parts in by_step(events):
+                time_s = max(part["time_s"] for part in parts)
+                event = {"kind": "measure", "round": index, **place_of(parts[0]), "time_s": time_s}
+                sites = [part for part in parts if part["kind"] == "held_out"]
+                if any(site["count"] for site in sites):
+                    event |= measure_fields(pool_events(sites))
+                for part in parts:
+                    if part["kind"] == "disagreement":
+                        event.update(consensus_l2=part["l2"], js_distance=part.get("js"))
+                found.append(event)
         return found
 
     @property
@@ -262,9 +269,10 @@ class RunFold:
         done = max(self._rows, default=0)
         last = _means(list(self._rows.get(done, {}).values()))
         measured = {key: value for event in self._measures() for key, value in event.items()}
+        place = ("kind", "round", "step", "within")
         totals = self.totals()
         return {
-            **{key: value for key, value in measured.items() if key not in ("kind", "round")},
+            **{key: value for key, value in measured.items() if key not in place},
             **totals,
             "world": "cluster",
             "workers": self._num_workers,
