@@ -102,3 +102,52 @@ class ListWrapper(Wrapper):
 
     def _slow(self) -> list[torch.Tensor]:
         return self.slow_weights[0]
+
+
+class Projector:
+    """Keeps the directions of the first gradient that it sees."""
+
+    def __init__(self, rank: int) -> None:
+        self.rank, self.directions = rank, None
+
+    def project(self, gradient: torch.Tensor) -> torch.Tensor:
+        if self.directions is None:
+            self.directions = torch.linalg.svd(gradient).Vh[: self.rank].clone()
+        return gradient @ self.directions.T
+
+
+class Quantised(torch.Tensor):
+    """A tensor that consists of bytes and their scale."""
+
+    def __new__(cls, codes: torch.Tensor, scale: torch.Tensor, dtype: torch.dtype) -> Any:
+        made = torch.Tensor._make_wrapper_subclass(cls, codes.shape, dtype=dtype)
+        made.codes, made.scale = codes, scale
+        return made
+
+    def __tensor_flatten__(self) -> tuple[list[str], Any]:
+        return ["codes", "scale"], [self.dtype]
+
+    @classmethod
+    def __tensor_unflatten__(cls, inner: Any, context: Any, *_: Any) -> Any:
+        return cls(inner["codes"], inner["scale"], *context)
+
+    @classmethod
+    def __torch_dispatch__(cls, operation: Any, _: Any, given: Any, named: Any = None) -> Any:
+        assert operation in (torch.ops.aten.detach.default, torch.ops.aten.clone.default)
+        return cls(given[0].codes.clone(), given[0].scale.clone(), given[0].dtype)
+
+
+class LowRank(torch.optim.SGD):
+    """Keeps a matrix's momentum in a few directions and few bits, in objects of its own."""
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        (group,) = self.param_groups
+        for matrix in (own for own in group["params"] if own.dim() == 2):
+            state = self.state[matrix]
+            momentum = state.setdefault("projector", Projector(2)).project(matrix.grad)
+            if "momentum" in state:
+                momentum += 0.9 * state["momentum"].codes * state["momentum"].scale
+            scale = momentum.abs().max() / 127
+            state["momentum"] = Quantised((momentum / scale).to(torch.int8), scale, matrix.dtype)
+            matrix.sub_(momentum @ state["projector"].directions, alpha=group["lr"])

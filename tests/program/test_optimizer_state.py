@@ -316,3 +316,37 @@ def test_no_state_is_written_to_tensors_that_share_memory() -> None:
     hand_over(UserOptimizer(donor), UserOptimizer(own))
     assert [float(own.state[weight][key].mean()) for key in "abc"] == [0, 1, 2]
     assert torch.equal(vector(models[1]), vector(layers(1)))
+
+
+def test_a_joiner_goes_on_with_the_optimizers_own_objects() -> None:
+    models = [layers(0), layers(0)]
+    own = [optimizers.LowRank(model.parameters(), 0.05) for model in models]
+    donor, joiner = (UserOptimizer(o, model=m) for o, m in zip(own, models, strict=True))
+    for seed in range(3):
+        step(models[0], own[:1], seed)
+    models[1].load_state_dict(models[0].state_dict())
+    with noticed() as notices:
+        hand_over(donor, joiner)
+    for model, optimizer in zip(models, own, strict=True):
+        step(model, [optimizer], 3)
+    assert vector(models[1]).equal(vector(models[0])) and not notices.problems
+
+
+def test_a_state_builds_no_class_of_another_package() -> None:
+    model = layers(0)
+    low_rank = optimizers.LowRank(model.parameters(), 0.05)
+    step(model, [low_rank], 0)
+    plain = UserOptimizer(torch.optim.SGD(model.parameters(), 0.05), model=model)
+    with pytest.raises(ConfigError, match=r"harnesses\.optimizers\.\w+, which is no class of this"):
+        hand_over(UserOptimizer(low_rank, model=model), plain)
+
+
+@pytest.mark.parametrize("held", ["itself", "weight"])
+def test_an_object_that_refers_to_others_is_not_kept(held: str) -> None:
+    model = layers(0)
+    low_rank = optimizers.LowRank(model.parameters(), 0.05)
+    step(model, [low_rank], 0)
+    projector = low_rank.state[model[0].weight]["projector"]
+    projector.other = projector if held == "itself" else model[0].weight
+    with noticed("optimizer_state_not_kept", "as Projector"):
+        UserOptimizer(low_rank, model=model).check()

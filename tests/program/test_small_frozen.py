@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from torch import nn
 
 import gossamer as gm
@@ -153,3 +154,32 @@ def test_sites_of_several_ranks_send_and_take_sharded_values(tmp_path: Path) -> 
         coordinator_and_syncers(tmp_path, LOCAL_SGD, workers=2, rounds=2) as address,
     ):
         list(threads.map(site, range(2)))
+
+
+@pytest.mark.extended
+@pytest.mark.filterwarnings("ignore")
+def test_an_adapter_brings_along_what_its_sites_have_drawn_at_random(tmp_path: Path) -> None:
+    import peft  # here, as the other tests need none of these libraries
+
+    from harnesses.architectures import build
+
+    def base(seed: int) -> Any:
+        model = build("bert")
+        nn.init.normal_(model.classifier.weight, generator=torch.Generator().manual_seed(seed))
+        return model
+
+    def site(worker: int) -> None:
+        with gm.join(address, model=models[worker], worker=worker, folder=tmp_path) as run:
+            while run.step():
+                pass
+
+    adapter = {"r": 2, "target_modules": ["value"]}
+    models = [peft.get_peft_model(base(seed), peft.LoraConfig(**adapter)) for seed in (1, 2)]
+    with (
+        ThreadPoolExecutor(2) as threads,
+        coordinator_and_syncers(tmp_path, LOCAL_SGD, workers=2, rounds=2) as address,
+    ):
+        list(threads.map(site, range(2), timeout=PATIENCE_S))
+    for worker in range(2):
+        loaded = peft.PeftModel.from_pretrained(base(3), tmp_path / f"worker-00{worker}/model")
+        assert loaded.classifier.weight.equal(base(1).classifier.weight)

@@ -146,10 +146,10 @@ class Shift(pl.Callback):
         module.weight.data += 10 * module.slope
 
 
-def fit(module, *callbacks):
+def fit(module, *callbacks, max_epochs=3):
     has_checkpoints = any(isinstance(each, pl.callbacks.ModelCheckpoint) for each in callbacks)
     pl.Trainer(
-        accelerator="cpu", max_epochs=3, logger=False, enable_progress_bar=False,
+        accelerator="cpu", max_epochs=max_epochs, logger=False, enable_progress_bar=False,
         num_sanity_val_steps=0, enable_checkpointing=has_checkpoints, callbacks=list(callbacks),
     ).fit(module, DataLoader(range(20)), DataLoader(range(1)))  # fmt: skip
     return module
@@ -244,3 +244,23 @@ def test_alone_the_average_is_saved(tmp_path):
     module = fit(Ramp(1), LightningCallback(gm.join(folder=tmp_path)), averaging())
     saved = load_file(tmp_path / "worker-000/model/model.safetensors")["weight"]
     assert saved.item() == module.weight.item() == pytest.approx(60 - 9, abs=0.1)
+
+
+@pytest.mark.extended
+def test_a_restart_keeps_the_stochastic_weight_average(tmp_path):
+    """The average is of the weights 20, 40 and 60, and the first attempt fails at 50."""
+
+    class Failing(pl.Callback):
+        def on_train_batch_start(self, trainer, module, *_):
+            assert module.weight < 50
+
+    def attempt(*more):
+        swa = pl.callbacks.StochasticWeightAveraging(1.0, swa_epoch_start=2)
+        run = gm.join(address, folder=tmp_path, checkpoint_every=1)
+        return fit(Ramp(1), swa, LightningCallback(run), *more, max_epochs=4)
+
+    method = gm.LocalSGD(inner_steps=5)
+    with coordinator_and_syncers(tmp_path, method, workers=1, rounds=None) as address:
+        with pytest.raises(AssertionError):
+            attempt(Failing())
+        assert attempt().weight.item() == pytest.approx(40)

@@ -13,13 +13,48 @@ from torch.optim.swa_utils import AveragedModel
 
 from gossamer.integrations.hooks import wrapped
 from gossamer.integrations.weight_samples import has_changed, samples_of
+from gossamer.program.state.ema_decay import UniformAverage
 from gossamer.program.trainer_run import TrainerRun
+from gossamer.utils.private import get_private, set_private
 
 
-def averages_of(trainer: Any) -> list[AveragedModel]:
+class _StochasticAverage(UniformAverage):
+    """The average of a `StochasticWeightAveraging`, which has the same form before it begins."""
+
+    def __init__(self, callback: Any) -> None:
+        self._callback = callback
+
+    def state_dict(self) -> dict[str, Any]:
+        callback = self._callback
+        named = get_private(callback, "_average_model").named_parameters()
+        count = callback.n_averaged
+        return {
+            "module": {name: weight.detach() for name, weight in named if weight.requires_grad},
+            "n_averaged": get_private(callback, "_init_n_averaged")
+            if count is None
+            else int(count),
+            "epoch": get_private(callback, "_latest_update_epoch"),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        callback = self._callback
+        for name, weight in self.state_dict()["module"].items():
+            weight.copy_(state["module"][name])
+        set_private(callback, "_init_n_averaged", state["n_averaged"])
+        set_private(callback, "_latest_update_epoch", state["epoch"])
+        if callback.n_averaged is not None:
+            callback.n_averaged.fill_(state["n_averaged"])
+
+
+def averages_of(trainer: Any) -> list[object]:
     """Return the averages of the weights that a Trainer's callbacks hold."""
     held = (value for callback in trainer.callbacks for value in vars(callback).values())
-    return [value for value in held if isinstance(value, AveragedModel)]
+    averages: list[object] = [value for value in held if isinstance(value, AveragedModel)]
+    return averages + [_StochasticAverage(own) for own in trainer.callbacks if _is_stochastic(own)]
+
+
+def _is_stochastic(callback: object) -> bool:
+    return hasattr(callback, "pl_module_contains_batch_norm")
 
 
 def skip_statistics_epoch(trainer: Any) -> None:
@@ -29,7 +64,7 @@ def skip_statistics_epoch(trainer: Any) -> None:
     its average when training ends, and the run renews the statistics for the sites' mean.
     """
     for callback in trainer.callbacks:
-        if hasattr(callback, "pl_module_contains_batch_norm"):
+        if _is_stochastic(callback):
             trainer.fit_loop.max_epochs = min(trainer.max_epochs, callback.swa_end + 1)
 
 

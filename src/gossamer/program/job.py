@@ -36,7 +36,7 @@ from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.program.engine.proxy import EngineProxy
-from gossamer.program.state.models import models_by_folder, trained_in
+from gossamer.program.state.models import changed_names, models_by_folder, trained_in
 from gossamer.program.state.parameters import plain_parts, unwrapped
 from gossamer.runtime.data_balance import DatasetSize
 from gossamer.training.replica import Replica
@@ -98,7 +98,7 @@ def write_template(engine: EngineProxy, tokenizer: object, root: Path) -> None:
     """
     model = unwrapped(engine.model, None)
     if saves_adapters(model):
-        trained = engine.replica.layout.names
+        trained = changed_names(engine.replica.layout.names, engine.replica.kept)
         save_user_model(root / TEMPLATE, engine.model, engine.state_dict(), tokenizer, trained)
     elif is_transformers(model) and all(own.requires_grad for own in model.parameters()):
         shapes = {slot.name: slot.shape for slot in engine.replica.layout.slots}
@@ -222,5 +222,5 @@ class UserJob:
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Save the trained model in the worker's folder `root`, with its tensors by name."""
         state = self.engine.state_dict()
-        trained = replica.layout.names
+        trained = changed_names(replica.layout.names, replica.kept)
         save_user_model(root / self.result, self.engine.model, state, self.tokenizer, trained)

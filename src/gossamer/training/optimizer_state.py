@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from gossamer.notices import notify
-from gossamer.training.plain_values import flattened, is_plain, nested
+from gossamer.training.plain_values import flattened, is_plain, nested, package_of
 from gossamer.training.weight_points import WeightPoints, is_ordinary, is_pytorchs
 
 SCHEDULED = ("lr", "momentum", "betas")  # values of an optimizer's groups that schedulers set
@@ -71,6 +71,10 @@ class OptimizerState:
         # The first is the one that the outermost `state_dict` is about. Its keys are stored bare.
         self._layers = sorted(layers, key=lambda layer: not layer.hides_inner)
         self.points = WeightPoints([layer.optimizer for layer in self._layers])
+        kinds = (
+            kind for layer in layers if not layer.wraps for kind in type(layer.optimizer).__mro__
+        )
+        self._packages = set(map(package_of, kinds)) - {"torch", "builtins"}  # of its own objects
 
     def parameters(self) -> list[Tensor]:
         """Return the optimizer's parameters in its own order, then any of wrapped ones."""
@@ -100,8 +104,11 @@ class OptimizerState:
         for key, each in ((_POINTS, self.points.marked), (_OUTSIDE, self.points.in_attributes())):
             for parameter, value in each.items():
                 found.setdefault(parameter, {})[key] = value
+        packages = self._packages
         return {
-            owner: dict(entry for key, value in own.items() for entry in flattened(key, value))
+            owner: dict(
+                entry for key, value in own.items() for entry in flattened(key, value, packages)
+            )
             for owner, own in found.items()
         }
 
@@ -124,7 +131,7 @@ class OptimizerState:
 
     def load(self, entries: Entries) -> None:
         """Load what `read` has returned, and own it from now on. With no entries, begin again."""
-        given = {owner: nested(own) for owner, own in entries.items()}
+        given = {owner: nested(own, self._packages) for owner, own in entries.items()}
         self.points.kinds |= set(given.get(OWN, {}).pop(_POINTS, ()))
         points = {p: own.pop(_POINTS) for p, own in given.items() if _POINTS in own}
         outside = {p: own.pop(_OUTSIDE) for p, own in given.items() if _OUTSIDE in own}
@@ -151,8 +158,8 @@ class _Layer:
 
     def __init__(self, optimizer: Any) -> None:
         self.optimizer = optimizer
-        self._wraps = len(layers_of(optimizer)) > 1
-        self.hides_inner = self._wraps and _inherits(optimizer, "state_dict")
+        self.wraps = len(layers_of(optimizer)) > 1
+        self.hides_inner = self.wraps and _inherits(optimizer, "state_dict")
         self._first_groups = [_group_values(group) for group in optimizer.param_groups]
         self._first_numbers = self._numbers()
         # Its steps may rely on what its constructor has made, so that is never taken away.
@@ -164,7 +171,7 @@ class _Layer:
 
     def _state_dict(self) -> dict[str, Any] | None:
         """Return its `state_dict`, if that is about this layer and has PyTorch's form."""
-        if self._wraps or not hasattr(self.optimizer, "state_dict"):
+        if self.wraps or not hasattr(self.optimizer, "state_dict"):
             return None
         own: dict[str, Any] = self.optimizer.state_dict()
         return own if isinstance(own.get("state"), Mapping) else None
@@ -313,4 +320,6 @@ def _moved(value: Any, device: torch.device) -> Any:
         return deque((_moved(part, device) for part in value), value.maxlen)
     if isinstance(value, list | tuple):
         return type(value)(_moved(part, device) for part in value)
+    if hasattr(value, "__dict__"):  # an object that `nested` has built
+        vars(value).update(_moved(vars(value), device))
     return value

@@ -37,7 +37,7 @@ from gossamer.program.ranks.commands import (
     SaveUserState,
 )
 from gossamer.program.ranks.site import notify_of_site
-from gossamer.program.state.models import tensors_to_save
+from gossamer.program.state.models import changed_names, tensors_to_save
 from gossamer.program.state.parameters import unwrapped
 from gossamer.program.state.projections import Projections
 from gossamer.program.state.recent_batches import NOT_RENEWED, RecentBatches
@@ -80,7 +80,8 @@ class Queries:
             case ReadModel():
                 with copying():
                     self.weights.give_current()
-                    tensors = tensors_to_save(values.model, values.layout.names)
+                    changed = changed_names(values.layout.names, self.weights.kept_names)
+                    tensors = tensors_to_save(values.model, changed)
                     return values.state_dict(tensors | setup.ema.tensors())
             case ReadBounds():
                 masks = self.zeros.collect(setup.program.site, self.projections.unrecorded_slots)

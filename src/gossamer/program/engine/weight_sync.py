@@ -63,7 +63,7 @@ class WeightSync:
         replica.kept_numel_max = self._kept.numel_max
         replica.ema_shapes = setup.ema.shapes
         settings = replica.model[SETTINGS]
-        settings["the size of its EMAs"] = str(sum(map(math.prod, setup.ema.shapes.values())))
+        settings["its EMAs' size"] = str(sum(map(math.prod, setup.ema.shapes.values())))
         if not setup.lacks_outside:
             settings[FOLDERS] = json.dumps(list(models_by_folder(values.model)))
 

@@ -70,9 +70,15 @@ class Decay:
         return state | {self.attribute: self.alone}
 
 
+class UniformAverage:
+    """The base of Gossamer's own views of averages that have no decay."""
+
+
 def is_uniform(average: object) -> bool:
     """Return whether an average weights all updates alike, as SWA does, and so has no decay."""
-    return isinstance(average, AveragedModel) and not (average.avg_fn or average.multi_avg_fn)
+    if isinstance(average, AveragedModel):
+        return not (average.avg_fn or average.multi_avg_fn)
+    return isinstance(average, UniformAverage)
 
 
 def decay_of(ema: object) -> Decay | None:

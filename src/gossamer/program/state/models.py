@@ -79,6 +79,15 @@ def models_by_folder(model: nn.Module) -> dict[str, nn.Module]:
     return {name: part for name, part in model._modules.items() if part is not None}
 
 
+def changed_names(trained: Iterable[str], kept: Iterable[str]) -> list[str]:
+    """Return the tensors that a model's base, if it is built anew, would not have as the run does.
+
+    Those are the trained ones, and the kept ones: frozen, but changed or drawn at random. Of PEFT's
+    copies of a layer only the trained one is used.
+    """
+    return [*trained, *(name for name in kept if "original_module" not in name.split("."))]
+
+
 def trained_in(part: nn.Module, folder: str, trained: Collection[str]) -> set[str]:
     """Return the names of a model's parameters that are trained now, or were earlier.
 
