@@ -55,14 +55,14 @@ def pool_events(events: Sequence[Event]) -> dict[str, Any]:
     return pooled | {"replica": any(event["replica"] for event in events)}
 
 
-def by_step(events: Sequence[Event]) -> list[list[Event]]:
+def by_step[E: Event](events: Sequence[E]) -> list[list[E]]:
     """Return the "held_out" events of one round, oldest first, in groups to pool, by their step.
 
     Sites pass a step at different times, and may skip it. So an event joins the nearest group that
     is within half of its `span`. Events without a step are one group. A group's first event stands
     for it; of each site, only the last one counts.
     """
-    groups: list[list[Event]] = []
+    groups: list[list[E]] = []
     for event in events:
         distances = [_distance(event, group) for group in groups]
         if min(distances, default=math.inf) < math.inf:

@@ -10,7 +10,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from operator import attrgetter
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -108,7 +108,8 @@ def _is_whole(value: Any) -> bool:
     if "<locals>" in type(value).__qualname__ or not hasattr(value, "__dict__") or callable(value):
         return False
     holds_weights = any(isinstance(own, torch.nn.Parameter) for own in vars(value).values())
-    return type(value).__new__ is object.__new__ and not holds_weights
+    has_only_attributes = type(value).__new__ is cast(object, object.__new__)
+    return has_only_attributes and not holds_weights
 
 
 def _contents(value: Any) -> Any:

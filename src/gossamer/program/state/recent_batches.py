@@ -232,8 +232,9 @@ def _callers_of_layers(module: nn.Module) -> Iterator[tuple[nn.Module, list[Any]
 
 def _is_recomputed_or_captured() -> bool:
     """Return whether a pass is repeated in `backward`, traced, or captured for a CUDA graph."""
-    is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
-    return torch._C._current_graph_task_id() != -1 or torch.jit.is_tracing() or is_captured
+    cuda: Any = torch.cuda  # its stubs lack types
+    is_captured = cuda.is_initialized() and cuda.is_current_stream_capturing()
+    return torch._C._current_graph_task_id() != -1 or torch._C._is_tracing() or is_captured
 
 
 def _copy(tensor: Tensor, device: torch.device) -> Tensor:
