@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import pytorch_lightning as pl
@@ -134,6 +135,20 @@ def test_a_layer_that_a_callback_freezes_at_the_start_is_trained_later(tmp_path,
     assert saved(tmp_path, "late") == pytest.approx(1 - 0.96**4)  # four steps of SGD
     (told,) = notices.texts("frozen_but_exchanged")
     assert "1 of the model's 2 trainable parameters ('late')" in told
+
+
+@pytest.mark.parametrize("fit", [hugging_face, lightning])
+def test_a_resumed_run_leaves_out_the_layers_that_it_began_without(tmp_path, notices, fit):
+    def frozen_model():
+        model = Model()
+        model.at_start = lambda: model.late.requires_grad_(False)
+        return model
+
+    with patch("gossamer.program.trainer_run.TrainerRun.note_trainable"):
+        train_sites(fit, [frozen_model()], tmp_path, epochs=1)
+    before = saved(tmp_path)
+    train_sites(fit, [frozen_model()], tmp_path, epochs=2)
+    assert saved(tmp_path) > before and "frozen_but_exchanged" not in notices.codes
 
 
 def test_merges_change_no_bit_of_a_layer_that_stays_frozen(tmp_path):

@@ -114,8 +114,8 @@ def test_fragments_are_cut_anew_with_the_same_vectors(tmp_path: Path, notices: N
 
     state = WorkerCheckpoints(run / "worker-000").load(3, replica, job.method.init(replica))
     saved = load_file(run / "worker-000/round-000003/worker.safetensors")
-    assert state.versions.tolist() == [saved["state.versions"].min()] * 5
-    assert state.steps.tolist() == [saved["state.steps"].max()] * 5
+    assert state.versions.tolist() == [saved["state.versions"].max() - 1] * 5
+    assert state.tokens.tolist() == [saved["state.tokens"].max()] * 5
     assert state.anchor.equal(saved["state.anchor"])
     assert replica.parameters.equal(saved["parameters"])
     assert "cut anew" in notices.texts("todays_rules")[0]
@@ -139,11 +139,17 @@ def test_a_description_names_its_frozen_parameters() -> None:
 
 @pytest.mark.standard
 @pytest.mark.usefixtures("warm_python")
-@pytest.mark.parametrize("command", ["train", "launch"])
+@pytest.mark.parametrize(
+    ("release", "command"), [("b6c101ea", "train"), ("b6c101ea", "launch"), ("c930f9e8", "train")]
+)
 def test_a_model_of_millions_of_parameters_is_exported_and_trains_on(
-    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    release: str,
+    command: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
 ) -> None:
-    with tarfile.open(STORED / f"b6c101ea/{command}-large.tar.zst") as archive:
+    with tarfile.open(STORED / f"{release}/{command}-large.tar.zst") as archive:
         archive.extractall(tmp_path)
     monkeypatch.chdir(STORED.parent)  # where the workers find the task
     run, out = tmp_path / f"{command}-large", tmp_path / "out"

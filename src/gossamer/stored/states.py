@@ -67,13 +67,17 @@ def _cut_anew(
 ) -> tuple[dict[str, Any], dict[str, Tensor]]:
     """Return a state of Decoupled DiLoCo for `count` other fragments, with the same vectors.
 
-    A new fragment may overlap all old ones. So a syncer's has the newest of their versions, and a
-    learner's the oldest: unless they were all the same, it asks for the syncer's weights.
+    A new fragment may overlap all old ones, so it takes the highest of their counters. Unless a
+    learner's versions were all the same, it takes one less, and so asks for the syncer's weights.
+    It takes the fewest unmerged steps, as the age of one old fragment must not discard all work.
     """
     kept = {name: t for name, t in tensors.items() if not name.startswith("residuals.")}
     for name in kept.keys() & _COUNTERS_BY_FRAGMENT:
-        old = kept[name]
-        one = old.amin(0) if is_learner and name == "versions" else old.amax(0)
+        least, one = kept[name].aminmax(dim=0)
+        if is_learner and name == "versions":
+            one = torch.maximum(least, one - 1)
+        elif is_learner and name == "steps":
+            one = torch.maximum(least, one.sign())
         kept[name] = torch.stack([one] * count)
     for name in kept.keys() & {"pulled", "asked"}:
         kept[name].fill_(-1)  # no pull is open
