@@ -126,6 +126,16 @@ def test_zeros_from_the_start_count_only_if_the_loop_restores_them(prunes: bool)
     assert [mask.tolist() for mask in masks.collect(ALONE).values()] == [[0, 1, 1, 1]] * prunes
 
 
+def test_pruned_tensors_are_found_among_many_of_any_size_and_type() -> None:
+    dtypes = torch.float32, torch.bfloat16, torch.float16
+    weights = {slot: torch.ones(slot % 7, dtype=dtypes[slot % 3]) for slot in range(200)}
+    masks = ZeroMasks(weights.copy)
+    for slot, place in ((1, 0), (62, -1), (64, 0), (127, -1), (128, -1), (199, -1)):
+        weights[slot][place] = 0
+    masks.before_merge()
+    assert set(masks.collect(ALONE)) == {1, 62, 64, 127, 128, 199}
+
+
 def test_a_change_of_one_tensor_does_not_make_the_others_pruned() -> None:
     masks = ZeroMasks({0: torch.zeros(4), 1: torch.zeros(4)}.copy)
     masks.before_merge()

@@ -121,10 +121,10 @@ def added_parameters(model: nn.Module, state: Mapping[str, Tensor]) -> list[str]
 
     None if the program has also replaced some of the class's own, so that its loader is of no use.
     """
-    rebuilt = _rebuilt_shapes(model)
+    names = [name for name, _ in model.named_parameters() if name in state]
+    rebuilt = _rebuilt_shapes(model) if names else None  # thousands of modules take seconds
     if rebuilt is None:
         return []
-    names = [name for name, _ in model.named_parameters() if name in state]
     added = [name for name in names if rebuilt.get(name) != state[name].shape]
     all_names = {name for name, _ in model.named_parameters(remove_duplicate=False)}
     has_replaced = not rebuilt.keys() <= all_names or not rebuilt.keys().isdisjoint(added)

@@ -28,12 +28,13 @@ class FinalWatch:
         engine = self._engine
         site = engine.site
         model = engine.values.runnable
+        trained = set(engine.values.layout.names)
         finished = finished_runs.FinishedRun(
             run_id=summary["run_id"],
             address=self._address,
             worker=self._worker,
             length=asked_length,
-            weights=Fingerprint(model, set(engine.values.layout.names)),
+            weights=Fingerprint(model, trained),
         )
         finished_runs.remember(finished)
         if is_sharded(model):
@@ -47,7 +48,7 @@ class FinalWatch:
         delivery = None if process is None else process.results.take_late_delivery()
         return AfterLoop(
             model,
-            engine.values.layout.names,
+            trained,
             Destination(*found),
             rank=site.rank,
             num_ranks=site.size,

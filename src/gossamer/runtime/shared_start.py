@@ -246,10 +246,11 @@ async def _supply(
 
 def _kept_as_bytes(replica: Replica, names: Sequence[str]) -> Tensor:
     """Return some of a replica's kept tensors as a payload, in the safetensors format."""
+    wanted = set(names)
     chosen = {
         name: gathered(tensor).to("cpu", copy=True).contiguous()
         for name, tensor in replica.kept.items()
-        if name in names
+        if name in wanted
     }
     return torch.frombuffer(bytearray(safetensors.torch.save(chosen)), dtype=torch.uint8)
 

@@ -14,6 +14,8 @@ from torch import Tensor, nn
 from gossamer.training.layout import embeddings_of
 from gossamer.training.tensor_kinds import dense_parts
 from gossamer.training.weight_points import is_ordinary
+from gossamer.utils.heartbeat import beat
+from gossamer.utils.tensors import as_one_call
 
 _SAFE_SHARE = 0.005  # of a typical weight
 _ADAPTER_GAIN_MAX = 10.0  # a model bears longer steps where few of its weights take them
@@ -23,6 +25,7 @@ _USUAL_WEIGHT = 0.02
 _SAMPLED = 1 << 16  # values of a matrix
 
 
+@as_one_call
 def safe_rate(model: nn.Module) -> float:
     """Return the rate up to which Adam's may be raised, from a model's weights at the start."""
     embeddings = embeddings_of(model)
@@ -98,6 +101,7 @@ def _magnitude(matrix: Tensor, assumed: float) -> float:
     is_packed = matrix.element_size() == 1 or hasattr(matrix, "quant_state")
     if is_packed or matrix.is_meta or not (matrix.is_floating_point() and is_ordinary(matrix)):
         return assumed
+    beat()
     (local,) = dense_parts(matrix.detach())
     stride = 1 + local.numel() // _SAMPLED
     size = float(local[::stride].float().square().mean().sqrt())

@@ -22,6 +22,7 @@ from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import return_unused_memory
 from gossamer.utils.profiling import profiled
 from gossamer.utils.streams import finish_queued, new_stream, on_stream
+from gossamer.utils.tensors import as_one_call
 
 _STAGING_SHARE = 1 / 3  # of a device's free memory; later steps may need more than earlier ones
 
@@ -126,6 +127,7 @@ def _form(tensor: Tensor) -> tuple[object, ...]:
     return tensor.shape, tensor.dtype, placement
 
 
+@as_one_call
 def _new_buffer(like: Tensor) -> Tensor:
     if isinstance(like, ShardedTensor):
         return call(like.group, _new_shard, like).view(like.shape)

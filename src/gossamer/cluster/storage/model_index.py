@@ -16,7 +16,9 @@ from gossamer.cluster.storage.pretrained import saved_places
 from gossamer.cluster.storage.value_samples import has_values
 from gossamer.errors import CheckpointError
 from gossamer.training.replica import Replica
+from gossamer.utils.heartbeat import beat
 from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.utils.tensors import as_one_call
 
 Place = Sequence[str]
 """The path of a file within a model's folder, and the name of a tensor in that file."""
@@ -29,12 +31,14 @@ class ModelIndex(NamedTuple):
     kept: Mapping[str, Place]
 
     @classmethod
+    @as_one_call
     def of(cls, model: Path, replica: Replica) -> ModelIndex:
         """Find a replica's tensors in the folder of its saved model. Raises `CheckpointError`."""
         trained = [name for slot in replica.layout.slots for name in (slot.name, *slot.aliases)]
         places = saved_places(model, [*trained, *replica.kept])
 
         def place_of(names: Sequence[str], values: Tensor, *, may_cast: bool) -> Place | None:
+            beat()
             for file, saved in (places[name] for name in names if name in places):
                 if (may_cast or file.fits(saved, values)) and has_values(file, saved, values):
                     return file.path.relative_to(model).as_posix(), saved

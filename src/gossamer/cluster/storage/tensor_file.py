@@ -29,9 +29,10 @@ from gossamer.cluster.storage.sharded_files import (
 from gossamer.errors import RunFailed
 from gossamer.sharding import LocalShard, Placement, ShardedTensor, ShardGroup, call, on_ranks
 from gossamer.sharding.crc import PartialCrc
+from gossamer.utils.heartbeat import beat
 from gossamer.utils.pieces import host_pieces
 from gossamer.utils.stored_tensors import DTYPE_NAMES, StoredTensors
-from gossamer.utils.tensors import raw_bytes
+from gossamer.utils.tensors import as_one_call, raw_bytes
 
 _ALIGNMENT = 8
 
@@ -68,6 +69,7 @@ def write_tensors(
     return write_with_checksums(path, tensors, values).file
 
 
+@as_one_call
 def write_with_checksums(
     path: Path, tensors: Mapping[str, Tensor], values: Callable[[str], Tensor] | None = None
 ) -> Checksums:
@@ -91,6 +93,7 @@ def write_with_checksums(
                 if unsynced >= UNSYNCED_BYTES_MAX:
                     sync_unless_removed(file)
                     unsynced = 0
+                beat()
         if sharded:
             file.truncate()
         file.flush()

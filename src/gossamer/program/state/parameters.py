@@ -128,7 +128,7 @@ class UserParameters:
         self.layout = _common_layout(self.model, site)
         self._buffers = BufferLayout.of(self.model)
         self.buffer_sizes = self._buffers.sizes
-        self.names = (*self.layout.names, *self._buffers.names)
+        self.names = frozenset((*self.layout.names, *self._buffers.names))
         _check_buffers(self._buffers)
         self.masks = self._buffers.masks([slot.shape for slot in self.layout.slots])
         self.holds_masks = False

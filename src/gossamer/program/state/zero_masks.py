@@ -8,20 +8,22 @@ step is not known in advance, so the masks are renewed before each merge.
 
 import math
 from collections.abc import Callable, Collection, Mapping
-from itertools import count
+from itertools import accumulate, batched, count, groupby
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from gossamer.program.ranks.partitioned import Partitioned
-from gossamer.program.ranks.site import Site, local_part, whole_of
+from gossamer.program.ranks.site import Site, joined, local_part, whole_of
 from gossamer.program.state.observer import WeightObserver
+from gossamer.utils.heartbeat import beat
 from gossamer.utils.streams import mark_queued, queue_copy
 from gossamer.utils.tensors import as_one_call
 
 _SEARCH_EVERY_STEPS = 16
 _SAMPLE_VALUES = 4096
+_BATCH_SAMPLES = 64  # are checked together, as a model may have thousands of small tensors
 
 
 class ZeroMasks(WeightObserver):
@@ -43,7 +45,8 @@ class ZeroMasks(WeightObserver):
         self._found: Tensor | None = None  # has-zeros flags by slot, being copied from the device
         self._arrival: Any = None  # the device event that marks the end of that copy
         self._is_pruned: dict[int, Tensor] = {}  # by slot of a mask; not read until the end
-        self._was_nonzero = {slot: spread_sample(weight) != 0 for slot, weight in weights().items()}
+        self._was_nonzero: dict[int, Tensor] = {}  # by slot, for each value of its sample
+        self._note_nonzeros(weights())
         self._may_have_zeros = set(self._was_nonzero)  # slots
 
     def after_step(self, run_step: int, steps_left: float) -> None:
@@ -57,10 +60,10 @@ class ZeroMasks(WeightObserver):
         weights = self._weights()
         if self._steps_to_search <= 0 and self._found is None:
             self._steps_to_search = _SEARCH_EVERY_STEPS
-            flags = [self._note_nonzeros(slot, weight).all() for slot, weight in weights.items()]
-            is_dense = torch.stack([flag.to(flags[0].device) for flag in flags])
-            self._found = queue_copy(~is_dense, torch.device("cpu"))
-            self._arrival = mark_queued(is_dense.device)
+            flags = self._note_nonzeros(weights)
+            has_zeros = torch.cat([batch.to(flags[0].device) for batch in flags])
+            self._found = queue_copy(has_zeros, torch.device("cpu"))
+            self._arrival = mark_queued(has_zeros.device)
         if self._found is not None and (self._arrival is None or self._arrival.query()):
             self._sparse_slots, self._found = self._found.nonzero().view(-1).tolist(), None
         self._masks.clear()
@@ -76,14 +79,26 @@ class ZeroMasks(WeightObserver):
         # Weights that were pruned before the run have other values only now.
         if moved := self._may_have_zeros.intersection(slots):
             weights = self._weights()
-            for slot in moved:
-                self._note_nonzeros(slot, weights[slot])
+            self._note_nonzeros({slot: weights[slot] for slot in sorted(moved)})
 
-    def _note_nonzeros(self, slot: int, weight: Tensor) -> Tensor:
-        """Record and return which values of a parameter's sample are not zero."""
-        is_nonzero = spread_sample(weight) != 0
-        self._was_nonzero[slot] = self._was_nonzero[slot].to(is_nonzero.device) | is_nonzero
-        return is_nonzero
+    def _note_nonzeros(self, weights: Mapping[int, Tensor]) -> list[Tensor]:
+        """Record which values of the parameters' samples are not zero.
+
+        Returns whether each sample has a zero, in order, as a vector for each batch of them.
+        """
+        flags = []
+        samples = ((slot, spread_sample(weight)) for slot, weight in weights.items())
+        for device, on_device in groupby(samples, lambda pair: pair[1].device):
+            for batch in map(dict, batched(on_device, _BATCH_SAMPLES, strict=False)):
+                sizes = [sample.numel() for sample in batch.values()]
+                is_zero = joined(list(batch.values())) == 0
+                was_nonzero = ~is_zero
+                if batch.keys() <= self._was_nonzero.keys():
+                    was_nonzero |= torch.cat([self._was_nonzero[slot].to(device) for slot in batch])
+                self._was_nonzero.update(zip(batch, torch.split(was_nonzero, sizes), strict=True))
+                flags.append(_has_any(is_zero, sizes))
+                beat()
+        return flags
 
     def pruned(self, changed: Collection[int]) -> set[int]:
         """Return the parameters that are pruned on this rank; see `collect`."""
@@ -106,6 +121,13 @@ class ZeroMasks(WeightObserver):
         return masks
 
 
+def _has_any(flags: Tensor, sizes: list[int]) -> Tensor:
+    """Return whether each of the parts of a vector, which have these sizes, has a true flag."""
+    ends = torch.tensor(list(accumulate(sizes, initial=0)), device="cpu")
+    counts = torch.nn.functional.pad(flags.cumsum(0), (1, 0))
+    return counts[queue_copy(ends, flags.device)].diff() > 0
+
+
 def _blank_mask(weight: Tensor) -> Tensor:
     """Return a uint8 tensor of zeros with the shape and sharding of `weight`."""
     if isinstance(weight, Partitioned):
@@ -118,6 +140,7 @@ def _blank_mask(weight: Tensor) -> Tensor:
 def spread_sample(weight: Tensor, num_values: int = _SAMPLE_VALUES) -> Tensor:
     """Return a strided sample of about `num_values` from this rank's shard of a parameter."""
     values = local_part(weight).reshape(-1)
+    numel = values.numel()
     # A stride that shares a factor with the rows' length would miss whole columns.
-    strides = count(max(1, len(values) // num_values))
-    return values[:: next(stride for stride in strides if math.gcd(stride, len(values)) == 1)]
+    strides = count(max(1, numel // num_values))
+    return values[:: next(stride for stride in strides if math.gcd(stride, numel) == 1)]
