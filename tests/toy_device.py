@@ -170,6 +170,7 @@ class Module:
     """What `torch.toy` is."""
 
     free_bytes = 1 << 30  # set by tests
+    returned_bytes = 0  # that the allocator has had at its peak, and has given back
     Stream = Stream
     Event = Event
 
@@ -229,6 +230,12 @@ class Module:
 
     def mem_get_info(self, device: object = None) -> tuple[int, int]:
         return self.free_bytes, 1 << 30
+
+    def memory_reserved(self, device: object = None) -> int:
+        return 0
+
+    def max_memory_reserved(self, device: object = None) -> int:
+        return self.returned_bytes
 
 
 def register() -> Module:

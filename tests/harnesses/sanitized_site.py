@@ -28,6 +28,7 @@ import gossamer as gm
 import toy_device
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.training.batches import moved
+from gossamer.training.device_room import DeviceRoom
 from gossamer.utils.seeding import torch_stream
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
@@ -45,6 +46,7 @@ class Case:
         fsdp: the ranks shard the model with `fully_shard`; otherwise each has all of it.
         rejoins: site 0 fails in its second round, and joins again with a new model.
         saves: each round has a checkpoint.
+        free_bytes: those of the device; a state that does not fit there streams through them.
         without: full names of functions that do nothing at site 0.
     """
 
@@ -57,6 +59,7 @@ class Case:
     state_on: str = "device"
     rejoins: bool = False
     saves: bool = False
+    free_bytes: int = 1 << 30
     without: tuple[str, ...] = ()
 
     def build_method(self) -> gm.Method:
@@ -74,6 +77,7 @@ class Checked:
         updates: the calls of `run.step` in that attempt that have changed the largest matrix.
         staged: the bytes that each of those calls has copied to pinned memory, for each byte of
             that matrix which it has changed.
+        loans: the fragments of a state in host memory that were copied to the device.
         weights: the sum of each parameter at the end.
     """
 
@@ -82,6 +86,7 @@ class Checked:
     steps: list[tuple[int, list[str]]]
     updates: int
     staged: list[float]
+    loans: int
     weights: list[float]
 
     def waits_by_round(self) -> list[tuple[list[str], int]]:
@@ -207,6 +212,20 @@ class _PlannedError(Exception):
     """Ends the first attempt of a site that rejoins."""
 
 
+def _noted_loans() -> list[bool]:
+    """Let even a small device have a room, and return whether each request for it was granted."""
+    loans, lend = [], DeviceRoom.lend
+
+    def noting(*args: Any) -> Tensor | None:
+        memory = lend(*args)
+        loans.append(memory is not None)
+        return memory
+
+    patch("gossamer.program.engine.turns._SPARE_BYTES_LEAST", 0).start()
+    patch.object(DeviceRoom, "lend", noting).start()
+    return loans
+
+
 def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
     steps: list[tuple[int, list[str]]] = []
     updated: list[int] = []  # the numbers of steps
@@ -246,11 +265,12 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
             _shard(model)
         return _train(case, address, model, step, **options)
 
-    toy_device.register()
+    toy_device.register().free_bytes = case.free_bytes
     torch.autograd.set_multithreading_enabled(False)  # the warm Python has no thread for the device
     assert gm.join  # imports the modules whose branches for CUDA are to run
     patch("gossamer.utils.pinned.BYTES_LEAST", 1).start()  # as in a large model
     patch("gossamer.runtime.guard.updates._ESTIMATED_MIN", 0).start()
+    loans = _noted_loans()
     for name in case.without:
         patch(name, lambda *_, **__: None).start()
     with toy_device.sanitized() as sanitizer:
@@ -259,7 +279,7 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
                 attempt(fails=True)
         weights = attempt(fails=False)
     races = dict(sanitizer.races)
-    return Checked(races, len(sanitizer.kernels), steps, len(updated), staged, weights)
+    return Checked(races, len(sanitizer.kernels), steps, len(updated), staged, sum(loans), weights)
 
 
 if __name__ == "__main__":

@@ -59,7 +59,9 @@ class Network:
 
     def take(self, turn: Turn) -> list[Tensor]:
         told: list[Any] = []
-        device = self.engine.replica.parameters.device
+        replica = self.engine.replica
+        device = replica.parameters.device if replica.room is None else replica.model_device
+        turn.may_stream = True
         turn.writes = [own._replace(values=own.values.to(device)) for own in turn.writes]
         told.append(
             self.engine.proxy.start_turn(turn, lambda: None, told.append).result(PATIENCE_S)

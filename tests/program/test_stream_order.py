@@ -14,6 +14,9 @@ CASES = {
     "default, rejoin": Case(rejoins=True, rounds=8),
     "default, fsdp": Case(settings=THREE_LEVELS, ranks=2, fsdp=True, saves=True),
     "default, host": Case(settings={"fragments": 2}, state_on="host", rounds=8),
+    "default, streamed": Case(
+        settings=THREE_LEVELS, state_on="auto", free_bytes=20 << 20, saves=True
+    ),
     "paper": Case("decoupled_diloco", settings={"fragments": 2, "quorum": 2, "due_steps": 1}),
     "factored_gossip": Case("factored_gossip", inner_steps=2, rounds=3, ranks=2),
     "gasloc": Case("gasloc", inner_steps=2, rounds=3, saves=True),
@@ -34,6 +37,7 @@ def test_no_streams_race(name: str, tmp_path: Path) -> None:
     for rank in ranks:
         assert not rank.races, "\n".join(rank.races)
         assert rank.streams > 1 or case.state_on == "host"
+        assert (rank.loans > 3) == (case.state_on == "auto")
         assert rank.updates > 1  # the last may be the final average
         assert rank.weights == of_other_site
         if case.state_on == "host":  # later updates are decoded into pinned memory

@@ -39,7 +39,7 @@ from gossamer.codec.partial import PartialFormat
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
-from gossamer.decoupled.vectors import partial_merge
+from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.launch.recipe_session import LaunchPlan, Measurer
 from gossamer.measure.settings import Measure
@@ -66,9 +66,11 @@ from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training import devices
 from gossamer.training.batches import each_tensor, moved
+from gossamer.training.device_room import DeviceRoom
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
+from gossamer.training.turn import Turn
 from gossamer.training.watch import StateWatch
 from gossamer.utils.seeding import torch_stream
 from gossamer.utils.streams import on_stream
@@ -78,7 +80,16 @@ from harnesses.notices import noticed
 from harnesses.polling import wait_until
 from harnesses.thread_sites import LOOP_THREAD, ThreadSite, thread_sites, train_sites
 from harnesses.tiers import scheduled
-from harnesses.turns import check_writes_and_copies, vectors
+from harnesses.turns import (
+    FIRST,
+    SECOND,
+    THIRD,
+    added,
+    check_writes_and_copies,
+    levels,
+    looping,
+    vectors,
+)
 from toy_device import (
     Event,
     Module,
@@ -1055,3 +1066,53 @@ def test_a_checkpoints_copy_leaves_a_device_with_room_only_later(
         copies.finish()
     assert not sanitizer.races and sum(crossings) == values.nbytes
     assert torch.equal(copied["moment"], values) and copied["counter"] == 7
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(("room_values", "num_lent"), [(10**6, 3), (1600, 1), (0, 0)])
+def test_a_turns_copies_use_the_room_that_the_steps_leave(
+    dtype: torch.dtype, room_values: int, num_lent: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Module, "free_bytes", 1 << 40)
+    monkeypatch.setattr(Module, "returned_bytes", (1 << 40) - 4 * 4 * room_values)
+    monkeypatch.setattr("gossamer.program.engine.turns._SPARE_BYTES_LEAST", 0)
+    place = ANYWHERE._replace(vectors=1e12)
+    with sanitized() as sanitizer:
+        check_writes_and_copies(vectors(dtype).to("toy"), place=place)
+        with looping(vectors(dtype).to("toy"), place=place) as network:
+            reads = [[FIRST], [SECOND], [THIRD]]
+            assert all(copy.is_cpu for copy in network.take(Turn(reads=reads, limit=2)))
+            for _ in range(2):  # the first copies' room is free again
+                copies = network.take(Turn(reads=reads))
+                assert sum(not copy.is_cpu for copy in copies) == num_lent
+                assert levels(copies) == [2, 3, 4]
+                del copies
+                network.take(Turn(limit=1, writes=added(-1, FIRST, SECOND, THIRD)))
+                gc.collect()  # the device's own code has cycles
+    assert not sanitizer.races
+
+
+@pytest.mark.parametrize("form", [None, PartialFormat(32, 3)])
+def test_a_merge_that_streams_through_a_device_has_the_bits_of_the_cpu(form) -> None:
+    layout = ParameterLayout.of(nn.ParameterList(map(torch.ones, [(70, 90), (80, 70)] * 3)))
+    part = equal_fragments(layout, 2)[1]
+    start, trained = torch.randn(layout.numel), torch.randn(part.numel)
+
+    def merge(weights: Tensor, room: DeviceRoom | None) -> list[Tensor]:
+        anchor = start.clone()
+        if form is None:
+            answer = answers.encode_answer(anchor, part.slices, weights, "ternary")
+            merged, total = answers.merged_weights(anchor, part.slices, answer, "ternary", room)
+            change = answers.advance_anchor(anchor, part.slices, merged, answer, "ternary")
+        else:
+            answer = partial_merge.encode_answer(anchor, part, weights, form, {})
+            merged, total = partial_merge.merged_weights(anchor, part, answer, room)
+            change = partial_merge.advance_anchor(anchor, part, merged, answer)
+        assert answer.is_cpu and change.device == weights.device
+        return [answer, anchor, change.cpu(), torch.tensor(total % 2**63)]
+
+    with sanitized() as sanitizer:
+        room = DeviceRoom(torch.device("toy", 0))
+        streamed = room.run(lambda: merge(trained.to("toy"), room))
+    assert not sanitizer.races and not torch.equal(streamed[1], start)
+    assert all(map(torch.equal, streamed, merge(trained, None), strict=True))

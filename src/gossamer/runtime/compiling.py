@@ -30,7 +30,7 @@ def prepare_kernels(method: Method, parameters: Tensor, num_values: int) -> None
         parameters: lie where the method's vectors do.
     """
     encoding = method.encoding(MethodState())
-    if encoding.keeps_error_down and not (parameters.is_cpu or parameters.is_meta):
+    if encoding.keeps_error_down:
         _check_device(parameters)
     codecs = encoding.codec, encoding.codec_down, encoding.codec_across
     is_large_on_cpu = num_values >= LARGE_VALUES and parameters.is_cpu
@@ -51,13 +51,13 @@ def prepare_kernels(method: Method, parameters: Tensor, num_values: int) -> None
 
 
 def _check_device(parameters: Tensor) -> None:
-    if isinstance(parameters, ShardedTensor):
-        is_exact = all(parameters.group.call(_check_on_ranks))
-    else:
-        is_exact = decodes_like_host(parameters.device)
-    if not is_exact:
+    group = parameters.group if isinstance(parameters, ShardedTensor) else None
+    device = parameters.device if group is None else group.device
+    if device.type in ("cpu", "meta"):
+        return
+    if not (decodes_like_host(device) if group is None else all(group.call(_check_on_ranks))):
         raise ConfigError(
-            f"{parameters.device} decodes an update to other bits than a CPU does, so this site's "
+            f"{device} decodes an update to other bits than a CPU does, so this site's "
             f'weights would differ from the others\'; merge on its CPU: state_on="host" in a '
             f'program, train.device = "cpu" in a recipe'
         )

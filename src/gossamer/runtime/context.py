@@ -375,13 +375,16 @@ class WorkerContext(Outlet, Mail):
         return None if self._guard is None else self._guard.measured_update(start)
 
     async def compute[**P, R](self, work: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+        task: Callable[[], R] = partial(work, *args, **kwargs)
+        if self.replica.room is not None:
+            task = partial(self.replica.room.run, task)
         if self._in_thread is None:
             out = kwargs.get("out")
             if isinstance(out, Tensor) and out.is_meta:
                 return cast(R, out)  # as it is: PyTorch imports its compiler to look at shapes
-            result = self.progress.compute(partial(work, *args, **kwargs))
+            result = self.progress.compute(task)
         else:
-            done: Awaitable[R] = self._in_thread(partial(work, *args, **kwargs))
+            done: Awaitable[R] = self._in_thread(task)
             if self.recorder is not None:
                 done = self.recorder.compute(done)
             result = await done

@@ -125,6 +125,13 @@ def own_stream(device: torch.device) -> AbstractContextManager[None]:
     return on_stream(new_stream(device) if device.type == "cuda" else None)
 
 
+def spare_bytes(device: torch.device) -> int:
+    """Return the memory that would be free on a device at this process's peak so far."""
+    module = torch.get_device_module(device)
+    returned = module.max_memory_reserved(device) - module.memory_reserved(device)
+    return max(0, int(module.mem_get_info(device)[0]) - int(returned))
+
+
 def numerics_of(device: torch.device) -> dict[str, Any]:
     """Return what the last bits of results depend on, besides seed and data."""
     known = Path("/proc/cpuinfo").read_text().splitlines() if _HAS_CPUINFO else []

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import ConfigError
+from gossamer.training.device_room import DeviceRoom
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.step_factor import ScalingRule
 
@@ -73,6 +74,7 @@ class Replica:
         sparse_steps: Adam's steps in each inner step, if whole rounds may lack a gradient; else 0.
         has_fallback: the program keeps a best checkpoint, so weights that turn NaN are restored.
         model_device: where a user's model computes; its vectors may be elsewhere.
+        room: that device's spare memory, if the vectors are on the host and may stream through it.
         early_losses: the losses of this process's first `EARLY_STEPS` steps; they reveal equal
             batches.
         update_history: the state of the update guard, as JSON; saved, and not given to joiners.
@@ -104,6 +106,7 @@ class Replica:
     update_history: dict[str, Any] = field(default_factory=dict)
     recent_steps: dict[str, Any] = field(default_factory=dict, kw_only=True)
     model_device: torch.device | None = None
+    room: DeviceRoom | None = None
     early_losses: list[Tensor | float] = field(default_factory=list)
     rate_sum: float = 0.0
     step_factor: float = 1.0

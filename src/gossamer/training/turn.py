@@ -47,6 +47,7 @@ class Turn:
     Args:
         buffers: applied before the first step.
         reads: the slices of each copy; like those of `writes`, they must not overlap.
+        may_stream: the copies may be on the model's device, in `Replica.room`.
         on_copied: takes the copies for its own, as soon as they can be read.
         limit: the steps after which the turn ends; with 0 from the start it has none. If it is
             lowered, a site's ranks may need further steps to agree. A turn also ends when
@@ -60,6 +61,7 @@ class Turn:
     writes: Sequence[Write] = ()
     buffers: BufferWrite | None = None
     reads: Sequence[Sequence[slice]] = ()
+    may_stream: bool = False
     on_copied: Callable[[list[Tensor]], None] = lambda copies: None
     limit: int = 0
     tell_at: int = 1

@@ -1,9 +1,10 @@
-"""Pinned host memory for updates, so that the training thread only queues their copy to a GPU.
+"""Pinned host memory, so that a thread only queues its copies to and from a GPU.
 
 Pinning calls the device's driver, which other threads must not do while a CUDA graph is captured.
 So the training thread `provide`s blocks, and the thread that decodes an update only borrows one.
 """
 
+import ctypes
 import weakref
 from collections import deque
 from contextlib import suppress
@@ -13,10 +14,42 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from gossamer.utils.streams import cuda_driver
+
 BYTES_LEAST = 1 << 20
 """The size from which an update is worth a block."""
 
 _SLACK = 1.125  # a model's fragments differ by a tenth at most
+
+_IN_PLACE_BYTES_LEAST = 1 << 26  # less memory may share its pages with other allocations
+_pinned_in_place = weakref.WeakSet[torch.UntypedStorage]()
+
+
+def pin_in_place(vector: Tensor, device: torch.device) -> None:
+    """Pin the memory of a large vector for as long as it lives, without a copy or rounding.
+
+    If the system refuses, copies to the `device` are slower but the same.
+    """
+    storage = vector.untyped_storage()
+    driver = cuda_driver()
+    if driver is None or storage.nbytes() < _IN_PLACE_BYTES_LEAST or storage in _pinned_in_place:
+        return
+    _pinned_in_place.add(storage)
+    address = ctypes.c_void_p(storage.data_ptr())
+    context = ctypes.c_void_p()
+    with torch.cuda.device(device):
+        torch.cuda.current_stream().query()  # a thread gets its context only with its first call
+        driver.cuCtxGetCurrent(ctypes.byref(context))
+        error = driver.cuMemHostRegister_v2(address, ctypes.c_size_t(storage.nbytes()), 0)
+    if not error:
+        weakref.finalize(storage, _unpin, driver, context, address).atexit = False
+
+
+def _unpin(driver: ctypes.CDLL, context: ctypes.c_void_p, address: ctypes.c_void_p) -> None:
+    """Undo `pin_in_place` in any thread, or later memory at this address would count as pinned."""
+    driver.cuCtxPushCurrent_v2(context)
+    driver.cuMemHostUnregister(address)
+    driver.cuCtxPopCurrent_v2(ctypes.byref(ctypes.c_void_p()))
 
 
 class PinnedBlocks:

@@ -7,6 +7,7 @@ are queued. On devices without streams these functions do nothing.
 import ctypes
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from torch import Tensor
 
 _HOST = torch.device("cpu")
 _has_context: Callable[[], bool] = torch.cuda.is_initialized
+_library = cache(ctypes.CDLL)
 _HIGH_PRIORITY = -1
 _CAPTURE_MODE_RELAXED = 2  # <cuda.h>
 
@@ -32,14 +34,18 @@ def new_stream(device: torch.device) -> Any:
     return None if module is None else module.Stream(device, priority=_HIGH_PRIORITY)
 
 
+def cuda_driver() -> ctypes.CDLL | None:
+    """Return NVIDIA's driver, for calls that PyTorch lacks; None unless this process uses it."""
+    return _library("libcuda.so.1") if _has_context() and torch.version.hip is None else None
+
+
 def ignore_graph_captures() -> None:
     """Let this thread allocate and wait while the program captures a CUDA graph in another.
 
     By default CUDA refuses such calls in all threads, and invalidates the capture.
     """
-    if _has_context() and torch.version.hip is None:
-        mode = ctypes.c_int(_CAPTURE_MODE_RELAXED)
-        ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(mode))
+    if driver := cuda_driver():
+        driver.cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_CAPTURE_MODE_RELAXED)))
 
 
 @contextmanager

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from gossamer.runtime.host_budget import copies_fit
-from gossamer.runtime.memory import free_bytes, free_host_bytes
+from gossamer.runtime.memory import free_host_bytes
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, on_ranks
-from gossamer.training.devices import copy_across
+from gossamer.training.devices import copy_across, spare_bytes
 from gossamer.training.layout import new_like
 from gossamer.utils.forks import private
 from gossamer.utils.heartbeat import beat
@@ -24,7 +24,7 @@ from gossamer.utils.profiling import profiled
 from gossamer.utils.streams import finish_queued, new_stream, on_stream
 from gossamer.utils.tensors import as_one_call
 
-_STAGING_SHARE = 1 / 3  # of a device's free memory; later steps may need more than earlier ones
+_STAGING_SHARE = 1 / 3  # of a device's spare memory; later steps may need more than earlier ones
 
 
 class Shortage(NamedTuple):
@@ -136,18 +136,15 @@ def _new_buffer(like: Tensor) -> Tensor:
 
 
 def _staged_names(tensors: Mapping[str, Tensor], workers_here: int) -> set[str]:
-    """Return the tensors whose devices have ample room for copies of them, beside the training.
-
-    PyTorch's allocator keeps the memory of the steps so far, so their peak does not count as free.
-    """
+    """Return the tensors whose devices have ample room for copies of them, beside the training."""
     by_device = defaultdict[torch.device, set[str]](set)
     for name, tensor in tensors.items():
         if not tensor.is_cpu and not isinstance(tensor, ShardedTensor):
             by_device[tensor.device].add(name)
     staged = set()
     for device, names in by_device.items():
-        free = free_bytes(device)[device.type] or 0
-        if workers_here * sum(tensors[name].nbytes for name in names) <= _STAGING_SHARE * free:
+        needed = workers_here * sum(tensors[name].nbytes for name in names)
+        if needed <= _STAGING_SHARE * spare_bytes(device):
             staged |= names
     return staged
 

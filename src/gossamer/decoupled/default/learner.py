@@ -85,6 +85,7 @@ from gossamer.mixing.costs import MergeCost, MergeWork, merge_cost_s
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
+from gossamer.training.devices import to_device
 from gossamer.training.layout import gather, length_of
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn, Write
@@ -352,6 +353,7 @@ class DefaultLearner:
             writes=writes,
             buffers=buffers,
             reads=[self.fragments[pull.part].slices for pull in due],
+            may_stream=self.ctx.encoding.keeps_error,
             on_copied=on_copied,
             limit=limit,
             tell_at=self._steps_to_report(),
@@ -842,7 +844,7 @@ class DefaultLearner:
             codec = codec_of_payload(sent, self.ctx.encoding.codec, part.numel)
             change = advance_anchor(anchor, part.slices, values, sent, codec)
         else:
-            sent = gather(anchor, part.slices) if sent is None else sent
+            sent = to_device(gather(anchor, part.slices) if sent is None else sent, values.device)
             change = write_anchor(anchor, part, values).sub_(sent)
         if blend:
             change.mul_(1 - blend)

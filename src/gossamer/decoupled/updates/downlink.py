@@ -387,7 +387,8 @@ class StepReceiver:
         ctx = self._ctx
 
         def merged() -> Tensor | None:
-            weights, result = after_update(ctx.encoding, self._state.anchor, part, update.payload)
+            given = self._state.anchor, part, update.payload, ctx.replica.room
+            weights, result = after_update(ctx.encoding, *given)
             if update.checksum not in (result, UNCHECKED):
                 return None
             if ctx.update_log is not None:

@@ -32,6 +32,7 @@ from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment
 from gossamer.sharding import ShardedTensor, gathered, placed
+from gossamer.training.device_room import DeviceRoom
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.layout import gather, scatter, views_of
 from gossamer.utils.heartbeat import beat
@@ -68,16 +69,20 @@ def is_short(replay: Sequence[int]) -> bool:
 
 
 def after_update(
-    encoding: Encoding, vector: Tensor, part: Fragment, update: Tensor
+    encoding: Encoding,
+    vector: Tensor,
+    part: Fragment,
+    update: Tensor,
+    room: DeviceRoom | None = None,
 ) -> tuple[Tensor, int]:
     """Return a fragment's weights after an update, and their checksum. Raises `PayloadCorrupt`."""
     if encoding.has_partial_merges and is_partial(update, part.numel):
-        weights, result = partial_merge.merged_weights(vector, part, update)
+        weights, result = partial_merge.merged_weights(vector, part, update, room)
     else:
         codec = encoding.codec_down
         if encoding.keeps_error_down:
             codec = codec_of_payload(update, codec, part.numel)
-        weights, result = merged_weights(vector, part.slices, update, codec)
+        weights, result = merged_weights(vector, part.slices, update, codec, room)
     return weights, result % CHECKSUMS
 
 

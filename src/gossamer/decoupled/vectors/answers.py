@@ -38,7 +38,16 @@ from gossamer.sharding import (
     placed,
     posted,
 )
-from gossamer.training.layout import as_one_piece, concatenated, in_one_piece, new_like, views_of
+from gossamer.training.device_room import DeviceRoom, slices_on
+from gossamer.training.devices import to_host
+from gossamer.training.layout import (
+    as_one_piece,
+    concatenated,
+    in_one_piece,
+    length_of,
+    new_like,
+    views_of,
+)
 from gossamer.utils.pinned import pinned_blocks
 from gossamer.utils.streams import read_back
 from gossamer.utils.tensors import as_one_call
@@ -54,11 +63,10 @@ def encode_answer(anchor: Tensor, slices: Sequence[slice], weights: Tensor, name
     """
     if weights.is_meta:
         return encoded(weights, name)
-    base = views_of(anchor, slices)
-    group = _group_for(name, anchor, weights)
-    if group is None:
-        return _encode(base, [weights], name)
-    return call(group, _encode_on_ranks, base, weights, name)
+    if group := _group_for(name, anchor, weights):
+        return call(group, _encode_on_ranks, views_of(anchor, slices), weights, name)
+    with slices_on(weights.device, anchor, slices) as base:
+        return _beside(anchor, _encode(base, [weights], name))
 
 
 @dataclass
@@ -74,13 +82,14 @@ class AnswerDraft:
     @as_one_call
     def measure(self) -> float | None:
         """Return the norm of the pseudo-gradient; None unless encoding finds a finite one."""
-        base = views_of(self.anchor, self.slices)
         group = _group_for(self.name, self.anchor, self.weights)
         if group is None:
-            payload, squares = _encode_and_measure(base, [self.weights], self.name)
+            with slices_on(self.weights.device, self.anchor, self.slices) as base:
+                payload, squares = _encode_and_measure(base, [self.weights], self.name)
         elif group.device.type != "cpu" or kernels_with(self.name, []):
             blocks = block_placement(placement_of([self.weights]), self.name)
             payload = new_sharded(group, payload_placement(blocks, self.name), torch.uint8)
+            base = views_of(self.anchor, self.slices)
             squares = sum(group.call(_measure_on_ranks, base, self.weights, self.name, payload))
         else:
             return None
@@ -92,13 +101,17 @@ class AnswerDraft:
     def payload(self, name: str) -> Tensor:
         """Return the answer in the codec `name`, which may have changed since `measure`."""
         if self._payload is not None and name == self.name:
-            return self._payload
+            return _beside(self.anchor, self._payload)
         return encode_answer(self.anchor, self.slices, self.weights, name)
 
 
 @as_one_call
 def merged_weights(
-    anchor: Tensor, slices: Sequence[slice], update: Tensor, name: str
+    anchor: Tensor,
+    slices: Sequence[slice],
+    update: Tensor,
+    name: str,
+    room: DeviceRoom | None = None,
 ) -> tuple[Tensor, int]:
     """Return a fragment's new global weights, `anchor[slices]` less a step, and their checksum.
 
@@ -108,21 +121,23 @@ def merged_weights(
     if anchor.is_meta:
         return Coding(name).of(like).read(update), 0
     Coding(name).of(like).check_size(update)
-    base = views_of(anchor, slices)
-    merged = memory_for_update(anchor, base)
-    group = _group_for(name, anchor)
-    if group is None:
-        sums = [_subtract(base, update, name, [merged])]
-    else:
-        sums = group.call(_subtract_on_ranks, base, _on_blocks(update, name, merged), name, merged)
+    merged = memory_for_update(anchor, slices, room)
+    with slices_on(merged.device, anchor, slices) as base:
+        if group := _group_for(name, anchor):
+            own = _on_blocks(update, name, merged)
+            sums = group.call(_subtract_on_ranks, base, own, name, merged)
+        else:
+            sums = [_subtract(base, update, name, [merged])]
     return merged, checksum_from_sums([merged], sums)
 
 
-def memory_for_update(anchor: Tensor, base: Runs) -> Tensor:
-    """Return memory for new values of `base`, which are views of the `anchor`."""
+def memory_for_update(anchor: Tensor, slices: Sequence[slice], room: DeviceRoom | None) -> Tensor:
+    """Return memory for new values of the `anchor`'s slices: in the `room`, or beside those."""
     if isinstance(anchor, ShardedTensor):
-        return posted(anchor.group, _allocate_on_ranks, anchor[:1], placement_of(base))
-    return _local_memory(anchor, numel_of(base))
+        placement = placement_of(views_of(anchor, slices))
+        return posted(anchor.group, _allocate_on_ranks, anchor[:1], placement)
+    lent = None if room is None else room.lend(length_of(slices), anchor.dtype)
+    return _local_memory(anchor, length_of(slices)) if lent is None else lent
 
 
 @as_one_call
@@ -137,18 +152,22 @@ def advance_anchor(
         merged: may be overwritten.
         answer, name: the payload of `encode_answer`, and its codec.
     """
-    base = views_of(anchor, slices)
-    if isinstance(anchor, ShardedTensor):  # exact weights may have arrived at any rank
-        merged = placed(anchor.group, merged, placement_of(base))
-    group = _group_for(name, anchor)
-    if group is None:
-        _advance(base, answer, name, [merged])
-    else:
-        group.call(_advance_on_ranks, base, _on_blocks(answer, name, merged), name, merged)
+    with slices_on(merged.device, anchor, slices, writes=True) as base:
+        if isinstance(anchor, ShardedTensor):  # exact weights may have arrived at any rank
+            merged = placed(anchor.group, merged, placement_of(base))
+        if group := _group_for(name, anchor):
+            group.call(_advance_on_ranks, base, _on_blocks(answer, name, merged), name, merged)
+        else:
+            _advance(base, answer, name, [merged])
     return merged
 
 
 # ----------------------------------------------------------------------------------- in one process
+
+
+def _beside(anchor: Tensor, payload: Tensor) -> Tensor:
+    """Return a payload on the anchor's device, from which messages are sent."""
+    return to_host(payload) if anchor.is_cpu else payload
 
 
 def _local_memory(like: Tensor, numel: int) -> Tensor:

@@ -64,6 +64,7 @@ from gossamer.sharding import (
 )
 from gossamer.sharding.borrowing import split_runs
 from gossamer.sharding.group import OnFirstRank
+from gossamer.training.device_room import DeviceRoom, slices_on
 from gossamer.training.layout import as_one_piece, in_one_piece, new_like, views_of
 from gossamer.utils.cores import on_threads, thread_shares
 from gossamer.utils.heartbeat import beat
@@ -125,22 +126,25 @@ def encode_answer(
         return weights.new_empty(codec.num_bytes, dtype=torch.uint8)
     name = f"{_MASKS}{part.index}"
     earlier = masks_in(gathered(residuals[name]), len(codec.tiles)) if name in residuals else None
-    base = views_of(anchor, part.slices)
     encode = _encode_in_site if isinstance(weights, ShardedTensor) else _encode_here
-    body, masks = encode(codec, base, weights, earlier)
+    with slices_on(weights.device, anchor, part.slices) as base:
+        body, masks = encode(codec, base, weights, earlier)
     residuals[name] = tensor_of_masks(masks)
     return codec.payload(read_back(body), masks)
 
 
 @as_one_call
-def merged_weights(anchor: Tensor, part: Fragment, update: Tensor) -> tuple[Tensor, int]:
+def merged_weights(
+    anchor: Tensor, part: Fragment, update: Tensor, room: DeviceRoom | None = None
+) -> tuple[Tensor, int]:
     """Return a fragment's `anchor` less an update, and its checksum. Raises `PayloadCorrupt`."""
     if anchor.is_meta:
         return anchor[: part.numel], 0
     update = read_back(gathered(update))
-    base = views_of(anchor, part.slices)
-    merged = memory_for_update(anchor, base)
-    _apply("subtract", checked_codec(part, update), update, base, merged)
+    codec = checked_codec(part, update)
+    merged = memory_for_update(anchor, part.slices, room)
+    with slices_on(merged.device, anchor, part.slices) as base:
+        _apply("subtract", codec, update, base, merged)
     return merged, checksum(merged)
 
 
@@ -148,11 +152,11 @@ def merged_weights(anchor: Tensor, part: Fragment, update: Tensor) -> tuple[Tens
 def advance_anchor(anchor: Tensor, part: Fragment, merged: Tensor, answer: Tensor) -> Tensor:
     """Store `merged` in the `anchor`, and overwrite it with its difference to the weights sent."""
     answer = read_back(gathered(answer))
-    base = views_of(anchor, part.slices)
-    if isinstance(anchor, ShardedTensor):  # exact weights may have arrived at any rank
-        merged = placed(anchor.group, merged, placement_of(base))
     codec = PartialCodec.of_payload(tiles_in(part), answer)
-    _apply("advance", codec, answer, base, merged)
+    with slices_on(merged.device, anchor, part.slices, writes=True) as base:
+        if isinstance(anchor, ShardedTensor):  # exact weights may have arrived at any rank
+            merged = placed(anchor.group, merged, placement_of(base))
+        _apply("advance", codec, answer, base, merged)
     return merged
 
 

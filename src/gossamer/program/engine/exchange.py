@@ -20,9 +20,10 @@ from gossamer.program.ranks.site import (
     write_joined,
 )
 from gossamer.program.state.parameters import ParameterPart, UserParameters, add_change_
+from gossamer.training.device_room import DeviceRoom, download, upload
 from gossamer.training.layout import BLOCK_VALUES, SHARDED_BLOCK_VALUES, blocks_of, new_like
 from gossamer.utils.heartbeat import beat
-from gossamer.utils.pinned import pinned_blocks
+from gossamer.utils.pinned import pin_in_place, pinned_blocks
 from gossamer.utils.streams import queue_copy
 from gossamer.utils.tensors import as_one_call
 
@@ -53,14 +54,21 @@ class Exchange:
         behind: indices of the parameters that are newer in the model than in the flat vector. All
             other parameters are read and written in the flat vector.
         device: the model's device.
+        room: its memory for copies, and for the exact values of low-precision weights.
 
     Attributes:
         devices: those whose queued work must have ended before `finish` is called.
     """
 
     def __init__(
-        self, values: UserParameters, site: Site, behind: Collection[int], device: torch.device
+        self,
+        values: UserParameters,
+        site: Site,
+        behind: Collection[int],
+        device: torch.device,
+        room: DeviceRoom | None = None,
     ) -> None:
+        self._room = room
         self._values = values
         self._site = site
         self._behind = behind
@@ -97,6 +105,16 @@ class Exchange:
         self, flats: list[Tensor], now: Tensor, given: Tensor, *, replaces: bool
     ) -> None:
         """Update low-precision weights `now` and their exact copies `flats` with `given`."""
+        exact = self._lend(len(now))
+        if exact is not None:
+            if replaces:
+                exact.copy_(queue_copy(given, exact.device))
+            else:
+                add_change_(self._uploaded_to(exact, flats), now)
+                exact.add_(queue_copy(given, exact.device))
+            now.copy_(exact)
+            download(exact, flats)
+            return
         exact = joined(flats)
         for current, kept, part in blocks_of(now, exact, given):
             new = queue_copy(part if replaces else kept, current.device)
@@ -113,8 +131,13 @@ class Exchange:
     @as_one_call
     def read(self, parts: Sequence[ParameterPart]) -> Tensor:
         """Return a flat copy of this rank's shards of the parameters; valid only after `finish`."""
-        copy = new_like(self._values.flat[: sum(self._flat_of(part).numel() for part in parts)])
+        numel = sum(self._flat_of(part).numel() for part in parts)
+        lent = self._lend(numel)
+        copy = new_like(self._values.flat[:numel]) if lent is None else lent
         for batch, out in self._batches(parts, copy):
+            if lent is not None:
+                self._read_on_device(batch, out)
+                continue
             if not batch.sources:
                 torch.cat(batch.flats, out=out)
                 continue
@@ -126,6 +149,26 @@ class Exchange:
             else:
                 self._with_copy(now, out.copy_)
         return copy
+
+    def _read_on_device(self, batch: _Batch, out: Tensor) -> None:
+        if not batch.sources:
+            self._uploaded_to(out, batch.flats)
+            return
+        now = self._site.read_all(batch.sources, tuple(batch.shapes))
+        if batch.is_rounded:
+            add_change_(self._uploaded_to(out, batch.flats), now)
+        else:
+            out.copy_(now)
+
+    def _lend(self, numel: int) -> Tensor | None:
+        """Return memory on the device, unless the flat vector still awaits this exchange's work."""
+        if self._room is None or self._later:
+            return None
+        return self._room.lend(numel, self._values.flat.dtype)
+
+    def _uploaded_to(self, out: Tensor, flats: list[Tensor]) -> Tensor:
+        pin_in_place(self._values.flat, out.device)
+        return upload(flats, out)
 
     def finish(self) -> None:
         """Do the deferred work in host memory, once the device has finished; from any thread."""

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.job import Losses, Queued
+from gossamer.decoupled.vectors.device_check import decodes_like_host
 from gossamer.errors import ConfigError
 from gossamer.program.engine.engine import UserEngine
 from gossamer.program.engine.exchange import Exchange
@@ -39,6 +40,8 @@ from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import ParameterPart, shapes_of
 from gossamer.program.state.write_checks import WriteChecks
 from gossamer.runtime.participant import Stopped
+from gossamer.training.device_room import DeviceRoom
+from gossamer.training.devices import spare_bytes
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn
 from gossamer.utils.pinned import pinned_blocks
@@ -53,6 +56,8 @@ from gossamer.utils.streams import (
 )
 
 _HOST = torch.device("cpu")
+_SPARE_BYTES_LEAST = 1 << 30  # the libraries for factors take memory of their own
+_STEPS_MEASURED = 2  # the second is the first that begins with the optimizer's state
 
 
 def _ranges_of(slices: Sequence[slice]) -> Ranges:
@@ -152,6 +157,7 @@ class TurnEngine(UserEngine):
         self._known_parts: dict[Ranges, list[ParameterPart]] = {}
         self._turn: _OpenTurn | None = None  # None while another kind of request is served
         self._has_taken_turns = False
+        self._has_measured_room = False
         self._unread: tuple[Tensor | float, int] = 0.0, 0  # ended turns' summed losses, and steps
         self._findings: Findings | None = None  # of `_catch_up`, until the next answer
 
@@ -229,7 +235,8 @@ class TurnEngine(UserEngine):
         if not (request.writes or request.reads):
             return then()
         began = mark_time(self._device, time.perf_counter)
-        exchange = Exchange(self.values, self.site, self._weights.behind, self._device)
+        room = self._room() if asked.turn.may_stream else None
+        exchange = Exchange(self.values, self.site, self._weights.behind, self._device, room)
         written = [part for ranges, _ in request.writes for part in self._parts_in(ranges)]
         slots = {part.slot for part in written}
         if written:
@@ -243,6 +250,15 @@ class TurnEngine(UserEngine):
         ended = mark_time(self._device, time.perf_counter)
         asked.tell(self._queued(exchange, copies, partial(seconds_between, began, ended)))
         return slots
+
+    def _room(self) -> DeviceRoom | None:
+        """Return the device's room for a state on the host, once the steps' peak is known."""
+        if not self._has_measured_room and self.steps_here >= _STEPS_MEASURED:
+            self._has_measured_room = True
+            if self.values.may_stream and spare_bytes(self._device) >= _SPARE_BYTES_LEAST:
+                is_exact = decodes_like_host(self._device)  # or the CPU keeps the work
+                self.replica.room = DeviceRoom(self._device) if is_exact else None
+        return self.replica.room
 
     def _write(self, exchange: Exchange, writes: Sequence[tuple[Ranges, bool]], turn: Turn) -> None:
         wholes = []
@@ -330,6 +346,8 @@ class TurnEngine(UserEngine):
         finish_queued(self._device)
         waited_s = time.monotonic() - began_s
         take_buffers()
+        if self.replica.room is not None:
+            self.replica.room.measure()
         total, num_overwritten, num_with_moved_zeros = self.site.sum(
             [float(loss), self._write_checks.judge(), self._moved_zeros.judge()]
         )

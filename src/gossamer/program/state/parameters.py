@@ -146,6 +146,7 @@ class UserParameters:
         self.device, self.device_note = choose_state_device(
             place, self._stepped(), numel * dtype.itemsize, site
         )
+        self._place = place
         self.flat = new_like(torch.empty((), dtype=dtype, device=self.device).expand(numel))
         inherited(self.flat)  # the model may become a view of it
         self.pieces = self._split(self.flat)
@@ -178,6 +179,15 @@ class UserParameters:
     def _stepped(self) -> list[Tensor]:
         """Return the tensors that the optimizer updates; the flat vector is best kept nearby."""
         return [weight for weight in self.model.parameters() if weight.requires_grad]
+
+    @property
+    def may_stream(self) -> bool:
+        """True if the vectors are on the host only to leave room on the model's one device."""
+        if self._place.state_on != "auto" or not self.flat.is_cpu or self._site.size > 1:
+            return False
+        tensors = *self.tensors().values(), *self.master_tensors().values()
+        device, *others = {tensor.device for tensor in tensors}
+        return device.type == "cuda" and not others
 
     def read(self) -> None:
         """Copy all of the model's parameters and buffers to the flat vectors, as at the start."""

@@ -34,12 +34,12 @@ from gossamer.sharding import (
     moves_values,
     on_ranks,
 )
+from gossamer.training.device_room import slices_on
 from gossamer.training.layout import (
     blocks_of,
     in_one_piece,
     new_like,
     temporary,
-    views_of,
 )
 from gossamer.utils.streams import read_back
 from gossamer.utils.tensors import as_one_call, is_finite
@@ -326,10 +326,10 @@ def _root_of(total: float, vector: Tensor) -> float:
 @as_one_call
 def _distance_of_copy(values: Tensor, base: Tensor, slices: Sequence[slice]) -> float:
     """Return the `distance` of gathered values from their slices of `base`."""
-    parts = views_of(base, slices)
-    if isinstance(values, ShardedTensor) and isinstance(base, ShardedTensor):
-        return math.hypot(*values.group.call(_distance_on_ranks, values, parts))
-    return _distance_from_parts(values, parts)
+    with slices_on(values.device, base, slices) as parts:
+        if isinstance(values, ShardedTensor) and isinstance(base, ShardedTensor):
+            return math.hypot(*values.group.call(_distance_on_ranks, values, parts))
+        return _distance_from_parts(values, parts)
 
 
 @on_ranks

@@ -1,0 +1,93 @@
+"""A GPU's spare memory, through which a state in host memory streams for a merge's arithmetic.
+
+The state stays on the host if it could crowd out a program's activations. Once some steps have
+shown their peak, the GPU may still have room for a few fragments. Those are then copied to it,
+which takes no CPU time, and the same functions run there. A fragment without room takes the CPU.
+"""
+
+import math
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from gossamer.training.devices import spare_bytes
+from gossamer.training.layout import views_of
+from gossamer.utils.pinned import pin_in_place
+from gossamer.utils.streams import finish_queued, new_stream, on_stream
+
+_SHARE = 1 / 4  # of the spare memory; later steps may need more than earlier ones
+_SCRATCH_COPIES = 4  # of a fragment, that the work on it takes beside itself
+_PIECE_VALUES = 1 << 22  # a program's own batches wait behind one piece at most
+
+
+class DeviceRoom:
+    """Lends a device's memory for fragments, up to a share of what the steps so far have left."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._stream = new_stream(device)
+        self._bytes_max = math.inf
+        self._lent: dict[object, int] = {}  # the garbage collector removes them, in any thread
+        self.measure()
+
+    def measure(self) -> None:
+        """Lower the limit, if the device has less to spare than before."""
+        self._bytes_max = min(self._bytes_max, _SHARE * spare_bytes(self._device))
+
+    def lend(self, numel: int, dtype: torch.dtype) -> Tensor | None:
+        """Return memory for a fragment; None if there is no room for it and the work on it."""
+        num_bytes = numel * dtype.itemsize
+        if sum(self._lent.copy().values()) + (1 + _SCRATCH_COPIES) * num_bytes > self._bytes_max:
+            return None
+        memory = torch.empty(numel, dtype=dtype, device=self._device)
+        loan = object()
+        self._lent[loan] = num_bytes
+        weakref.finalize(memory.untyped_storage(), self._lent.pop, loan).atexit = False
+        return memory
+
+    def run[R](self, work: Callable[[], R]) -> R:
+        """Return the result of work whose kernels run beside the steps, once they have ended."""
+        with on_stream(self._stream):
+            return work()
+
+
+@contextmanager
+def slices_on(
+    device: torch.device, vector: Tensor, slices: Sequence[slice], *, writes: bool = False
+) -> Iterator[Sequence[Tensor]]:
+    """Yield a vector's slices on a device: views if it is there, else one copy of them all.
+
+    Args:
+        writes: changes to that copy reach the vector at the block's end.
+    """
+    views = views_of(vector, slices)
+    if not vector.is_cpu or device.type in ("cpu", "meta"):
+        yield views
+        return
+    pin_in_place(vector, device)
+    copy = torch.empty(sum(map(len, views)), dtype=vector.dtype, device=device)
+    yield [upload(views, copy)]
+    if writes:
+        download(copy, views)
+        finish_queued(device)
+
+
+def upload(parts: Sequence[Tensor], joined: Tensor) -> Tensor:
+    """Queue the copy of flat tensors in host memory to one on a device, and return that."""
+    for part, own in _pieces(parts, joined):
+        own.copy_(part, non_blocking=True)
+    return joined
+
+
+def download(joined: Tensor, parts: Sequence[Tensor]) -> None:
+    """Undo `upload`; `parts` are valid once this thread's stream is done."""
+    for part, own in _pieces(parts, joined):
+        part.copy_(own, non_blocking=True)
+
+
+def _pieces(parts: Sequence[Tensor], joined: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    pieces = [piece for part in parts for piece in torch.split(part, _PIECE_VALUES)]
+    return zip(pieces, joined.split_with_sizes([len(piece) for piece in pieces]), strict=True)
