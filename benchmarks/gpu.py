@@ -6,6 +6,7 @@
 
 - alone, dense, partial: an unedited Trainer with a Llama of 1.24B parameters; alone, as one site,
   and as one site behind a slow link. It needs a GPU with 80 GB; for less, choose a `--shape`.
+- streamed: as partial, with only 80 GB of the GPU left, so that the state stays in host memory
 - checks: small programs, each alone and at two sites. A check's name runs only that one.
 - lora: such a Trainer with LoRA on a Llama of 8B parameters, alone and as one site
 - sites: four sites share the GPU, and train 123M parameters on text, beside one machine

@@ -52,6 +52,7 @@ COMPARISONS = {
             "alone": Job(["--save"]),  # a run writes its model itself
             "dense": Job((), sites=1, options=ATTACH),
             "partial": Job((), sites=1, options=ATTACH, rate="500Mbit/s"),
+            "streamed": Job(["--free-gb=80"], sites=1, options=ATTACH, rate="500Mbit/s"),
         },
         shape="1b",
         steps=300,

@@ -18,6 +18,14 @@ def argument_parser() -> argparse.ArgumentParser:
     return parser
 
 
+def ballast(device: str, free_gb: float | None) -> torch.Tensor | None:
+    """Return a tensor that makes a GPU look like a smaller one."""
+    if free_gb is None or device == "cpu":
+        return None
+    num_bytes = max(0, torch.cuda.mem_get_info()[0] - int(free_gb * 1e9))
+    return torch.empty(num_bytes, dtype=torch.uint8, device=device)
+
+
 def build_llama(name: str, device: str, dtype: torch.dtype) -> transformers.PreTrainedModel:
     """Return the model of a shape, with the same weights in each process."""
     shape = SHAPES[name]

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 import transformers
 from chains import chains
-from llama import argument_parser, build_llama
+from llama import argument_parser, ballast, build_llama
 from marks import SITE, digests, mark, mark_start, mark_trained
 from shapes import HELD_OUT_TOKENS, SHAPES
 
@@ -69,11 +69,13 @@ def main() -> None:
     parser.add_argument("--epochs", type=float, default=1.0)
     parser.add_argument("--lora", type=int, help="the rank of adapters on frozen bf16 weights")
     parser.add_argument("--text", help="a file of tokens; default: made-up sequences")
+    parser.add_argument("--free-gb", type=float, help="of the GPU; ballast takes the rest")
     for flag in ("save", "evaluate", "digests", "kill"):
         parser.add_argument(f"--{flag}", action="store_true")
     given = parser.parse_args()
     is_on_gpu = given.device == "cuda"
     dtype = torch.bfloat16 if given.lora and is_on_gpu else torch.float32
+    _held = ballast(given.device, given.free_gb)
     model = build_llama(given.shape, given.device, dtype)
     if given.lora:
         import peft
