@@ -176,8 +176,7 @@ def test_arithmetic_beside_a_cpu_loop_counts_as_a_merges_cost_and_steady_work_do
     monkeypatch: pytest.MonkeyPatch, trains_on_cpu: bool, cost_s: float
 ) -> None:
     spent_s = [100.0]
-    clocks = SimpleNamespace(monotonic=lambda: 3 * sum(spent_s))
-    monkeypatch.setattr("gossamer.cluster.process.trainer.computing_s", lambda: sum(spent_s))
+    clocks = SimpleNamespace(thread_time=lambda: sum(spent_s), monotonic=lambda: 3 * sum(spent_s))
     monkeypatch.setattr(trainer, "time", clocks)
     progress = trainer.ProcessProgress(trains_on_cpu=trains_on_cpu)
     progress.compute(lambda: spent_s.append(2))

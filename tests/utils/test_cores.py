@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from gossamer.utils.cores import computing_s, on_threads, share_of_cores, use_share_of_cores
+from gossamer.utils.cores import on_threads, share_of_cores, timing_parts, use_share_of_cores
 from gossamer.utils.heartbeat import beat, listening
 
 
@@ -76,13 +76,17 @@ def test_an_error_is_raised_only_when_no_part_still_works() -> None:
     assert ended == [1]
 
 
-def test_the_slowest_part_counts_as_the_callers_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = threading.local()
-    monkeypatch.setattr(time, "thread_time", lambda: getattr(clock, "seconds", 0))
+def test_the_slowest_part_of_each_call_counts_as_the_callers_time() -> None:
+    spent = threading.local()
+
+    def clock() -> float:
+        return getattr(spent, "seconds", 0)
 
     def work(seconds: int) -> None:
-        clock.seconds = time.thread_time() + seconds
+        spent.seconds = clock() + seconds
 
-    before_s = computing_s()
-    on_threads(work, [3, 5, 4])
-    assert computing_s() - before_s == pytest.approx(5)
+    with timing_parts(clock) as timer:
+        on_threads(work, [3, 5, 4])
+        on_threads(work, [2, 1])
+    on_threads(work, [9, 9])
+    assert timer.seconds == 7

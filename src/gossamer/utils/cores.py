@@ -6,10 +6,11 @@ would then be idle in the pause at a round's end. The user's own threads keep th
 
 import os
 import threading
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextvars import copy_context
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
 from functools import cache
 
 import torch
@@ -19,11 +20,6 @@ from gossamer.utils.cgroups import usable_cores
 THREADS_MAX = 8  # memory is no faster with more
 
 
-class _Delegated(threading.local):
-    seconds = 0.0
-
-
-_delegated = _Delegated()
 _setting_threads = threading.Lock()
 
 
@@ -67,6 +63,28 @@ def thread_shares(count: int) -> list[slice]:
     return [slice(first, None, threads) for first in range(threads)]
 
 
+@dataclass
+class PartsTimer:
+    """The time of each `on_threads`' slowest part, summed, by a clock of that part's thread."""
+
+    clock: Callable[[], float]
+    seconds: float = 0.0
+
+
+_timer = ContextVar[PartsTimer | None]("timer of parts", default=None)
+
+
+@contextmanager
+def timing_parts(clock: Callable[[], float]) -> Iterator[PartsTimer]:
+    """Time the work that this thread leaves to others within the block."""
+    timer = PartsTimer(clock)
+    token = _timer.set(timer)
+    try:
+        yield timer
+    finally:
+        _timer.reset(token)
+
+
 def on_threads[Part, Result](work: Callable[[Part], Result], parts: Sequence[Part]) -> list[Result]:
     """Return `work(part)` for each part, computed side by side. All calls end before it raises.
 
@@ -75,25 +93,21 @@ def on_threads[Part, Result](work: Callable[[Part], Result], parts: Sequence[Par
     if len(parts) == 1:
         return [work(parts[0])]
     is_inference = torch.is_inference_mode_enabled()
+    timer = _timer.get() or PartsTimer(float)
     times_s = [0.0]
 
     def run(part: Part) -> Result:
-        began_s = time.thread_time()
+        began_s = timer.clock()
         with torch.inference_mode(is_inference):
             result = work(part)
-        times_s.append(time.thread_time() - began_s)
+        times_s.append(timer.clock() - began_s)
         return result
 
     # The context carries the listener for heartbeats.
     calls = [_pool(os.getpid()).submit(copy_context().run, run, part) for part in parts]
     wait(calls)
-    _delegated.seconds += max(times_s)
+    timer.seconds += max(times_s)
     return [call.result() for call in calls]
-
-
-def computing_s() -> float:
-    """Return this thread's CPU time, with that of the slowest part of each `on_threads`."""
-    return time.thread_time() + _delegated.seconds
 
 
 @cache

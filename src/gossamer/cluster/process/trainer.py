@@ -40,7 +40,7 @@ from gossamer.training.engine import Engine, check_points
 from gossamer.training.layout import copy_of
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.turn import Turn
-from gossamer.utils.cores import computing_s
+from gossamer.utils.cores import timing_parts
 from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.host_memory import return_unused_memory
 from gossamer.utils.streams import used_here
@@ -172,11 +172,12 @@ class ProcessProgress(Progress):
         return round(self.copies_s + self._shared_s, 6)
 
     def compute[R](self, work: Callable[[], R]) -> R:
-        began_s = computing_s()  # unlike the wall clock, it does not grow on a loaded machine
+        began_s = time.thread_time()  # unlike the wall clock, it does not grow on a loaded machine
         began_at_s = time.monotonic()
-        result = work()
+        with timing_parts(time.thread_time) as parts:
+            result = work()
         self.arithmetic_s += time.monotonic() - began_at_s
-        self._arithmetic_cpu_s += computing_s() - began_s
+        self._arithmetic_cpu_s += time.thread_time() - began_s + parts.seconds
         return result
 
     def arithmetic(self, *, cores: int | None = None) -> ArithmeticTime:
