@@ -11,7 +11,7 @@ from gossamer.codec.masks import EVERYTHING, Mask
 from gossamer.codec.partial import PartialCodec, PartialFormat, with_masks
 from gossamer.codec.tiles import tiles_of
 from gossamer.comm.checks import checksum_of_runs
-from gossamer.decoupled.merging.outer_step import IntervalRule, Occasion, OuterState
+from gossamer.decoupled.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
 from gossamer.decoupled.merging.plan import MergeFacts, plan_merge
 from gossamer.decoupled.merging.sizes import budget_for
 from gossamer.decoupled.vectors.partial_merge import (
@@ -48,6 +48,7 @@ class Syncer:
     weights: Tensor
     momentum: float
     occasion: Occasion = RARE
+    rate: float = 1.0
 
     def __post_init__(self) -> None:
         self._outer = OuterState(self.weights, torch.zeros_like(self.weights))
@@ -56,7 +57,7 @@ class Syncer:
         self, part: Fragment, answers: list[Tensor], shares: list[float], error: Tensor
     ) -> Tensor:
         facts = MergeFacts(form=checked_codec(part, answers[0]).form)
-        rule = IntervalRule(self.momentum, lowers_inner_rate=True)
+        rule = IntervalRule(self.momentum, rate=self.rate, lowers_inner_rate=True)
         plan = plan_merge(self.occasion, facts, rule)
         update, _ = merge_answers(part, answers, shares, plan, self._outer, error)
         return update
@@ -437,3 +438,14 @@ def test_equal_tiles_that_lie_apart_keep_their_own_factors_and_masks() -> None:
     assert not sent[change == 0].any()
     for tensor in part.tensors:
         assert (sent - change)[tensor].square().sum() < 0.6 * change[tensor].square().sum()
+
+
+@pytest.mark.parametrize(("kind", "multiple"), [(MergeKind.USUAL, 0.5), (MergeKind.OVERDUE, 1)])
+def test_factors_and_slice_get_the_same_outer_rate(kind: MergeKind, multiple: float) -> None:
+    anchor = torch.zeros(SQUARE.numel)
+    answer = encode_answer(anchor, SQUARE, CHANCE.flatten(), FORM, {})
+    outer = Syncer(anchor.clone(), 0, Occasion(kind, steps=100), rate=0.5)
+    error = torch.zeros(SQUARE.numel)
+    outer.merge(SQUARE, [answer], [1.0], error)
+    sent, _ = merged_weights(anchor, SQUARE, answer)
+    torch.testing.assert_close(outer.weights - error, multiple * sent)

@@ -115,9 +115,9 @@ class OuterRule(Protocol):
         """Return the outer step of a merge."""
 
 
-def plain_average(occasion: Occasion, plain_rate: float = 1.0) -> OuterStep:
+def plain_average(occasion: Occasion) -> OuterStep:
     """Return the step of a last or overdue merge, which all rules share."""
-    return OuterStep(clears_momentum=occasion.kind == MergeKind.OVERDUE, plain_rate=plain_rate)
+    return OuterStep(clears_momentum=occasion.kind == MergeKind.OVERDUE)
 
 
 # ---------------------------------------------------------------------------------------- the rules
@@ -173,7 +173,7 @@ class IntervalRule:
         Intervals vary, so v is a mean for one inner step. With a steady h this is PyTorch's step.
         """
         if occasion.kind != MergeKind.USUAL:
-            return plain_average(occasion, self.rate)
+            return plain_average(occasion)
         steps = max(1, occasion.steps)
         values = self.outer_values(steps)
         rate, momentum = values
