@@ -41,9 +41,8 @@ def _check(runner: Runner, name: str) -> bool:
     job = CHECKS[name]
     with ExitStack() as stack, ThreadPoolExecutor(2 if runner.device == "cuda" else 1) as pool:
         runs = [runner.run(f"{name}-alone", replace(job, sites=0)), runner.run(name, job)]
-        alone, together = pool.map(stack.enter_context, runs)
-        found = _figures(alone, together)
-        found["faults"] = faults = list(_faults(name, alone, together, found))
+        found = verdict_of(name, *pool.map(stack.enter_context, runs))
+    faults = found["faults"]
     runner.keep(name, found)
     details = [f"{found['seconds']:.0f} s", f"{found['merges']} merges"]
     if "loss" in found:
@@ -54,6 +53,12 @@ def _check(runner: Runner, name: str) -> bool:
     verdict = f"{name}: {'FAILED' if faults else 'passed'} ({'; '.join(details)})"
     print("\n  ".join([verdict, *faults]), flush=True)
     return not faults
+
+
+def verdict_of(name: str, alone: Run, together: Run) -> Record:
+    """Return a check's figures, and its "faults" in words."""
+    found = _figures(alone, together)
+    return found | {"faults": list(_faults(name, alone, together, found))}
 
 
 def _figures(alone: Run, together: Run) -> Record:
