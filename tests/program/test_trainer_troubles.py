@@ -145,10 +145,11 @@ def test_a_resumed_run_leaves_out_the_layers_that_it_began_without(tmp_path, not
         return model
 
     with patch("gossamer.program.trainer_run.TrainerRun.note_trainable"):
-        train_sites(fit, [frozen_model()], tmp_path, epochs=1)
-    before = saved(tmp_path)
-    train_sites(fit, [frozen_model()], tmp_path, epochs=2)
-    assert saved(tmp_path) > before and "frozen_but_exchanged" not in notices.codes
+        (first,) = train_sites(fit, [frozen_model()], tmp_path, epochs=1)
+    (second,) = train_sites(fit, [frozen_model()], tmp_path, epochs=2)
+    assert second["run_id"] == first["run_id"]
+    assert second["rounds_completed"] > first["rounds_completed"]
+    assert "frozen_but_exchanged" not in notices.codes
 
 
 def test_merges_change_no_bit_of_a_layer_that_stays_frozen(tmp_path):

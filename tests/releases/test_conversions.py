@@ -15,8 +15,9 @@ from gossamer.cluster.storage.selection import read_label
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
 from gossamer.launch.program_session import stopped_run
-from gossamer.recipe.loading import dump_recipe, load_recipe
+from gossamer.recipe.loading import dump_recipe, load_recipe, variant
 from gossamer.report.run_folder import RunFolder
+from gossamer.reproduce.results import PlannedRun
 from gossamer.runtime.identity.description import frozen_names
 from gossamer.stored.checkpoints import VERSION, has_other_cut, open_checkpoint
 from gossamer.stored.programs import open_order
@@ -85,6 +86,19 @@ def test_a_stored_command_loses_the_removed_settings(stored: str, opened: str) -
         "method": opened,
         "changes": ["network.upload=1e6B/s", "faults.rejoin_moments=keep"],
     }
+
+
+@pytest.mark.parametrize(
+    ("method", "key_in_0_11"),
+    [
+        ("diloco", "55737bef72125bd5"),
+        ("recommended", "b8df5efb254c307a"),
+        ("gasloc:codec=int8", "f1acae25ad611d12"),
+        ("gasloc:local_steps=by_time", "c0219af615f96fb8"),
+    ],
+)
+def test_a_reproduced_result_keeps_its_key(method: str, key_in_0_11: str) -> None:
+    assert PlannedRun("", variant(load_recipe(Path("digits")), method)).key == key_in_0_11
 
 
 def test_a_launched_program_keeps_the_papers_rule(tmp_path: Path) -> None:
