@@ -201,6 +201,37 @@ def test_the_stochastic_weight_average_is_saved_as_alone(kind, tmp_path):
 
 
 @pytest.mark.extended
+def test_the_statistics_fit_the_stochastic_weight_average(tmp_path):
+    class Shifted(NormalisedRamp):
+        def forward(self, inputs):
+            return self.norm(inputs + self.weight)
+
+        def training_step(self, batch):
+            self(torch.tensor([[-1.0], [1.0]]))
+            return super().training_step(batch)
+
+    def callbacks(ours, _):
+        return [pl.callbacks.StochasticWeightAveraging(0.5, swa_epoch_start=2), ours]
+
+    modules, saved = at_two_sites(tmp_path, callbacks, kind=Shifted)
+    means = [module.norm.running_mean.item() for module in modules]
+    means.append(load_file(tmp_path / "out/model.safetensors")["norm.running_mean"].item())
+    assert saved < 40 and means == pytest.approx([saved] * 3)
+
+
+@pytest.mark.extended
+def test_the_best_weights_have_what_the_state_dict_leaves_out(tmp_path):
+    class Silent(Ramp):
+        def state_dict(self, *given, **named):
+            return {}
+
+    savers = [pl.callbacks.ModelCheckpoint(tmp_path / name, monitor="val_loss") for name in "ab"]
+    modules, saved = at_two_sites(tmp_path, lambda ours, at: [ours, savers[at]], kind=Silent)
+    validated = [weight for module in modules for weight in module.validated]
+    assert saved == min(validated, key=lambda weight: abs(weight - 25)) < 40
+
+
+@pytest.mark.extended
 def test_with_data_weights_the_average_is_validated_and_not_the_shared_model(tmp_path, monkeypatch):
     swapped_in = {}
 
