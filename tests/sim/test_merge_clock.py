@@ -135,7 +135,7 @@ def test_the_ranks_of_a_site_share_its_arithmetic() -> None:
     assert COMPILED.learner_s(SIZE) * 0.9 < merge_s < COMPILED.learner_s(SIZE) * 1.5
     assert planned_interval(step_s, 1, 8) == pytest.approx(COMPILED.learner_s(SIZE) / step_s)
     assert [line.split(":")[0][8:] for line in lines] == [" lacks CPU time"]
-    assert lines[0].startswith("worker") and "each of its ranks" in lines[0]
+    assert lines[0].startswith("worker") and "its ranks free cores" in lines[0]
 
 
 def test_the_site_with_the_fewest_ranks_sets_the_planned_interval() -> None:

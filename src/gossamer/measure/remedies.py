@@ -95,7 +95,8 @@ _REMEDIES: dict[Kind, tuple[_Remedy, ...]] = {
         _Remedy("share the merging among more sites (with two: a new run with --spread-syncers)"),
     ),
     "busy_worker": (
-        _Remedy("leave a core free for each of its ranks, as with fewer workers in its loaders"),
+        _Remedy("leave its ranks free cores, as with fewer workers in its loaders"),
+        _Remedy("leave its GPUs room to merge there (cluster.state_on)"),
     ),
     "absence": (),
     "lost_host": (_Remedy("put the most reliable host first in --hosts"),),
