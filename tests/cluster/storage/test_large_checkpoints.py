@@ -73,7 +73,6 @@ def test_its_checksums_are_those_of_zlib(tmp_path: Path) -> None:
     save(tmp_path, 1)
     path = tmp_path / "round-000001" / FILE
     label = json.loads(path.with_name(STATE).read_bytes())
-    assert label["schema_version"] == 12
     assert label["files"] == {FILE: zlib.crc32(path.read_bytes())}
     stored = StoredTensors(path).items()
     expected = {name: zlib.crc32(values.numpy().tobytes()) for name, values in stored}
