@@ -80,9 +80,12 @@ def worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Worker:
     return Worker(tmp_path, monkeypatch)
 
 
+@pytest.mark.parametrize("is_staged", [False, True])
 def test_training_continues_until_the_next_checkpoint_is_due(
-    worker: Worker, monkeypatch: pytest.MonkeyPatch
+    is_staged: bool, worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if is_staged:  # as on a GPU with room
+        monkeypatch.setattr(host_copies, "_staged_names", lambda tensors, _: set(tensors))
     monkeypatch.setattr(saving, "NOTICEABLE_S", 1e-9)
     with worker.joined(rounds=5, every=2) as run:
         parameters = worker.train(run, 2)[2]
