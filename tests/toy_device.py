@@ -229,7 +229,13 @@ class Module:
         return False
 
     def mem_get_info(self, device: object = None) -> tuple[int, int]:
-        return self.free_bytes, 1 << 30
+        return self.free_bytes, max(self.free_bytes, 1 << 30)
+
+    def get_allocator_backend(self) -> str:
+        return "native"
+
+    def get_per_process_memory_fraction(self, device: object = None) -> float:
+        return 1.0
 
     def memory_reserved(self, device: object = None) -> int:
         return 0

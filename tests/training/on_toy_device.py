@@ -55,6 +55,7 @@ from gossamer.program.state.state_device import ANYWHERE
 from gossamer.program.trainer_gradients import GradientCheck
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
+from gossamer.runtime import memory as runtime_memory
 from gossamer.runtime.compiling import prepare_kernels
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
@@ -66,7 +67,7 @@ from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training import devices
 from gossamer.training.batches import each_tensor, moved
-from gossamer.training.device_room import DeviceRoom
+from gossamer.training.device_room import DeviceRoom, slices_on
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
@@ -1035,18 +1036,50 @@ def test_a_learner_merges_factors_on_its_device_without_a_race() -> None:
     assert torch.equal(on_device, merge(*vectors))
 
 
-def test_a_device_that_flushes_tiny_numbers_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("default_dtype", [torch.float32, torch.float16, torch.float64])
+def test_a_device_that_flushes_tiny_numbers_is_refused(
+    default_dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
     method, parameters = build_method(RECOMMENDED, {}), torch.zeros(3, device="toy")
+    request.addfinalizer(partial(torch.set_default_dtype, torch.float32))
+    torch.set_default_dtype(default_dtype)
     prepare_kernels(method, parameters, 3)
 
     def flushing(base: Tensor, merged: Tensor, step: Tensor) -> None:
         torch.sub(base, step, out=merged)
         if not merged.is_cpu:
-            merged.mul_(merged.abs() > 1e-38)
+            merged.mul_(merged.abs() >= torch.finfo(merged.dtype).tiny)
 
     monkeypatch.setitem(partial_merge._PASSES, "subtract", flushing)
     with pytest.raises(ConfigError, match=r"toy:0 decodes an update to other bits.*state_on"):
         prepare_kernels(method, parameters, 3)
+
+
+def rooms_on(device: torch.device) -> tuple[int | None, int]:
+    """Return the bytes that a state could take on the device, and those for passing copies."""
+    return runtime_memory.free_bytes(device)[device.type], devices.spare_bytes(device)
+
+
+def test_a_devices_room_ends_at_the_programs_own_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    device = torch.device("toy", 0)
+    monkeypatch.setattr(Module, "mem_get_info", lambda *_: (900, 1000))
+    monkeypatch.setattr(Module, "memory_reserved", lambda *_: 100)
+    monkeypatch.setattr(Module, "max_memory_reserved", lambda *_: 130)
+    with sanitized():
+        assert rooms_on(device) == (900, 870)
+        monkeypatch.setattr(Module, "get_per_process_memory_fraction", lambda *_: 0.25)
+        assert rooms_on(device) == (150, 120)
+
+
+def test_an_allocator_without_statistics_has_no_room_to_spare(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    device = torch.device("toy", 0)
+    monkeypatch.setattr(Module, "get_allocator_backend", lambda _: "pluggable")
+    for name in "memory_reserved", "max_memory_reserved", "get_per_process_memory_fraction":
+        monkeypatch.delattr(Module, name)
+    with sanitized():
+        assert rooms_on(device) == (Module.free_bytes, 0)
 
 
 @pytest.mark.parametrize(("free_copies", "is_staged"), [(6, True), (5.9, False)])
@@ -1089,6 +1122,31 @@ def test_a_turns_copies_use_the_room_that_the_steps_leave(
                 del copies
                 network.take(Turn(limit=1, writes=added(-1, FIRST, SECOND, THIRD)))
                 gc.collect()  # the device's own code has cycles
+    assert not sanitizer.races
+
+
+def test_a_copy_has_the_update_that_found_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The update's exact values reach the host's vector only after the turn has been queued."""
+    monkeypatch.setattr("gossamer.program.engine.turns._SPARE_BYTES_LEAST", 0)
+    lend, asked = DeviceRoom.lend, []
+
+    def all_but_the_first(*given: Any) -> Tensor | None:
+        asked.append(given)
+        return lend(*given) if len(asked) > 1 else None
+
+    monkeypatch.setattr(DeviceRoom, "lend", all_but_the_first)
+    with sanitized() as sanitizer:
+        check_writes_and_copies(vectors().to("toy"), place=ANYWHERE._replace(vectors=1e12))
+    assert len(asked) > 1 and not sanitizer.races
+
+
+def test_a_pinned_vector_has_its_slices_new_values_at_once() -> None:
+    with sanitized() as sanitizer:
+        vector = torch.zeros(6).pin_memory()
+        slices = slice(0, 2), slice(4, 5)
+        with slices_on(torch.device("toy", 0), vector, slices, writes=True) as (copy,):
+            copy.add_(1)
+        assert vector.tolist() == [1, 1, 0, 0, 1, 0]
     assert not sanitizer.races
 
 

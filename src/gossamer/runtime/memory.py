@@ -15,6 +15,7 @@ from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.runtime.guard.updates import needs_copy
 from gossamer.training.batches import cut, moved
+from gossamer.training.devices import unused_bytes
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.optimizers import InnerOptimizer
 from gossamer.training.replica import Replica
@@ -302,8 +303,8 @@ def free_bytes(device: torch.device) -> dict[str, int | None]:
     """Return the bytes that are free in host memory and on a device; None where not known."""
     free = {"cpu": free_host_bytes()}
     if device.type != "cpu":
-        ask = getattr(torch.get_device_module(device), "mem_get_info", None)
-        free[device.type] = None if ask is None else int(ask(device)[0])
+        is_known = hasattr(torch.get_device_module(device), "mem_get_info")
+        free[device.type] = unused_bytes(device) if is_known else None
     return free
 
 

@@ -125,11 +125,26 @@ def own_stream(device: torch.device) -> AbstractContextManager[None]:
     return on_stream(new_stream(device) if device.type == "cuda" else None)
 
 
+def unused_bytes(device: torch.device) -> int:
+    """Return the further memory that this process can get on a device, within its own limit."""
+    free, total = torch.get_device_module(device).mem_get_info(device)
+    if _counts_memory(device):
+        allowed = torch.cuda.get_per_process_memory_fraction(device.index) * total
+        free = min(free, allowed - torch.cuda.memory_reserved(device))
+    return max(0, int(free))
+
+
 def spare_bytes(device: torch.device) -> int:
-    """Return the memory that would be free on a device at this process's peak so far."""
-    module = torch.get_device_module(device)
-    returned = module.max_memory_reserved(device) - module.memory_reserved(device)
-    return max(0, int(module.mem_get_info(device)[0]) - int(returned))
+    """Return the `unused_bytes` at this process's peak so far; 0 if that is not known."""
+    if not _counts_memory(device):
+        return 0
+    returned = torch.cuda.max_memory_reserved(device) - torch.cuda.memory_reserved(device)
+    return max(0, unused_bytes(device) - returned)
+
+
+def _counts_memory(device: torch.device) -> bool:
+    """Return True for PyTorch's own CUDA allocators; others, such as RMM's, raise when asked."""
+    return device.type == "cuda" and torch.cuda.get_allocator_backend() != "pluggable"
 
 
 def numerics_of(device: torch.device) -> dict[str, Any]:

@@ -26,7 +26,7 @@ def decodes_like_host(device: torch.device) -> bool:
     slot = Slot("matrix", _SHAPE, 0, torch.float32, decay=True)
     (part,) = equal_fragments(ParameterLayout((slot,)), 1)
     generator = torch.Generator().manual_seed(0)
-    anchor, weights = torch.randn(2, *_SHAPE, generator=generator, device="cpu")
+    anchor, weights = torch.randn(2, *_SHAPE, generator=generator, dtype=slot.dtype, device="cpu")
     # No update moves these rows, so they show whether a zero was subtracted without a trace.
     anchor[:10] = weights[:10] = _SUBNORMAL
     anchor[10:20] = weights[10:20] = -0.0
