@@ -120,7 +120,7 @@ def test_other_devices_work_in_larger_pieces_than_the_cpu() -> None:
     for device, count in (("cpu", 3), ("meta", 1)):
         parts = [torch.empty(size, device=device) for size in (numel, numel // 1024, numel)]
         assert len(list(codec._pieces(*parts))) == count
-    assert max(map(len, codec.pieces_of(torch.empty(10**9, device="meta")))) == 1 << 24
+    assert max(map(len, codec.pieces_of(torch.empty(10**9, device="meta")))) == 1 << 26
 
 
 @pytest.mark.parametrize("share", [1e-6, 0.01, 0.25])

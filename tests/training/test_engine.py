@@ -790,7 +790,6 @@ def test_a_method_without_state_of_its_own_has_only_its_count() -> None:
     assert vars(state) == {
         "rounds_completed": 0,
         "residuals": {},
-        "residual": None,
         "codec_origin": None,
     }
     assert type(state) is MethodState
