@@ -39,7 +39,7 @@ def test_a_host_keeps_what_fits_beside_a_trainer_and_says_so() -> None:
     assert (budget.worker_log_share, budget.syncer_log_share) == (0.5, 1.0)
     assert not budget.copies_in_memory and fit(needs, 32, memory=38).copies_in_memory
     line = budget_line(needs, budget, 32, "out") or ""
-    assert "no checkpoints of the worker, 2 of 5 checkpoints of the syncer, a shorter" in line
+    assert "weights-only checkpoints of the worker, 2 of 5 checkpoints of the syncer, a sh" in line
     assert "training waits" in line
 
 
@@ -56,3 +56,16 @@ def test_the_checkpoints_that_settings_ask_for() -> None:
     assert checkpoints_wanted(11, 10) == 2
     assert checkpoints_wanted(1000, 1, newest=10, milestone_every=100) == 10 + 2 + 1 + 10
     assert checkpoints_wanted(1000, 0) == 0
+
+
+def test_two_checkpoints_of_the_weights_come_before_the_syncer_and_the_logs() -> None:
+    needs = replace(HOST, worker_weights=4)
+    for disk in range(4, 150):
+        budget = fit(needs, disk)
+        count = budget.worker_checkpoints
+        worker = 16 * count + 4 * max(0, 2 - count)
+        logs = 8 * budget.worker_log_share + 2 * budget.syncer_log_share
+        others = 3 * budget.syncer_checkpoints + logs
+        assert 8 + worker + others <= disk if disk >= 16 else not (count or others)
+        assert budget.saves_in_turns == (disk < 8)
+    assert fit(needs, 8 + 5 * 19 + 10).worker_checkpoints == 5

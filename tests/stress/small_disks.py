@@ -10,8 +10,8 @@ filled   Two sites and their coordinator share a disk, which is filled at a rand
          seeds again and again. The run ends with its model, or does so when it is resumed with
          room. No program sees an exception of a checkpoint, and nothing is restarted.
 stopped  The same disk is filled, and Ctrl-C follows. No traceback is printed, and the run resumes.
-killed   That disk has room for the syncer's checkpoints, but not for the workers'. All processes
-         are killed, and the run resumes from the syncer's state.
+killed   That disk has no room for the workers' optimizer states. All processes are killed, and
+         the run resumes from the weights.
 """
 
 import argparse
@@ -279,12 +279,12 @@ def killed(root: Path) -> None:
         launcher = run.launch()
         run.await_step(launcher, LOOP_STEPS * 5 // 6)
         launcher.process.kill()
-        assert "no checkpoints of the worker" in launcher.output(-signal.SIGKILL)
+        assert "weights-only checkpoints of the worker" in launcher.output(-signal.SIGKILL)
         wait_until(lambda: not any(map(is_locked, disk.glob("run/*-0*"))))
         (root / "step-0").unlink()
         run.finish(launcher, keeps_filling=False)
     assert not (root / "step-0").exists(), "the run has begun again"
-    print("killed: it has resumed from the syncer's state")
+    print("killed: it has resumed from the weights")
 
 
 def main() -> None:

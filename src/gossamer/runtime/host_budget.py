@@ -5,9 +5,11 @@ away in this order:
 
 1. the result, and a Trainer's own checkpoints. A run that lacks room for these is refused;
 2. the model that a program saves after its loop, and the run's records;
-3. a checkpoint of the syncer, one of the worker, and a second one of the syncer;
-4. the syncer's update log, which serves all sites, and the worker's; or a part of them;
-5. further checkpoints.
+3. two checkpoints of the worker's weights and data position (`Snapshot.weights_only`). Where they
+   lack room of their own, they take that of the result and the program's model until the end;
+4. a checkpoint of the syncer, a full one of the worker, and a second one of the syncer;
+5. the syncer's update log, which serves all sites, and the worker's; or a part of them;
+6. further checkpoints.
 
 The functions are pure, so that real runs and the planner share them.
 """
@@ -42,6 +44,7 @@ class Needs:
         records: journals, tapes and logs of text, a Trainer's small files, and its best weights.
         worker_checkpoint, syncer_checkpoint: one of each worker, and one of each syncer.
         checkpoints: how many of these the run's settings ask for; see `checkpoints_wanted`.
+        worker_weights: one weights-only checkpoint of each worker.
         worker_log, syncer_log: the update logs at their full length.
         memory: the host memory that is yet to be allocated, and without which nothing trains.
         memory_copy: the copies from which checkpoints are written during training.
@@ -54,6 +57,7 @@ class Needs:
     worker_checkpoint: int = 0
     syncer_checkpoint: int = 0
     checkpoints: int = 0
+    worker_weights: int = 0
     worker_log: int = 0
     syncer_log: int = 0
     memory: int = 0
@@ -127,13 +131,17 @@ class Budget:
     """The limits on the checkpoints, logs and copies of each of a host's processes.
 
     Args:
-        worker_checkpoints, syncer_checkpoints: the most at once, with the one being written.
+        worker_checkpoints, syncer_checkpoints: the most full ones at once, with the one being
+            written.
+        saves_in_turns: not even two weights-only checkpoints fit, so a site replaces its only one
+            while other sites keep theirs.
         worker_log_share, syncer_log_share: of the update log's full length, from 0 to 1.
         copies_in_memory: checkpoints are written from a copy, while training goes on.
     """
 
     worker_checkpoints: int
     syncer_checkpoints: int
+    saves_in_turns: bool
     worker_log_share: float
     syncer_log_share: float
     copies_in_memory: bool
@@ -171,19 +179,28 @@ def fit(needs: Needs, disk: float, memory: float | None = None) -> Budget:
         spare -= taken
         return taken / size if size else 1.0
 
+    def take_worker(count: int) -> int:
+        """Do as `take` does for the next full checkpoint; the first two replace the weights'."""
+        replaced = needs.worker_weights if count < 2 else 0
+        return take(max(0, needs.worker_checkpoint - replaced)) if has_weights else 0
+
+    has_weights = take(2 * needs.worker_weights)
+    if not has_weights:
+        spare = 0.0
     syncer = take(needs.syncer_checkpoint)
-    worker = take(needs.worker_checkpoint)
+    worker = take_worker(0)
     syncer += take(needs.syncer_checkpoint)
     syncer_log_share = take_share(needs.syncer_log)
     worker_log_share = take_share(needs.worker_log)
     for _ in range(needs.checkpoints + CANDIDATES_MAX):
-        worker += take(needs.worker_checkpoint)
+        worker += take_worker(worker)
         if syncer < max(worker, needs.checkpoints):
             syncer += take(needs.syncer_checkpoint)
     free_memory = None if memory is None else memory - needs.memory
     return Budget(
         worker_checkpoints=worker,
         syncer_checkpoints=syncer,
+        saves_in_turns=disk - needs.program - needs.records < 2 * needs.worker_weights,
         worker_log_share=worker_log_share,
         syncer_log_share=syncer_log_share,
         copies_in_memory=copies_fit(needs.memory_copy, free_memory),
@@ -220,12 +237,12 @@ def refusal(needs: Needs, disk: float, memory: float | None, folder: object) -> 
 def cuts(needs: Needs, budget: Budget) -> list[str]:
     """Return in words what a budget keeps less of on the disk than the settings ask for."""
     found = []
-    for owner, size, count in (
-        (" of the worker", needs.worker_checkpoint, budget.worker_checkpoints),
-        (" of the syncer", needs.syncer_checkpoint, budget.syncer_checkpoints),
+    for owner, size, count, least in (
+        (" of the worker", needs.worker_checkpoint, budget.worker_checkpoints, "weights-only"),
+        (" of the syncer", needs.syncer_checkpoint, budget.syncer_checkpoints, "no"),
     ):
         if size and count < needs.checkpoints:
-            number = f"{count} of {needs.checkpoints}" if count else "no"
+            number = f"{count} of {needs.checkpoints}" if count else least
             found.append(f"{number} checkpoints{owner}")
     log = budget.worker_log_share * needs.worker_log + budget.syncer_log_share * needs.syncer_log
     if log < needs.log:
@@ -243,7 +260,7 @@ def budget_line(needs: Needs, budget: Budget, disk: float, folder: object) -> st
             f"{', '.join(less)}"
         )
     if needs.worker_checkpoint and needs.checkpoints and not budget.worker_checkpoints:
-        clauses.append("after a crash this site depends on the other processes' state")
+        clauses.append("after a crash this site's optimizer state is reset")
     if not budget.copies_in_memory:
         clauses.append(
             f"memory lacks room for a copy of {format_bytes(needs.memory_copy)}, so training "

@@ -18,7 +18,7 @@ from gossamer.cluster.storage.disk_room import DiskRoom, bytes_in
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.errors import ConfigError, DiskFull
 from gossamer.membership.lineage import Retention
-from gossamer.runtime.host_budget import Needs
+from gossamer.runtime.host_budget import SMALL_FILES_BYTES, Needs
 from gossamer.utils.run_files import RESERVED
 
 UNIT = 100_000  # bytes; the small files of a test take a fraction of one
@@ -256,3 +256,68 @@ def test_the_site_that_finds_no_room_for_its_result_is_refused(disk: Disk) -> No
     disk.worker(0)
     with pytest.raises(ConfigError, match=r"needs at least 200 kB .* make room"):
         disk.worker(1)
+
+
+def with_moments(number: int) -> Snapshot:
+    """Return a checkpoint with one unit of weights, and three of the optimizer's state."""
+    weights, moments = torch.zeros(4 * UNIT, dtype=torch.uint8).split([UNIT, 3 * UNIT])
+    return Snapshot(number, {"parameters": weights, "moments.x": moments}, {})
+
+
+@pytest.mark.parametrize(
+    ("units", "best", "kept"),
+    [
+        (2, (), {3: 1}),  # the old weights and the new share the result's room
+        (3, (), {2: 1, 3: 1}),
+        (6, (), {3: 4}),
+        (9, (1,), {1: 4, 3: 4}),
+    ],
+)
+def test_a_whole_checkpoint_of_the_last_round_outlasts_each_write(
+    disk: Disk, units: int, best: tuple[int, ...], kept: dict[int, int]
+) -> None:
+    disk.units = units
+    checkpoints, keeper = disk.worker()
+    keeper.room.revise(replace(keeper.room.needs, worker_weights=UNIT))
+    checkpoints.retention = Retention(3, best=best)
+
+    def admit(new: Snapshot) -> None:
+        keeper.admit(new)
+        assert max(checkpoints.numbers(), default=0) >= new.number - 1
+        assert keeper.room.free_bytes() >= new.num_bytes
+
+    checkpoints.admit = admit
+    for number in (1, 2, 3):
+        full = with_moments(number)
+        keeper.write(full if keeper.has_place() else full.weights_only())
+    assert {n: checkpoints.size_of(n) // UNIT for n in checkpoints.numbers()} == kept
+    with keeper.writing_result():
+        assert keeper.room.free_bytes() >= UNIT and 3 in checkpoints.numbers()
+
+
+def test_a_stop_without_room_for_all_saves_the_weights(disk: Disk, notices) -> None:
+    disk.units = 3
+    checkpoints, keeper = disk.worker()
+    keeper.write(with_moments(1))
+    assert checkpoints.size_of(1) // UNIT == 1
+    assert "round 1 is saved without the optimizer's state" in notices.texts("weights_only")[0]
+
+
+def test_after_a_stop_the_weights_leave_a_trainer_its_room(disk: Disk) -> None:
+    disk.units = 1 + 4 + 1
+    checkpoints, keeper = disk.worker(program=4)
+    keeper.write(with_moments(1))
+    assert checkpoints.size_of(1) // UNIT == 4
+    keeper.write(with_moments(1).weights_only())
+    with keeper.writing_for_trainer(4 * UNIT - SMALL_FILES_BYTES):
+        assert checkpoints.numbers() == (1,) and keeper.room.free_bytes() >= 4 * UNIT
+
+
+def test_weights_in_the_results_room_give_it_back_at_the_end(disk: Disk) -> None:
+    disk.units = 1
+    checkpoints, keeper = disk.worker()
+    for number in (1, 2):
+        keeper.write(with_moments(number).weights_only())
+    assert checkpoints.numbers() == (2,) and keeper.room.budget.saves_in_turns
+    with keeper.writing_result():
+        assert keeper.room.free_bytes() >= UNIT

@@ -105,7 +105,9 @@ class Checkpointer:
         """
         index = state.rounds_completed
         is_last = leaves()
-        if index and (is_last or self.is_due(ctx, index)):
+        # The full checkpoint of a stop may hold room that a Trainer is about to need.
+        shrinks = is_first and bool(self.every) and not self._has_full_place
+        if index and (is_last or shrinks or self.is_due(ctx, index)):
             is_end = index >= ctx.num_rounds
             overlaps = self.may_overlap and not (is_last or is_end)
             await self.save(ctx, state, overlaps=overlaps, is_last=is_last, is_end=is_end)
@@ -136,13 +138,16 @@ class Checkpointer:
         await ctx.complete_boundary()  # also for a program that ends here without a folder
         if self.saver is None:
             return
-        take = partial(self._snapshot, ctx.replica, state, tuple(ctx.left_out))
-        has_place = is_last or await self._has_place()
-        if has_place and is_end:
+        is_full = is_last or await self._has_place()
+        take = partial(self._snapshot, ctx.replica, state, tuple(ctx.left_out), is_full=is_full)
+        has_turn = is_full or self._has_turn(state.rounds_completed)
+        if is_full and is_end:
             await self._save_end(self.saver, take, state.rounds_completed)
-        elif has_place and overlaps and self._may_copy:
+        elif has_turn and is_end:
+            await self.saver.save_last(take)
+        elif has_turn and overlaps and self._may_copy:
             await self.saver.save_in_background(take, self._workers_here())
-        elif has_place:
+        elif has_turn:
             await self.saver.save(take, is_last=is_last)
         if self.state_copies is not None:
             sending = self.state_copies.start_sending()
@@ -232,8 +237,22 @@ class Checkpointer:
     def _may_copy(self) -> bool:
         return self._folder.disk is None or self._folder.disk.room.budget.copies_in_memory
 
+    @property
+    def _has_full_place(self) -> bool:
+        return self._folder.disk is None or self._folder.disk.allowed > 0
+
+    def _has_turn(self, index: int) -> bool:
+        """Return whether to save a round's weights; never all sites replace their only ones."""
+        assert self._folder.disk is not None and self.saver is not None
+        if not (self._folder.disk.room.budget.saves_in_turns and self.saver.saved_round):
+            return True
+        member = self.member()
+        workers = sorted({member.worker, *member.view().running_workers()})
+        turn = index // max(1, self.every) + workers.index(member.worker)
+        return len(workers) == 1 or turn % 2 == 0
+
     async def _has_place(self) -> bool:
-        """Return whether the host's budget has a place for a checkpoint."""
+        """Fit the host's budget anew, and return whether it has a place for a full checkpoint."""
         disk = self._folder.disk
         return disk is None or await self.member().in_thread("measuring its disk", disk.has_place)
 
@@ -260,7 +279,9 @@ class Checkpointer:
             await self.member().in_thread("copying `state=`", copies.take, state.rounds_completed)
             copies.start_sending()
 
-    def _snapshot(self, replica: Replica, state: MethodState, left_out: Sequence[int]) -> Snapshot:
+    def _snapshot(
+        self, replica: Replica, state: MethodState, left_out: Sequence[int], *, is_full: bool = True
+    ) -> Snapshot:
         member = self.member()
         job = member.job
         view = member.view()
@@ -278,7 +299,7 @@ class Checkpointer:
             snapshot.document[ALL_SITES] = needed <= here.difference(left_out)
             if state.update_base and member.has_peers:
                 snapshot.document[SHARED_MODEL] = f"state.{state.update_base}"
-        return self._with_user_state(snapshot)
+        return self._with_user_state(snapshot if is_full else snapshot.weights_only())
 
     def _with_user_state(self, snapshot: Snapshot) -> Snapshot:
         if self.state_copies is None:

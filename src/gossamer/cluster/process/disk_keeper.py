@@ -2,7 +2,8 @@
 
 `retention` says which checkpoints are worth keeping; where the budget allows fewer, the least
 valuable go first. A milestone is never removed. The newest checkpoint and the best go only if the
-budget has no place for them, and never because something else has filled the disk.
+budget has no place for them, and never because something else has filled the disk. A worker first
+saves its new weights then, so that an outage during the write still finds a checkpoint.
 """
 
 import shutil
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple, Protocol
 from safetensors import SafetensorError
 
 from gossamer.cluster.outcome import Outcome, report_outcome, resuming_command
-from gossamer.cluster.storage.checkpoint import Checkpoints, Snapshot
+from gossamer.cluster.storage.checkpoint import WEIGHTS_ONLY, Checkpoints, Snapshot
 from gossamer.cluster.storage.disk_room import DiskRoom
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.cluster.storage.update_files import UpdateFiles
@@ -42,6 +43,7 @@ class Attempt(Protocol):
 class _Saved(NamedTuple):
     """One state on the disk; a syncer's may have several names."""
 
+    number: int
     remove: Callable[[], None]
     is_obsolete: bool
     is_milestone: bool
@@ -121,21 +123,95 @@ class DiskKeeper:
         told = min(self._told.worker_checkpoints, self.room.needs.checkpoints)
         return self.room.budget.worker_checkpoints < told
 
-    def admit(self, snapshot: Snapshot) -> None:
-        """Make room for a checkpoint. Raises `OSError` if there is none.
+    def write(self, snapshot: Snapshot) -> None:
+        """Write a worker's checkpoint; its weights first, if it has no place beside the newest.
 
-        Without a place in the budget only a stop is saved, which may take any free room.
+        Raises `OSError`, unless the weights are saved and the budget has no place for more.
         """
+        rounds = self._rounds
+        try:
+            is_full = WEIGHTS_ONLY not in snapshot.document
+            if is_full:
+                self.room.revise(replace(self.room.needs, worker_checkpoint=snapshot.num_bytes))
+            staying = sum(old.is_milestone or not old.is_obsolete for old in self._saved())
+            if not is_full or staying < self.allowed:
+                rounds.write(snapshot)
+                return
+            rounds.write(snapshot.weights_only())
+            try:
+                rounds.write(snapshot)
+            except OSError as error:
+                if self.allowed:
+                    raise
+                text = f"{error}; round {snapshot.number} is saved without the optimizer's state"
+                notify("weights_only", text)
+        finally:
+            self._renew_reserve()
+
+    def _renew_reserve(self) -> None:
+        """Give the result's room back, as far as obsolete checkpoints hold it."""
+        with self._lock:
+            for old in self._saved():
+                is_spare = old.is_obsolete and not old.is_milestone and not self.allowed
+                if is_spare and self.room.free_bytes() < self.room.owed_bytes():
+                    old.remove()
+        self.room.renew_reserve()
+
+    def admit(self, snapshot: Snapshot) -> None:
+        """Make room for a checkpoint. Raises `OSError` if there is none."""
+        if WEIGHTS_ONLY in snapshot.document:
+            self._admit_weights(snapshot)
+        else:
+            self._admit_full(snapshot)
+
+    def _admit_weights(self, snapshot: Snapshot) -> None:
+        """Make room for a weights-only checkpoint, which may take that of the run's end."""
+        size = snapshot.num_bytes
+        room = self.room
+        room.revise(replace(room.needs, worker_weights=size))
+        self.refit()
+
+        def lack(returned: int = 0) -> int:
+            owed = max(0, room.owed_bytes(until_end=True) - returned)
+            return size + owed - room.free_bytes()
+
+        with self._lock:
+            saved = [old for old in self._saved() if not old.is_milestone]
+            newest = max(saved, key=lambda old: old.number, default=None)
+            for old in saved:
+                if old is not newest and (old.is_obsolete or not self.allowed):
+                    old.remove()
+            held = 0 if newest is None else self._rounds.size_of(newest.number)
+            # After a resume, a stop's full checkpoint is replaced, and gives a Trainer's room back.
+            returned = held if newest is not None and newest.number == snapshot.number else 0
+            if lack(returned) > 0:
+                room.lend_reserve()
+            if newest is not None and not self.allowed and 0 < lack(returned) <= held:
+                newest.remove()
+                returned = 0
+        if lack(returned) > 0:
+            raise self._disk_full(size)
+
+    def _admit_full(self, snapshot: Snapshot) -> None:
+        """Without a place in the budget only a stop saves all, which may take any free room."""
         size = snapshot.num_bytes
         if self._is_syncer:
             self.room.revise(replace(self.room.needs, syncer_checkpoint=size))
         else:
             self.room.revise(replace(self.room.needs, worker_checkpoint=size))
         self.refit()
-        needed = size + (self.room.owed_bytes() if self.allowed else 0)
+        # The round's weights stay until the whole is written, and then give their room back.
+        label = self._rounds.labels().get(snapshot.number, {})
+        has_weights = WEIGHTS_ONLY in label
+        returned = self._rounds.size_of(snapshot.number) if has_weights else 0
+
+        def find_needed() -> int:
+            return size + (max(0, self.room.owed_bytes() - returned) if self.allowed else 0)
+
+        needed = find_needed()
         places = max(1, self.allowed)
         with self._lock:
-            saved = self._saved()
+            saved = [o for o in self._saved() if not has_weights or o.number != snapshot.number]
             count = len(saved)
             for old in saved:
                 lack = needed - self.room.free_bytes()
@@ -149,15 +225,17 @@ class DiskKeeper:
                 if must_go and not old.is_milestone:
                     old.remove()
                     count -= 1
-        self.room.renew_reserve()
-        free = self.room.free_bytes()
-        needed = size + (self.room.owed_bytes() if self.allowed else 0)
-        if free < needed:
-            promised = " beside the room of the run's result" if free >= size else ""
-            raise OSError(
-                f"cannot write a checkpoint of {format_bytes(size)} to {self.room.root}: "
-                f"the disk is full{promised}"
-            )
+        if not has_weights:  # which may hold the result's room
+            self.room.renew_reserve()
+        if self.room.free_bytes() < find_needed():
+            raise self._disk_full(size)
+
+    def _disk_full(self, size: int) -> OSError:
+        is_promised = self.room.free_bytes() >= size
+        return OSError(
+            f"cannot write a checkpoint of {format_bytes(size)} to {self.room.root}: "
+            f"the disk is full{" beside the room of the run's result" if is_promised else ''}"
+        )
 
     def _make_room(self, size: int) -> None:
         """Remove obsolete files until `size` bytes are free, for something that is worth more."""
@@ -195,6 +273,8 @@ class DiskKeeper:
                 self.room.look_for_quota(self.room.owed_bytes() + needs.worker_checkpoint)
                 self._make_room(needs.result)
                 yield partial(self._attempt, needs.result)
+            if not self.allowed:  # weights-only checkpoints may hold this room
+                self._make_room(needs.final_save)
         except OSError as error:
             raise DiskFull(
                 f"the trained model is not saved: {error}. Make room for "
@@ -242,8 +322,8 @@ class DiskKeeper:
             return _merges(rounds)
         labels = rounds.labels()
         return [
-            _Saved(partial(rounds.discard, number), is_obsolete, _is_milestone(labels[number]))
-            for number, is_obsolete in _by_value(rounds).items()
+            _Saved(n, partial(rounds.discard, n), is_obsolete, _is_milestone(labels[n]))
+            for n, is_obsolete in _by_value(rounds).items()
         ]
 
 
@@ -279,6 +359,7 @@ def _merges(rounds: SyncerRounds) -> list[_Saved]:
 
     return [
         _Saved(
+            merge,
             partial(remove, merge),
             is_obsolete=merge != newest,
             is_milestone=any(_is_milestone(labels[number]) for number in names[merge]),

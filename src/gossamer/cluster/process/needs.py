@@ -68,6 +68,9 @@ def worker_needs(
     if program is None:
         program = ProgramSizes(weights, moments_per_value(job.training) * weights)
     checkpoint = weights + program.moments + program.ema + state.saved
+    # The global weights of the default rule are saved in place of the parameters.
+    is_anchored = job.method.starts_from_syncers(job.training.workers)
+    weights_only = weights + program.ema + (0 if is_anchored else state.saved)
     result = program.model + 2 * program.ema + SMALL_FILES_BYTES
     if writes_weights_twice:
         result += weights
@@ -94,6 +97,7 @@ def worker_needs(
         final_save=final_save,
         records=records,
         worker_checkpoint=checkpoint,
+        worker_weights=weights_only,
         worker_log=log_bytes(weights) if has_log else 0,
         memory=memory if is_on_host else 0,
         memory_copy=checkpoint if is_here and makes_copy else 0,

@@ -59,6 +59,7 @@ class Saver:
     """Writes one worker's checkpoints, either directly or in the background from a copy.
 
     Args:
+        write: writes a checkpoint within the host's budget; None: as it is.
         on_saved: called after each checkpoint that was written.
     """
 
@@ -68,9 +69,11 @@ class Saver:
         progress: ProcessProgress,
         *,
         in_thread: InThread,
+        write: Callable[[Snapshot], object] | None = None,
         on_saved: Callable[[], None] = lambda: None,
     ) -> None:
         self._checkpoints = checkpoints
+        self._write_files = write or checkpoints.write
         self._progress = progress
         self._in_thread = in_thread
         self._on_saved = on_saved
@@ -117,7 +120,7 @@ class Saver:
         await self.close()
         self._began_s = time.monotonic()
         snapshot = await self._in_thread(_SAVING, take)
-        writing = self._in_thread(_SAVING, self._checkpoints.write, snapshot)
+        writing = self._in_thread(_SAVING, self._write_files, snapshot)
         await self._written(writing, snapshot.number, if_failed)
 
     async def abandon(self) -> None:
@@ -224,7 +227,7 @@ class Saver:
     async def _write(self, copy: Snapshot, if_failed: _Consequence) -> None:
         def write() -> None:
             self._copies.finish()
-            self._checkpoints.write(copy)
+            self._write_files(copy)
 
         writing = asyncio.to_thread(self._progress.run, _SAVING, write)
         try:

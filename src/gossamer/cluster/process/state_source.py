@@ -19,7 +19,7 @@ from gossamer.cluster.process.continuing import changes_since
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.process.state_copies import CopyStore
-from gossamer.cluster.storage.checkpoint import SavedMoments, WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import WEIGHTS_ONLY, SavedMoments, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.cluster.storage.user_state import USER_FILE
@@ -80,7 +80,11 @@ class StateFetcher:
     def describe(self, syncers: Sequence[int]) -> str:
         """Return a phrase that tells the user where the worker's training state came from."""
         if self._entry.donor is None:
-            return f"its checkpoint in {self._saved and self._saved.checkpoints.root}"
+            assert self._saved is not None
+            checkpoints = self._saved.checkpoints
+            is_full = WEIGHTS_ONLY not in checkpoints.labels().get(self._entry.round, ())
+            optimizer = "" if is_full else ", with a new inner optimizer state"
+            return f"its checkpoint in {checkpoints.root}{optimizer}"
         if self._entry.donor not in syncers:
             return f"the state of worker {self._entry.donor}"
         if self.moments_of is not None:

@@ -412,8 +412,13 @@ class WorkerProcess(Process, Worker):
             folder.disk.room.expect(needs, files.folder, takes_turns=files.takes_turns)
         self._saved = SavedStates(home, checkpoints, folder.keeper, folder.copies)
         self.results = Results(root, folder.copies)
-        upload = self._checkpointer.upload
-        saver = Saver(checkpoints, self.progress, in_thread=self._in_thread, on_saved=upload)
+        saver = Saver(
+            checkpoints,
+            self.progress,
+            in_thread=self._in_thread,
+            write=folder.disk.write,
+            on_saved=self._checkpointer.upload,
+        )
         self._checkpointer.use(folder, saver)
         if self._keeps_journal:
             folder.journal = self._new_journal(root, parameters=self._replica.layout.numel)

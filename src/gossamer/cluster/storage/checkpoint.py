@@ -17,6 +17,8 @@ the fragments saves only its own, and takes only those from a checkpoint of the 
 checkpoint is verified before it is offered. A large one also has a checksum of each tensor, and
 only what is loaded is verified (`checked_tensors`). One that turns out to be damaged is left out
 from then on. A large one stores no copies of the parameters, such as DiLoCo's anchor.
+
+On a small disk a worker's checkpoints are *weights-only*; see `Snapshot.weights_only`.
 """
 
 import errno
@@ -63,6 +65,7 @@ from gossamer.membership.lineage import Retention, is_abandoned, last_generation
 from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import CHECKPOINTS_KEPT
+from gossamer.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
 from gossamer.notices import notify
 from gossamer.runtime.identity.description import check_model
 from gossamer.sharding import ShardedTensor
@@ -101,6 +104,7 @@ ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners 
 ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.anchored_average`
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
 OF_PARAMETERS = "equal_to_parameters"  # in `state.json`: the tensors that are left out for that
+WEIGHTS_ONLY = "weights_only"  # in `state.json`: see `Snapshot.weights_only`
 REMAINDER_STEM = "learner-"
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
@@ -159,6 +163,26 @@ class Snapshot(NamedTuple):
             return self
         tensors = {name: tensor for name, tensor in self.tensors.items() if name not in copies}
         return self._replace(tensors=tensors, document=self.document | {OF_PARAMETERS: copies})
+
+    def weights_only(self) -> Snapshot:
+        """Return the least from which a worker resumes: no inner optimizer, and one model.
+
+        A learner keeps the global weights. It gives its unmerged steps up, as one that joins from
+        the syncers does, so their data is trained again.
+        """
+        tensors = {n: tensor for n, tensor in self.tensors.items() if not n.startswith("moments.")}
+        document = self.document | {WEIGHTS_ONLY: True, "milestone": False}
+        if ANCHORED in document:
+            tensors = {n: own for n, own in tensors.items() if not n.startswith("state.residuals.")}
+            record = MergeRecord.decoded(tensors[RECORD])
+            zeros = [0] * len(record.steps)
+            tensors[RECORD] = record._replace(steps=zeros, tokens=zeros).encoded()
+            tensors["parameters"] = tensors[ANCHOR]
+            document["state"] = document["state"] | {"owner": -1}  # see `LearnerState.begin`
+            if order := document["schedule"].get(ORDER):
+                merged = {key: value for key, value in order.items() if key != "unmerged"}
+                document["schedule"] = document["schedule"] | {ORDER: merged}
+        return self._replace(tensors=tensors, document=document)
 
     def with_user_state(self, states: RankStates) -> Snapshot:
         """Return a worker's snapshot with the states of `gm.join(state=...)`, if there are any."""
@@ -640,9 +664,10 @@ class WorkerCheckpoints(Checkpoints):
         def read(number: int) -> Tensor | None:
             saved = self._tensors(number)
             has_fragments = not has_other_cut(self.about(number))
+            name = "parameters" if ANCHOR in self.about(number).get(OF_PARAMETERS, ()) else ANCHOR
             with suppress(KeyError):  # then it fetches a snapshot
-                if has_fragments and saved.fits("state.anchor", replica.parameters):
-                    read_into(saved, {"state.anchor": replica.parameters})
+                if has_fragments and saved.fits(name, replica.parameters):
+                    read_into(saved, {name: replica.parameters})
                     return saved["state.versions"]
             return None
 
@@ -666,7 +691,8 @@ class WorkerCheckpoints(Checkpoints):
             moments = _read_new(saved, replica, [n for n in saved if n.startswith("moments.")])
             return SavedMoments(number, below("moments.", moments))
 
-        return self._read_newest(read, self.numbers())
+        full = [number for number in self.numbers() if WEIGHTS_ONLY not in self.about(number)]
+        return self._read_newest(read, full)
 
     def load_moments(self, replica: Replica, ahead: SavedMoments | None = None) -> int | None:
         """Load only the optimizer state of the newest checkpoint, for a joiner that keeps its own.

@@ -218,13 +218,17 @@ class DiskRoom:
                 return usage.free
         return 1 << 62
 
-    def owed_bytes(self) -> int:
-        """Return the free bytes that the results and the programs' own files are yet to take."""
+    def owed_bytes(self, *, until_end: bool = False) -> int:
+        """Return the free bytes that the results and the programs' own files are yet to take.
+
+        Args:
+            until_end: leave out what is written only at the run's end.
+        """
         claims = self._claims()
         owed = -_held_by_programs(claims.values())
         for root, claim in claims.items():
             owed += claim.needs.program
-            if claim.awaits_result:
+            if claim.awaits_result and not until_end:
                 unreserved = max(0, claim.needs.result - bytes_in([root / RESERVED]))
                 owed += unreserved + claim.needs.final_save
         return owed
@@ -245,6 +249,11 @@ class DiskRoom:
                     _allocate(self.root / RESERVED, self.needs.result)
                 self._allocates_at_once |= (self.root / RESERVED).exists()
 
+    def lend_reserve(self) -> None:
+        """Free the result's room until `renew_reserve`."""
+        with self._lock, suppress(OSError):
+            (self.root / RESERVED).unlink()
+
     @contextmanager
     def released(self) -> Iterator[None]:
         """Free the result's room for a block that writes it; the run's other files keep off it."""
@@ -256,9 +265,9 @@ class DiskRoom:
             self._publish({"awaits_result": False})
 
     def _remove_reserve(self) -> None:
-        with self._lock, suppress(OSError):
+        with self._lock:
             self._holds_reserve = False
-            (self.root / RESERVED).unlink()
+            self.lend_reserve()
 
     def close(self) -> None:
         """Give the process's room up, as it ends."""
