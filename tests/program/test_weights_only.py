@@ -1,5 +1,6 @@
 """A site whose disk has no room for its optimizer's state still outlasts the other processes."""
 
+import asyncio
 import shutil
 import time
 from pathlib import Path
@@ -25,15 +26,21 @@ METHODS = {
 }
 
 
-@pytest.mark.parametrize("name", METHODS)
-def test_a_run_goes_on_from_the_weights_on_its_last_disk(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notices
-) -> None:
-    site = tmp_path / "site"
+def small_disk(root: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a site's folder, on a disk with 22 bytes for each parameter."""
+    site = root / "site"
     total = round(5.5 * WEIGHTS_BYTES)
     monkeypatch.setattr(
         shutil, "disk_usage", lambda _: SimpleNamespace(total=total, free=total - bytes_in([site]))
     )
+    return site
+
+
+@pytest.mark.parametrize("name", METHODS)
+def test_a_run_goes_on_from_the_weights_on_its_last_disk(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notices
+) -> None:
+    site = small_disk(tmp_path, monkeypatch)
 
     def train(host: str, *, is_lost: bool) -> tuple[torch.Tensor, list[int]]:
         """Raise the row of each example by 1. Adam only takes room."""
@@ -74,3 +81,40 @@ def test_a_run_goes_on_from_the_weights_on_its_last_disk(
     assert (rows > 0.1).all()
     assert len(seen) < EXAMPLES and {*seen, *kept} == {*range(EXAMPLES)}
     assert "with a new inner optimizer state" in notices.texts("resumed")[0]
+
+
+@pytest.mark.parametrize("has_loader", [True, False])
+def test_steps_that_no_syncer_has_merged_are_trained_again(
+    has_loader: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = small_disk(tmp_path, monkeypatch)
+
+    def train(host: str, *, is_lost: bool) -> int:
+        model = torch.nn.ParameterDict({"rows": torch.zeros(EXAMPLES, WIDTH)})
+        optimizer = torch.optim.AdamW(model.parameters(), 0.0)
+        model["rows"].grad = torch.ones_like(model["rows"])
+        (tmp_path / host).mkdir()
+        count = 0
+        with (
+            with_syncers(tmp_path / host, METHODS["default"], 1, None) as (address, _),
+            gm.join(address, model=model, optimizer=optimizer, folder=site) as run,
+        ):
+            if has_loader:
+                loader = run.prepare(torch.utils.data.DataLoader(range(EXAMPLES)))
+                steps = (batch for _ in run.epochs(1) for batch in loader)
+            else:
+                steps = run.steps(EXAMPLES)
+            for _ in steps:
+                if is_lost and count == LOST_AT:
+                    raise ConnectionError("the host is gone")
+                optimizer.step()
+                count += 1
+                time.sleep(0.05)
+                run.step(0.0)
+        return count
+
+    with monkeypatch.context() as silent, pytest.raises(ConnectionError):
+        silent.setattr(gm.DecoupledDiLoCo, "run_syncer", lambda *_: asyncio.Event().wait())
+        train("first", is_lost=True)
+    assert complete(site / "worker-000")
+    assert train("second", is_lost=False) >= EXAMPLES
