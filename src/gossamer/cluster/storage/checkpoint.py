@@ -171,7 +171,7 @@ class Snapshot(NamedTuple):
         the syncers does, so their data is trained again.
         """
         tensors = {n: tensor for n, tensor in self.tensors.items() if not n.startswith("moments.")}
-        document = self.document | {WEIGHTS_ONLY: True, "milestone": False}
+        document: dict[str, Any] = self.document | {WEIGHTS_ONLY: True, "milestone": False}
         if ANCHORED in document:
             tensors = {n: own for n, own in tensors.items() if not n.startswith("state.residuals.")}
             record = MergeRecord.decoded(tensors[RECORD])
