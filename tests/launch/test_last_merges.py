@@ -26,7 +26,7 @@ from gossamer.notices import notify_once
 from gossamer.utils.checkpoint_folders import complete
 from harnesses.joining import with_syncers
 from harnesses.launching import PATIENCE_S
-from harnesses.polling import wait_for
+from harnesses.polling import wait_for, wait_until
 
 pytestmark = pytest.mark.extended
 
@@ -171,6 +171,42 @@ def test_a_stopped_run_exports_what_partial_merges_have_not_sent(
     assert (merged < exported) == by_signal
     assert bool(notices.texts("last_merge_skipped")) == by_signal
     assert bool(notices.texts("long_last_merge")) != by_signal
+
+
+def test_a_stop_cuts_a_long_round_short_and_a_resume_trains_the_rest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notices
+) -> None:
+    monkeypatch.setattr(shutdown, "LONG_ROUND_S", 0.0)
+    method = gm.DecoupledDiLoCo(inner_steps=100, codec="none", codec_down="none")
+    seen: list[int] = []
+
+    def train(*, stops: bool) -> torch.Tensor:
+        model = torch.nn.ParameterDict({"marks": torch.zeros(300)})
+        optimizer = torch.optim.SGD(model.parameters(), 0.0)
+        with (
+            with_syncers(tmp_path, method, 1, None) as (address, _),
+            gm.join(address, model=model, optimizer=optimizer, folder=tmp_path) as run,
+        ):
+            loader = run.prepare(torch.utils.data.DataLoader(range(300)))
+            for _ in run.epochs(1):
+                for (example,) in loader:
+                    optimizer.step()
+                    model["marks"].data[example] += 1
+                    seen.append(int(example))
+                    if stops and len(seen) == 4:
+                        stop(address)
+                        wait_until(lambda: notices.texts("stop_duration"))
+                    time.sleep(0.3 if stops else 0.0)  # the method hears of each such step
+                    run.step(0.0)
+        return model["marks"].detach()
+
+    with pytest.raises(Interrupted, match="gracefully"):
+        train(stops=True)
+    assert len(seen) < 25
+    assert "stops after its current step" in notices.texts("stop_duration")[0]
+    assert newest(tmp_path / "worker-000")["state.anchor"].count_nonzero() == len(seen)
+    assert train(stops=False).all()
+    assert sorted(seen) == list(range(300))
 
 
 @pytest.mark.parametrize("lacks", ["little", "many updates", "an EMA"])

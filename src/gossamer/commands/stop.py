@@ -28,11 +28,12 @@ def stop(
     proxy: ProxyOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Stop a run: the workers finish a round, save a checkpoint, and exit.
+    """Stop a run: the workers end their round, save a checkpoint, and exit.
 
     Their exit code is 130. The run can be resumed without losing a step. If rounds take 5 s or
-    more, each gossip worker ends after its own current round, and one round may be repeated. If the
-    run uses certificates, this command needs the coordinator's, or a shared site.json.
+    more, a program with the default method ends its round after a step or two. Each gossip worker
+    then ends after its own current round, and one round may be repeated. If the run uses
+    certificates, this command needs the coordinator's, or a shared site.json.
 
     For the folder of `launch --hosts` it waits for the end, and fetches the model.
 

@@ -92,6 +92,8 @@ class RoundLength:
 
     def steps_left(self) -> int:
         """Return an upper bound on the steps left in the current round; 0 if the round is over."""
+        if self._replica.cut_round == self._round:
+            return 0
         if self._shared is not None:
             return 0 if self._shared.is_over(self._round) else _ANY_STEPS
         passed = self._replica.rounds_passed

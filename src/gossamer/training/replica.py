@@ -57,6 +57,7 @@ class Replica:
             tokens; None: it goes by `steps_completed`.
         rounds_passed: the rounds whose data all sites together have trained, if an asynchronous
             method's rounds go by a program's data order (`gossamer.order`); else None.
+        cut_round: the index of such a round that ends after the current step, as the worker leaves.
         on_settled: called between steps with a count of a learner's steps since its method began,
             whether those not named before are lost instead of merged, and its fragments' versions.
         model: the description that processes compare (`gossamer.runtime.identity`); empty in a
@@ -116,6 +117,7 @@ class Replica:
     outer_gain_max: float = field(default=float("inf"), kw_only=True)
     update_scale: float = 1.0
     rounds_passed: int | None = None
+    cut_round: int | None = field(default=None, kw_only=True)
     on_settled: Callable[[int, bool, list[int]], None] = lambda steps, are_lost, versions: None
 
     @property

@@ -3,6 +3,8 @@
 It exits once its latest checkpoint is written. If it has completed rounds that are in no
 checkpoint, it finishes the current round and saves it, which needs no coordinator. If that would
 outlast the grace period, it writes its in-memory copy of a recent round instead.
+
+Whatever makes a worker leave, it cuts a long round short if no other worker counts on its length.
 """
 
 import asyncio
@@ -17,7 +19,9 @@ from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.decoupled.messages import Stopping, send
-from gossamer.notices import Channel
+from gossamer.membership.drain import LONG_ROUND_S
+from gossamer.notices import Channel, notify
+from gossamer.training.replica import Replica
 from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
 from gossamer.utils.units import format_duration
 
@@ -59,6 +63,7 @@ class Shutdown:
     _merges_until_s: float = math.inf  # then the worker must save, even without its last merge
     _last_merge_s: float = 0.0  # see `MethodState.last_merge_s`
     _boundary_s: float = math.inf  # when the last round ended
+    _has_told_duration: bool = False
 
     @property
     def saves_and_ends(self) -> bool:
@@ -182,6 +187,35 @@ class Shutdown:
             )
         self._merges_until_s = time.monotonic() + limit_s
         asyncio.get_running_loop().call_later(limit_s + _POLL_S, self.member().transport.notify)
+
+    def hurry(self, replica: Replica, rounds_left: int, steps_done: int, inner_steps: int) -> None:
+        """If rounds are long, end this one early where that is possible, and say how long it takes.
+
+        It is possible where the data order counts the run's steps: the next round has the rest.
+
+        Args:
+            rounds_left: until the worker leaves, with the current one.
+            steps_done: of the current round.
+        """
+        elapsed_s = max(0.0, time.monotonic() - self._boundary_s)
+        if max(self.round_s, elapsed_s) < LONG_ROUND_S:
+            return
+        completed = self.progress.rounds_completed
+        round_s = self.round_s or elapsed_s * inner_steps / max(1, steps_done)
+        is_last = completed + 1 >= self.member().last_round
+        if replica.rounds_passed is not None and rounds_left == 1 and not is_last:
+            replica.cut_round = completed
+            when = "its current step"
+            training_s = round_s / inner_steps
+        else:
+            when = f"round {completed + rounds_left}"
+            training_s = max(0.0, rounds_left * round_s - elapsed_s)
+        if not self._has_told_duration:
+            self._has_told_duration = True
+            saving_s = 0.0 if self.saver is None else self.saver.cost_s
+            duration = format_duration(math.ceil(training_s + self._last_merge_s + saving_s))
+            text = f"this site stops after {when}; with saving, that takes about {duration}"
+            notify("stop_duration", text, severity="info")
 
     def start_training(self) -> None:
         """Reset the round timer when training starts, so that earlier time counts for no round."""

@@ -506,6 +506,7 @@ class WorkerProcess(Process, Worker):
                     await progress.report_now.wait()
             progress.report_now.clear()
             self._warn_of_cut_off()
+            self._hurry_if_leaving()
             if self.shutdown.leaving is Leaving.AFTER_SAVING and not self.shutdown.is_unsaved:
                 self.stop()
                 raise Interrupted(
@@ -524,6 +525,20 @@ class WorkerProcess(Process, Worker):
             self._checkpointer.update_report(self._client, self.job, self._view)
             await self._send(self._new_report(busy))
             self._reporter.advise(self._client.answer.advice)
+
+    def _hurry_if_leaving(self) -> None:
+        """Shorten the wait for a stop, a drain or a signal; see `Shutdown.hurry`."""
+        ctx = self._ctx
+        if ctx is None or not self._in_method or self.progress.starting:
+            return
+        completed = self.progress.rounds_completed
+        is_within_round = self.progress.round_started >= completed
+        is_signalled = self.shutdown.leaving is Leaving.AFTER_ROUND
+        if is_within_round and (is_signalled or self.peer_id in self._newest_view().leaving):
+            last = next(filter(self._leaves_at, range(completed + 1, ctx.num_rounds)), None)
+            steps_done = self._replica.steps_completed - self._reporter.boundary_step
+            rounds_left = (last or ctx.num_rounds) - completed
+            self.shutdown.hurry(self._replica, rounds_left, steps_done, self._method.inner_steps)
 
     def _new_report(self, busy: Busy | None = None) -> ProgressReport:
         return self._reporter.report(busy, self._effort(), self._rates, self._folder.journal)
@@ -637,6 +652,7 @@ class WorkerProcess(Process, Worker):
         self.progress.start_clock()
         self.progress.starting = True
         self.shutdown.start_training()
+        self._replica.cut_round = None
         step = self._replica.steps_completed
         offset = step_offset(self.job.configuration, state.rounds_completed, step)
         self._reporter.start_training(step, offset)

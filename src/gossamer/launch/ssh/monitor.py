@@ -214,7 +214,7 @@ class Monitor:
 
     def _stop(self) -> None:
         self._is_stopping = True
-        text = "stopping: the sites finish their round and save; a second Ctrl-C ends them unsaved"
+        text = "stopping: the sites save and end; a second Ctrl-C ends them unsaved"
         notify("stopping", text, severity="info")
         answer = self._ask("stop") if self._has_members() else {}
         self.last_round = answer.get("round")
