@@ -55,6 +55,7 @@ with gm.join(model=model, optimizer=optimizer) as run:
         optimizer.step()
         run.step(loss)
 model.weight.data += 2 + run.worker  # as if it loaded its best epoch
+run.keep_model()
 json.dump([sys.argv[2:], os.environ["MY_TOKEN"][::-1]], open("-my $result.json", "w"))
 open(os.environ["MY_HOST"], "w").close()
 """
