@@ -7,7 +7,7 @@ import torch
 
 from gossamer.utils.pinned import BYTES_LEAST, PinnedBlocks
 
-NUMEL = BYTES_LEAST // 2
+NUMEL = 3 * BYTES_LEAST // 8  # whose block is rounded up to two of those
 
 
 @pytest.fixture(autouse=True)
@@ -44,9 +44,9 @@ def test_few_blocks_are_pinned_and_none_outlasts_its_run(allocated: list[int]) -
     assert not allocated
     lent = []
     for _ in range(10):
-        blocks.provide(4 * NUMEL, 12 * NUMEL)
+        blocks.provide(4 * NUMEL, 10 * NUMEL)
         lent.append(blocks.borrow(NUMEL, torch.float32))
-    assert len(allocated) == 3
+    assert allocated == [2 * BYTES_LEAST] * 2
     blocks.clear()
     del lent
     assert blocks.borrow(NUMEL, torch.float32) is None

@@ -68,7 +68,7 @@ async def test_settled_is_when_all_has_arrived_or_failed() -> None:
 def make_context(transport: GrpcTransport, log: MemberLog, *, worker: int = 0) -> WorkerContext:
     """A context that only ever sends and receives."""
     unused: Any = None
-    replica: Any = SimpleNamespace(parameters=torch.empty(0))
+    replica: Any = SimpleNamespace(room=None, parameters=torch.empty(0))
     return WorkerContext(
         worker=worker,
         spec=RunSpec(3, 9, SharedSettings(deadline_s=20.0)),
