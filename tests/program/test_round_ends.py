@@ -43,10 +43,12 @@ def test_only_saved_rounds_copy_the_model(
             copied_at.append(run.steps_completed)
         take(values, slots)
 
-    def noted_snapshot(own: Checkpointer, replica: Any, state: Any, left_out: Any) -> Any:
+    def noted_snapshot(
+        own: Checkpointer, replica: Any, state: Any, *more: Any, **named: Any
+    ) -> Any:
         weights = torch.cat(list(model)).detach()
         is_current[state.rounds_completed] = torch.equal(replica.parameters, weights)
-        return snapshot(own, replica, state, left_out)
+        return snapshot(own, replica, state, *more, **named)
 
     monkeypatch.setattr(UserParameters, "take_parameters", noted_take)
     monkeypatch.setattr(Checkpointer, "_snapshot", noted_snapshot)

@@ -63,6 +63,7 @@ from gossamer.training.task import (
     examples_of,
     prediction_loss,
 )
+from gossamer.utils.eager import uncompiled
 from gossamer.utils.protocols import implements
 from gossamer.utils.seeding import derive_seed
 from gossamer.utils.tensors import norm_of
@@ -670,7 +671,7 @@ class Engine:
             for part, _ in cut(shrunk(batch, *smallest), self.training.accumulate)
         )
         # Compiled code would be compiled again for each momentum.
-        eager = torch.compiler.set_stance("force_eager") if self.training.compile else nullcontext()
+        eager = uncompiled() if self.training.compile else nullcontext()
         with eager, self._evaluating(parameters, buffers, counters):
             statistics.renew(lambda part: self.task.loss(self.model, part), parts)
         fresh = torch.empty_like(buffers)

@@ -29,6 +29,7 @@ from gossamer.program.state.projection_trace import Projection, Recorder
 from gossamer.program.state.projections import Projections
 from gossamer.program.state.step_trace import StepRecorder, has_own_step
 from gossamer.training.closures import with_wrapped_closure
+from gossamer.utils.eager import uncompiled
 
 # Older releases of PyTorch recompile a function in each call under a mode, and then give it up.
 _COMPILES_UNDER_MODES = hasattr(TorchDispatchMode, "ignore_compile_internals")
@@ -172,7 +173,7 @@ class ProjectionSearch(Projections):
             _outside_compiler(self._suspend_compiler)
 
     def _suspend_compiler(self) -> None:
-        self._uncompiled.enter_context(torch.compiler.set_stance("force_eager"))
+        self._uncompiled.enter_context(uncompiled())
 
     def stop_recording(self) -> None:
         """End a recording that is under way, and keep the changes that it has seen."""

@@ -18,6 +18,7 @@ from gossamer.program.ranks.site import Site
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.projection_trace import is_plain
 from gossamer.training.norm_statistics import NUM_BATCHES, norm_layers, renew_statistics
+from gossamer.utils.eager import uncompiled
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.streams import queue_copy
 
@@ -158,7 +159,7 @@ class RecentBatches(WeightObserver):
 
         self._is_enclosing.append(True)  # or they would be recorded again
         try:
-            with torch.compiler.set_stance("force_eager"):
+            with uncompiled():
                 renew_statistics(layers, forward, batches)
         except _PASS_ERRORS as error:
             text = f"a training batch cannot be passed through the model in `eval` mode: {error!r}"
