@@ -28,7 +28,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from gpu import coordinator
+from gpu_features import coordinator
 from join_costs import FORK, started
 from site_memory import Row, added_bytes, llama, peak
 from torch import Tensor
