@@ -115,7 +115,11 @@ def test_a_worker_that_is_killed_costs_the_others_next_to_nothing_and_comes_back
         check_agreement(others, 1, died_in + 2)
         check_agreement(run.workers.values(), back_in, back_in + 2)
         retries = [p.find("boundary")[-1]["records"].get("retries", {"count": 0}) for p in others]
-        assert all(r["count"] <= LEAD_ROUNDS + 1 for r in retries)
+        # A round that its donors have passed is offered in vain, and was planned with it too.
+        run.coordinator.wait("entry", worker=victim, start="donor", round=back_in)
+        offers = run.coordinator.find("entry", worker=victim, start="donor")
+        absences = 1 + len({offer["round"] for offer in offers} - {back_in})
+        assert all(r["count"] <= absences * (LEAD_ROUNDS + 1) for r in retries)
     else:
         # Rounds that were planned with it cost its partner's exchanges: two mixes in each, until
         # the news has come; a round may have begun on the way.
