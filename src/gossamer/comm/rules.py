@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, kw_only=True)
 class Rules:
-    """What a method has to know of its runtime and hardware; by default as simulated.
+    """A method's facts about its runtime and hardware. The defaults are the simulator's.
 
     Args:
         answers_between_steps: the paper's learner answers a pull only after its step. An answer

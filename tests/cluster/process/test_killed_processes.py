@@ -69,6 +69,10 @@ def check_agreement(processes: Iterable[Process], first: int, last: int) -> None
         assert len(digests) == 1, round_index
 
 
+def repeats(boundary: dict[str, Any]) -> int:
+    return int(boundary["records"].get("retries", {"count": 0})["count"])
+
+
 def lost_exchanges(processes: Iterable[Process]) -> float:
     newest = [process.find("boundary")[-1]["records"] for process in processes]
     return sum(records.get("failed_exchanges", {"count": 0})["count"] for records in newest)
@@ -114,12 +118,14 @@ def test_a_worker_that_is_killed_costs_the_others_next_to_nothing_and_comes_back
     if method == "diloco":
         check_agreement(others, 1, died_in + 2)
         check_agreement(run.workers.values(), back_in, back_in + 2)
-        retries = [p.find("boundary")[-1]["records"].get("retries", {"count": 0}) for p in others]
-        # A round that its donors have passed is offered in vain, and was planned with it too.
         run.coordinator.wait("entry", worker=victim, start="donor", round=back_in)
-        offers = run.coordinator.find("entry", worker=victim, start="donor")
-        absences = 1 + len({offer["round"] for offer in offers} - {back_in})
-        assert all(r["count"] <= absences * (LEAD_ROUNDS + 1) for r in retries)
+        offered = {e["round"] for e in run.coordinator.find("entry", worker=victim, start="donor")}
+        for process in others:
+            of_kill = repeats(process.wait("boundary", round=min(offered)))
+            assert of_kill <= LEAD_ROUNDS + 1
+            # A round that its donors have passed is offered in vain, and was planned with it too.
+            in_vain = len(offered - {back_in})
+            assert repeats(process.find("boundary")[-1]) <= (1 + in_vain) * (LEAD_ROUNDS + 1)
     else:
         # Rounds that were planned with it cost its partner's exchanges: two mixes in each, until
         # the news has come; a round may have begun on the way.
