@@ -1,6 +1,7 @@
 """The callback for Lightning's Trainer."""
 
 import math
+import signal
 import sys
 import warnings
 from collections.abc import Callable, Mapping
@@ -146,6 +147,7 @@ class LightningCallback:
         leave_after_last_hooks(part, trainer)
         if not run.is_alone:
             skip_statistics_epoch(trainer)
+            _release_sigterm(trainer)
         last_step, epochs = self._length(trainer)
         tokenizer = getattr(pl_module, "tokenizer", None)
         with part.all_trainable(trainer.optimizers):
@@ -290,6 +292,16 @@ class LightningCallback:
                 "or its `ckpt_path` has reached `max_steps` or `max_epochs`",
                 stacklevel=2,
             )
+
+
+def _release_sigterm(trainer: Any) -> None:
+    """Remove Lightning's handler, which would end `fit` before the site has saved.
+
+    The run then handles the signal, unless the program has a handler of its own.
+    """
+    connector = trainer._signal_connector
+    if connector._original_handlers.get(signal.SIGTERM) == signal.SIG_DFL:
+        connector._register_signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def _warn_of_finetuning(part: TrainerRun, trainer: Any) -> None:
