@@ -426,14 +426,20 @@ def experts_that_part_are_refused_with_a_closure(address: str) -> None:
     experts_that_part_later_are_refused(address, WITH_CLOSURE)
 
 
-def frozen_weights_that_differ_are_warned_of(address: str) -> None:
-    for seed, count in ((0, 0), (dist.get_rank(), 1)):
-        model, _ = two_layers(0, seed)
-        model[1].requires_grad_(False)
-        with closing(GroupSite(dist.group.WORLD)) as site:
-            assert (
-                len(CopyCheck(UserParameters(model, None, site), site).frozen_warnings()) == count
-            )
+def frozen_weights_that_differ_are_refused(address: str) -> None:
+    rank = dist.get_rank()
+    rounded, _ = two_layers(0, 0)
+    rounded[1].requires_grad_(False).weight.mul_(1 + 1e-5 * rank)
+    with closing(GroupSite(dist.group.WORLD)) as site:
+        CopyCheck(UserParameters(rounded, None, site), site).check_frozen()
+    for own in (torch.full([3], rank), torch.ones(3 + rank)):
+        model, _ = two_layers(0, 0)
+        model.register_parameter("table", nn.Parameter(own, requires_grad=False))
+        with (
+            closing(GroupSite(dist.group.WORLD)) as site,
+            pytest.raises(ConfigError, match="different values in the frozen 'table', and"),
+        ):
+            CopyCheck(UserParameters(model, None, site), site).check_frozen()
 
 
 def a_sharded_and_rounded_base_is_the_same_base(address: str) -> None:
@@ -494,7 +500,7 @@ CHECKS = (
     experts_that_part_later_are_refused,
     own_experts_are_refused_with_a_closure,
     experts_that_part_are_refused_with_a_closure,
-    frozen_weights_that_differ_are_warned_of,
+    frozen_weights_that_differ_are_refused,
     a_sharded_and_rounded_base_is_the_same_base,
     processes_that_train_apart_are_told,
     who_waits_hears_that_the_first_has_left,

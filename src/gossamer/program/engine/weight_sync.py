@@ -9,7 +9,6 @@ import math
 from collections.abc import Collection, Sequence
 
 from gossamer.program.engine.setup import EngineSetup
-from gossamer.program.ranks.site import notify_of_site
 from gossamer.program.ranks.tensor_parallel import ranks_per_batch
 from gossamer.program.state.copies import CopyCheck
 from gossamer.program.state.kept_state import KeptState
@@ -54,8 +53,7 @@ class WeightSync:
         values.read()
         # Tensor-parallel ranks average no gradients, so copies that differ would look like experts.
         self.copies.begin(withholds=ranks_per_batch(values.model, site.size) == 1)
-        for warning in self.copies.frozen_warnings():
-            notify_of_site(site, "frozen_copies", warning)
+        self.copies.check_frozen()
         replica.model = values.about(setup.tokenizer)
         weights = values.runnable.parameters()
         replica.model_device = next((p.device for p in weights if not p.is_cpu), None)

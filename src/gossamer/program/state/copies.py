@@ -19,6 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
 from gossamer.errors import ConfigError
+from gossamer.printing import tensors_named
 from gossamer.program.ranks.site import Site, notify_of_site
 from gossamer.program.state.parameters import Slots, UserParameters, sampled
 from gossamer.sharding.crc import crc32
@@ -79,24 +80,33 @@ class CopyCheck:
             # A hook, as the loop may zero the gradients between the step and `run.step`.
             self._hook = register_optimizer_step_post_hook(note)
 
-    def frozen_warnings(self) -> list[str]:
-        """Return a warning if frozen parameters differ between ranks; nothing will sync them."""
+    def check_frozen(self) -> None:
+        """Raise `ConfigError` if frozen parameters differ between ranks, by more than rounding.
+
+        Nothing shows whether they are each rank's own, or only lack a seed. Either way no saved
+        model would be the one that the ranks train.
+        """
         if self._site.size == 1:
-            return []
-        frozen = [
-            parameter
+            return
+        frozen = {
+            plain_name(raw): parameter
             for raw, parameter in self._values.model.named_parameters()
             if plain_name(raw) not in self._values.names and not hasattr(parameter, "to_local")
-            if unusual_kind(parameter) is None
-            and parameter.is_floating_point()
-            and not parameter.is_meta
-        ]
-        if self._are_equal(_samples_of(dict(enumerate(frozen)))):
-            return []
-        return [
-            "the ranks of this site hold different frozen parameters under one name, so the saved "
-            "model will be wrong in them; load the same values on all ranks, or make them DTensors"
-        ]
+            if unusual_kind(parameter) is None and not (parameter.is_meta or parameter.is_complex())
+        }
+        samples = _samples_of(dict(enumerate(frozen.values())))
+        if self._are_equal(samples):
+            return
+        own = dict(zip(frozen, samples.values(), strict=True))
+        first = self._site.broadcast(lambda: {name: own[name].tolist() for name in own})
+        counts = self._site.sum([not _is_rounded(own.get(name), first[name]) for name in first])
+        if names := [name for name, count in zip(first, counts, strict=True) if count]:
+            raise ConfigError(
+                f"the ranks of this site have different values in the frozen "
+                f"{tensors_named(names)}, and a saved model can have only one rank's. If they are "
+                f"copies, set one seed on all ranks, or use DistributedDataParallel. If each rank "
+                f"has a part of its own, make them the shards of a DTensor"
+            )
 
     def release(self) -> set[int]:
         """Allow overwriting parameters that began unequal across ranks; return their indices."""
@@ -212,6 +222,14 @@ class CopyCheck:
         gaps[gaps.abs() <= _ROUNDING * local.abs()] = 0.0
         pieces = torch.split(gaps, [len(sample) for sample in samples.values()])
         return {slot: float(gap.norm()) for slot, gap in zip(samples, pieces, strict=True)}
+
+
+def _is_rounded(sample: Tensor | None, other: list[float]) -> bool:
+    """Return whether a sample has another's values, as far as another device may compute them."""
+    if sample is None or len(sample) != len(other):
+        return False
+    values = sample.new_tensor(other).nan_to_num(0, 0, 0)
+    return bool((sample.nan_to_num(0, 0, 0) - values).norm() <= APART * values.norm())
 
 
 def _samples_of(
