@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -10,12 +11,14 @@ from typing import Any
 
 import pytest
 import torch
+from test_several_models import at_two_sites
 from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 import gossamer as gm
+from gossamer.cluster.coordinator.metric_series import MetricSeries
 from gossamer.cluster.coordinator.scheduler_metrics import SchedulerMetrics
-from gossamer.membership.protocol import SchedulerMetric
+from gossamer.membership.protocol import SchedulerMetric, SiteMetrics
 from gossamer.membership.records import MemberRecord
 from gossamer.program.schedule.metric_agreement import MetricAgreement
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
@@ -53,8 +56,69 @@ def test_a_mean_waits_for_the_sites_that_may_still_call() -> None:
 def test_calls_in_every_step_do_not_wait() -> None:
     steps = iter([3, 4, 5, 9])
     agreement = MetricAgreement(plateau()[2], lambda: next(steps), lambda step, value: -value)
-    calls = [agreement.agreed((), {"metrics": torch.tensor(2.0)}) for _ in range(4)]
+    calls = [agreement.agreed(((), {"metrics": torch.tensor(2.0)})) for _ in range(4)]
     assert [float((*args, *named.values())[0]) for args, named in calls] == [-2, 2, 2, -2]
+
+
+def give(series: MetricSeries, worker: int, *values: Any, taken: Any = ()) -> list[Any]:
+    """Give a series of two sites these `(step, value)`; return what follows the values `taken`."""
+    given = SiteMetrics(
+        worker=worker, run_id="0" * 32, incarnation=1, scheduler=0, values=values,
+        taken=len(taken), last_taken=taken[-2:],
+    )  # fmt: skip
+    return list(series.answer(given, [0, 1]).values)
+
+
+def test_a_series_has_the_means_of_the_sites_values() -> None:
+    series = MetricSeries()
+    assert give(series, 0, (10, 8.0)) == []
+    assert give(series, 1, (11, 2.0), (21, None)) == [5]
+    assert give(series, 0, (20, 6.0), taken=(5.0,)) == [6]  # the other is not finite
+
+
+def test_a_slow_site_neither_stretches_nor_repeats_a_series() -> None:
+    series = MetricSeries()
+    assert give(series, 0, (10, 8.0), (20, 6.0), (30, 4.0), (40, 2.0)) == []  # no level is known
+    assert give(series, 1, (10, 2.0)) == [5, 4, 3]
+    assert give(series, 1, (20, 0.0)) == [5, 4, 3]
+    assert give(series, 0, (50, 1.0)) == [5, 4, 3, 1]
+
+
+def test_a_series_goes_on_without_a_site_that_never_evaluates() -> None:
+    assert give(MetricSeries(), 0, *((step, float(step)) for step in range(7))) == [0, 1, 2]
+
+
+def test_a_new_coordinator_takes_the_series_from_the_site_that_is_ahead() -> None:
+    series = MetricSeries()
+    assert give(series, 0, (50, 1.0), taken=(9.0, 8.0, 7.0, 6.0)) == []
+    assert give(series, 1, (50, 3.0), taken=(9.0, 8.0, 7.0)) == [6, 2]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_asynchronous_sites_decide_by_the_mean(ranks: int, tmp_path: Path) -> None:
+    losses = [[8, 6, 4, 2, 9], [2, 3, 7, 3, 1]]  # the means are 5, 4.5, 5.5, 2.5 and 5
+    done: set[int] = set()
+
+    def program(join: Any, worker: int) -> tuple[float, float]:
+        model, optimizer, scheduler = plateau()
+        given = 0
+        with join(model=model, optimizer=optimizer, scheduler=scheduler) as run:
+            while not run.over:
+                optimizer.step()
+                run.step()
+                if run.site.is_leader and given == scheduler.last_epoch < 5:
+                    scheduler.step(losses[worker][given])
+                    given += 1
+                if scheduler.last_epoch == 5:
+                    done.add(threading.get_ident())
+                if run.site.sum([len(done) == 1 + ranks])[0]:
+                    run.end_early()
+                time.sleep(0.01)
+        return optimizer.param_groups[1]["lr"], scheduler.best
+
+    method = gm.DecoupledDiLoCo(inner_steps=20, fragments=1)
+    assert at_two_sites(tmp_path, method, program, 300, ranks) == [(0.25, 2.5)] * (1 + ranks)
 
 
 @pytest.mark.standard
@@ -100,7 +164,7 @@ def test_asynchronous_sites_are_told_that_a_group_has_drifted(
                 run.step()
                 num_steps += 1
                 if num_steps in (3, 6, 9):
-                    scheduler.step(num_steps if worker else -num_steps)
+                    optimizer.param_groups[1]["lr"] *= 0.5 if worker else 1
                 if warnings():
                     run.end_early()
                 time.sleep(0.01)

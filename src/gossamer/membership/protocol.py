@@ -822,6 +822,27 @@ class MeanMetric(Message):
     value: float | None = None  # None: no site's is finite
 
 
+METRICS_MAX = 256  # of a scheduler, in one message
+_Metrics = Annotated[tuple[float | None, ...], Field(max_length=METRICS_MAX)]  # None: not finite
+
+
+class SiteMetrics(FromProcess):
+    """An asynchronous site's metrics for a scheduler; see `cluster.coordinator.metric_series`."""
+
+    scheduler: Annotated[int, Field(ge=0, lt=METRICS_MAX)]  # as in `SchedulerMetric`
+    # The new ones, each with the run's step.
+    values: Annotated[tuple[tuple[Counter, float | None], ...], Field(max_length=METRICS_MAX)]
+    taken: Counter  # values of the series that its scheduler has had
+    last_taken: _Metrics
+
+
+class MetricSeriesPart(Message):
+    """The answer to `SiteMetrics`: the series from the index `first` on."""
+
+    first: Counter
+    values: _Metrics
+
+
 class SiteEvaluation(FromProcess):
     """One of a program's evaluations; see `cluster.coordinator.evaluation_pool`."""
 
@@ -1138,6 +1159,8 @@ KINDS: dict[str, type[Message]] = {
     "early_losses": EarlyLosses,
     "scheduler_metric": SchedulerMetric,
     "mean_metric": MeanMetric,
+    "site_metrics": SiteMetrics,
+    "metric_series_part": MetricSeriesPart,
     "site_evaluation": SiteEvaluation,
     "data_claim": DataClaim,
     "state_copy": StateCopy,

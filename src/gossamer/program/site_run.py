@@ -33,6 +33,7 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.membership.protocol import (
     HeldOutLoss,
+    MetricSeriesPart,
 )
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
@@ -66,6 +67,8 @@ from gossamer.program.ranks.tensor_parallel import ranks_per_batch
 from gossamer.program.registration import Registration
 from gossamer.program.reservation import Reservation
 from gossamer.program.run import Run
+from gossamer.program.schedule.metric_agreement import MetricAgreement
+from gossamer.program.schedule.pooled_metrics import PooledMetrics
 from gossamer.program.schedule.run_length import RunLength
 from gossamer.program.schedule.schedules import check_pace, length_warning, steps_left_in
 from gossamer.program.sizes import program_sizes
@@ -316,9 +319,7 @@ class SiteRun(Run):
         try:
             self.engine.begin()
             self.given.program.rates.begin(self.sites.method.inner_steps, position)
-            schedule = self.given.program.rates.schedule
-            if schedule is not None and not self.sites.method.is_asynchronous(self.num_workers):
-                schedule.agree_on_metrics(lambda: self.steps_completed, self._mean_of_sites)
+            self._agree_on_metrics()
             self._watchdog.watch_ranks()
             self.sites.note_shards()
             if self.site.is_leader:
@@ -618,9 +619,11 @@ class SiteRun(Run):
         return False
 
     def _follow_step(self) -> None:
-        """Do what is due after a step that has ended a round or an epoch."""
+        """Do what is due after a step, mostly if it has ended a round or an epoch."""
         if self.is_at_boundary and self.options.evaluate is not None:
             self.held_out_copy.renew()
+        if (schedule := self.given.program.rates.schedule) is not None:
+            schedule.take_pooled_metrics()
         self._loops.follow_step(self, is_at_boundary=self.is_at_boundary)
 
     def _count_call(self) -> None:
@@ -649,6 +652,35 @@ class SiteRun(Run):
         self._has_asked_to_end = True
         if self._process is not None:
             self.network.call(self._process.early_end.ask, str(reason) or "early stopping")
+
+    def _agree_on_metrics(self) -> None:
+        """Let schedulers such as `ReduceLROnPlateau` decide alike at all sites."""
+        schedule = self.given.program.rates.schedule
+        is_asynchronous = self.sites.method.is_asynchronous(self.num_workers)
+        if is_asynchronous:
+            counts = self.sites.of_all_ranks(0 if schedule is None else schedule.num_with_metric)
+            if len(set(counts)) > 1:
+                raise ConfigError(
+                    f"scheduler: the ranks of this site have {counts} schedulers that follow a "
+                    f"metric; pass the same on all ranks, also if only one rank steps them"
+                )
+
+        def make(scheduler: Any, number: int) -> MetricAgreement | PooledMetrics:
+            if is_asynchronous:
+                exchange = partial(self._exchange_metrics, number)
+                return PooledMetrics(scheduler, self.site, lambda: self.steps_completed, exchange)
+            mean = partial(self._mean_of_sites, number)
+            return MetricAgreement(scheduler, lambda: self.steps_completed, mean)
+
+        if schedule is not None:
+            schedule.agree_on_metrics(make)
+
+    def _exchange_metrics(
+        self, scheduler: int, fields: dict[str, Any], delay_s: float
+    ) -> Future[MetricSeriesPart | None]:
+        assert self._process is not None
+        client = self._process.member.client
+        return self.network.begin(client.pool_metrics(fields | {"scheduler": scheduler}, delay_s))
 
     def _mean_of_sites(self, scheduler: int, step: int, value: float) -> float:
         """Return the sites' mean of a metric that the loop gives a scheduler on rank 0.

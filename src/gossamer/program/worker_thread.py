@@ -60,12 +60,21 @@ class WorkerThread:
         with suppress(RuntimeError):  # the thread has ended; the next step says so
             self._loop.call_soon_threadsafe(function, *args)
 
+    def begin[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        """Run `work` in the thread; the result is cancelled if that has ended."""
+        assert self._loop is not None
+        try:
+            return asyncio.run_coroutine_threadsafe(work, self._loop)
+        except RuntimeError:  # which the next step reports
+            work.close()
+            never = Future[T]()
+            never.cancel()
+            return never
+
     def wait_for[T](self, work: Coroutine[Any, Any, T], timeout_s: float) -> T | None:
         """Run `work` in the thread, and return its result; None if that does not come in time."""
-        assert self._loop is not None
-        # The thread may have ended, which the next step reports.
         with suppress(RuntimeError, CancelledError, TimeoutError):
-            return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout_s)
+            return self.begin(work).result(timeout_s)
         return None
 
     def stop(self, error: BaseException | None) -> None:

@@ -66,6 +66,7 @@ from gossamer.membership.protocol import (
     MalformedMessage,
     MeanMetric,
     Message,
+    MetricSeriesPart,
     Mixing,
     OwnData,
     Place,
@@ -88,6 +89,7 @@ from gossamer.membership.protocol import (
     Series,
     SettingsRequest,
     SiteEvaluation,
+    SiteMetrics,
     Sketch,
     StateContent,
     StateCopy,
@@ -483,6 +485,17 @@ class Client:
                 return value if mean.value is None else mean.value
             await asyncio.sleep(_METRIC_POLL_S)
         return value
+
+    async def pool_metrics(self, fields: dict[str, Any], delay_s: float) -> MetricSeriesPart | None:
+        """Send `SiteMetrics` after a delay, without retries; return None if that has failed."""
+        try:
+            # Made before the delay, so that it is refused if this worker has joined anew by then.
+            request = SiteMetrics(**self._identity(), **fields)
+            await asyncio.sleep(delay_s)
+            return await self._call("PoolMetrics", request, MetricSeriesPart)
+        except (_Away, ConfigError, OutOfSync, RunFailed) as error:
+            _log.debug("the scheduler's metrics are not pooled: %s", error)
+            return None
 
     async def pool_evaluation(self, fields: dict[str, Any]) -> tuple[HeldOutLoss, ...]:
         """Send a `SiteEvaluation`, without retries; return the newly pooled evaluations."""

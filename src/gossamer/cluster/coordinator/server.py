@@ -48,6 +48,7 @@ from gossamer.cluster.coordinator.disagreement import Disagreement
 from gossamer.cluster.coordinator.evaluation_pool import EvaluationPool
 from gossamer.cluster.coordinator.gate import Gate
 from gossamer.cluster.coordinator.history import History
+from gossamer.cluster.coordinator.metric_series import RunMetricSeries
 from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.place_leases import SPARES_MAX, PlaceLeases
 from gossamer.cluster.coordinator.programs import Programs
@@ -117,6 +118,7 @@ from gossamer.membership.protocol import (
     LeaveRequest,
     MeanMetric,
     Message,
+    MetricSeriesPart,
     Place,
     PlaceRequest,
     Reached,
@@ -132,6 +134,7 @@ from gossamer.membership.protocol import (
     SchedulerMetric,
     SettingsRequest,
     SiteEvaluation,
+    SiteMetrics,
     Sketch,
     Stage,
     StateContent,
@@ -827,6 +830,7 @@ class Coordinator:
             "Report": (Report, self._report),
             "Sketch": (Sketch, self._sketch),
             "AverageMetric": (SchedulerMetric, self._average_metric),
+            "PoolMetrics": (SiteMetrics, self._pool_metrics),
             "PoolEvaluation": (SiteEvaluation, self._pool_evaluation),
             "Compare": (EarlyLosses, self._compare_losses),
             "ClaimData": (DataClaim, self._claim_data),
@@ -1152,6 +1156,15 @@ class Coordinator:
         self._certified(context, request.worker)
         self.membership.living(request)
         return self._scheduler_metrics.answer(request, self.membership)
+
+    @cached_property
+    def _metric_series(self) -> RunMetricSeries:
+        return RunMetricSeries()
+
+    async def _pool_metrics(self, request: SiteMetrics, context: Any) -> MetricSeriesPart:
+        self._certified(context, request.worker)
+        self.membership.living(request)
+        return self._metric_series.answer(request, self.membership)
 
     @cached_property
     def _evaluations(self) -> EvaluationPool:

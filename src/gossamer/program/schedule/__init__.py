@@ -5,5 +5,6 @@ steps, may skip or repeat some, and may restart. `loop_rates` therefore keeps th
 run's global step, converted by the `schedule_clock` that `program_schedules` chooses.
 `program_plan` compares the run's steps and batch with the program's, and `loop_scaling` and
 `scaled_steps` scale the learning rate by that. `hyperparameters` applies the edits of a program
-that is resumed. `metric_agreement` averages a scheduler's metric over the sites.
+that is resumed. `metric_agreement` averages a scheduler's metric over synchronous sites, and
+`pooled_metrics` over asynchronous ones.
 """

@@ -8,7 +8,7 @@ Here a step lasts until the next `optimizer.step()`, and calls after its `run.st
 *Time* is the position in the schedule, in the steps that the schedule was made for.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 OVERFLOWS_MAX = 16  # initial steps that a `GradScaler` may skip
 
@@ -57,6 +57,8 @@ class CallCount:
     recent: int = 0
     unit: float | None = None  # a time argument is `unit * (time + offset)`; 0: it is left alone
     offset: float = 0.0
+    metrics_taken: int = 0  # values of the run's series, and the last of them; see `PooledMetrics`
+    last_metrics: list[float | None] = field(default_factory=list)
 
     @property
     def is_steady(self) -> bool:

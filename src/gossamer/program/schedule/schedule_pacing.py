@@ -19,6 +19,7 @@ from typing import Any
 from gossamer.errors import ConfigError
 from gossamer.program.schedule.call_counts import OVERFLOWS_MAX, CallCount, Progress
 from gossamer.program.schedule.metric_agreement import MetricAgreement
+from gossamer.program.schedule.pooled_metrics import PooledMetrics
 from gossamer.program.schedule.scheduler_kinds import (
     count_of,
     is_at_end,
@@ -67,17 +68,27 @@ class PacedSchedule:
         for watched in self._watched:
             watched.close()
 
-    def agree_on_metrics(
-        self, current_step: Callable[[], int], mean_of_sites: Callable[[int, int, float], float]
-    ) -> None:
-        """Give schedulers that follow a metric its mean over the sites; see `MetricAgreement`.
+    @property
+    def num_with_metric(self) -> int:
+        """The number of schedulers that follow a metric."""
+        return sum(watched.needs_metric for watched in self._watched)
 
-        `mean_of_sites` takes a scheduler's number, and the arguments of `MeanOfSites`.
+    def agree_on_metrics(self, make: Callable[[Any, int], MetricAgreement | PooledMetrics]) -> None:
+        """Give schedulers that follow a metric its mean over the sites.
+
+        `make` takes such a scheduler, and its number among them.
         """
         following = (watched for watched in self._watched if watched.needs_metric)
         for number, watched in enumerate(following):
-            mean = partial(mean_of_sites, number)
-            watched.agreement = MetricAgreement(watched.scheduler, current_step, mean)
+            watched.agreement = make(watched.scheduler, number)
+
+    def take_pooled_metrics(self) -> None:
+        """Step the schedulers with the metrics that have arrived; all ranks must call this."""
+        for watched in self._watched:
+            if isinstance(watched.agreement, PooledMetrics):
+                for arguments in watched.agreement.due_calls(watched.count):
+                    self._undo = None
+                    self._call(watched, partial(watched.step_as_given, arguments))
 
     def state(self) -> dict[str, Any]:
         """Return the schedulers' states and the counts of their calls, as JSON data."""

@@ -16,7 +16,8 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from gossamer.program.schedule.call_counts import CallCount, Progress
-from gossamer.program.schedule.metric_agreement import MetricAgreement
+from gossamer.program.schedule.metric_agreement import Arguments, MetricAgreement
+from gossamer.program.schedule.pooled_metrics import PooledMetrics
 from gossamer.program.schedule.scheduler_kinds import accepts, needs_metric, stepping_method
 
 _watched: WeakValueDictionary[tuple[int, str], WatchedScheduler] = WeakValueDictionary()
@@ -34,7 +35,7 @@ class WatchedScheduler:
     in_advance = 0  # the loop's next calls to skip, as the run has made them after a restart
     argument: float | None = None  # the time in the loop's newest call
     result: Any = None  # of the newest call
-    agreement: MetricAgreement | None = None  # on its metric, with the other sites
+    agreement: MetricAgreement | PooledMetrics | None = None  # on its metric, with the other sites
     _earlier: tuple[float, int] | None = None  # an `argument`, and its step
 
     def __init__(self, scheduler: Any, on_call: Callable[..., Any]) -> None:
@@ -79,6 +80,15 @@ class WatchedScheduler:
     def step(self, *time: float) -> Any:
         """Call the scheduler's stepping method, with a step or epoch number if one is given."""
         return getattr(self.scheduler, self._name)(*time)
+
+    def step_as_given(self, arguments: Arguments) -> Any:
+        """Call the scheduler's stepping method with a metric that the sites have agreed on."""
+        agreement, self.agreement = self.agreement, None
+        args, named = arguments
+        try:
+            return getattr(self.scheduler, self._name)(*args, **named)
+        finally:
+            self.agreement = agreement
 
     def note_arguments(self, first: Any) -> None:
         """Record the first argument of a scheduler call: a step or epoch number, or a metric.
@@ -172,11 +182,13 @@ def _hook_class(kind: type, name: str) -> None:
         if watched is None:
             return method(scheduler, *args, **named)
         is_outermost = getattr(type(scheduler), name) is hooked  # not a call of `super().step`
-        if watched.agreement is not None and is_outermost:
-            args, named = watched.agreement.agreed(args, named)
-        call = partial(method, scheduler, *args, **named)
         given = [value for value in (*args, *named.values()) if value is not None]
-        return watched.on_call(watched, call, given)
+        if watched.agreement is not None and is_outermost:
+            agreed = watched.agreement.agreed((args, named))
+            if agreed is None:  # the call is only counted
+                return watched.on_call(watched, lambda: None, given)
+            args, named = agreed
+        return watched.on_call(watched, partial(method, scheduler, *args, **named), given)
 
     vars(_hooked)["is_watched"] = True
     never_compiled: Callable[..., Any] = torch.compiler.disable
