@@ -2,9 +2,9 @@
 
 import copy
 import pickle
+import threading
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -107,18 +107,26 @@ def test_only_the_outermost_passes_of_training_count(way: str) -> None:
 
 @pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script_method")  # an import of the compiler
-@pytest.mark.parametrize("is_given", [True, False])
-def test_a_compiled_model_is_not_compiled_again(is_given: bool) -> None:
+@pytest.mark.parametrize("way", ["given", "hidden", "in place"])
+def test_a_compiled_model_is_not_compiled_again(way: str) -> None:
     def backend(graph: Any, inputs: Any) -> Any:
         graphs.append(graph)
         return graph
 
+    class Own(nn.Sequential):  # PyTorch compiles none of its own classes in place
+        def forward(self, inputs: Tensor) -> Tensor:
+            return super().forward(inputs)
+
     torch.compiler.reset()
-    model, graphs = network(), list[Any]()
-    compiled: Any = torch.compile(model, backend=backend, fullgraph=True)
-    found = renewed(record(compiled if is_given else model, compiled, 5, 5), model)
+    model, graphs = Own(*network()), list[Any]()
+    compiled: Any = model
+    if way == "in place":
+        model.compile(backend=backend, fullgraph=True)
+    else:
+        compiled = torch.compile(model, backend=backend, fullgraph=True)
+    found = renewed(record(compiled if way == "given" else model, compiled, 5, 5), model)
     assert len(graphs) == 1
-    assert_close(found, fitted(model, range(2, 6)) if is_given else None)
+    assert_close(found, fitted(model, range(2, 6)))
 
 
 def test_frozen_statistics_stay() -> None:
@@ -136,15 +144,50 @@ def test_the_batches_keep_to_their_memory(monkeypatch: pytest.MonkeyPatch) -> No
     assert_close(renewed(batches, model), fitted(model, range(7, 10)))
 
 
+class Graph:
+    """A batch of a class of its own, which refers to a part of the model."""
+
+    def __init__(self, inputs: Tensor, owner: nn.Module) -> None:
+        self.parts = {"nodes": inputs * torch.ones(1, requires_grad=True)}
+        self.edges = torch.eye(len(inputs)).to_sparse()
+        self.owner = owner
+
+
+class OfGraphs(nn.Sequential):
+    def forward(self, graph: Graph) -> Tensor:
+        assert graph.owner is self[0]
+        return super().forward(graph.edges @ graph.parts.pop("nodes"))
+
+
+def test_batches_may_be_objects_that_the_pass_changes() -> None:
+    model = OfGraphs(*network())
+    batches = record(model, lambda inputs: model(Graph(inputs, model[0])), steps=5, last=5)
+    for _ in range(2):
+        assert_close(renewed(batches, model), fitted(model, range(2, 6)))
+
+
+def test_a_pass_that_works_only_in_training_is_repeated_without_dropout_or_a_trace() -> None:
+    class Picky(nn.Sequential):
+        def forward(self, inputs: Tensor) -> Tensor:
+            assert self.training
+            self.calls.add_(1)
+            return super().forward(self[-1](inputs))
+
+    model = Picky(*network(), nn.Dropout())
+    model.calls = nn.Buffer(torch.zeros(1))
+    found = renewed(record(model, model, steps=5, last=5), model)
+    assert_close(found, fitted(nn.Sequential(*list(model)[:-1]), range(2, 6)))
+
+
 @pytest.mark.parametrize("flaw", ["object", "error"])
 def test_passes_that_cannot_be_repeated_leave_the_statistics(flaw: str) -> None:
     class Picky(nn.Sequential):
         def forward(self, inputs: Tensor, more: object = None) -> Tensor:
             outputs = super().forward(inputs)
-            assert self.training
+            assert torch.is_grad_enabled()
             return outputs
 
-    model, more = Picky(*network()), SimpleNamespace() if flaw == "object" else None
+    model, more = Picky(*network()), threading.Lock() if flaw == "object" else None
     batches = record(model, lambda inputs: model(inputs, more=more), steps=5, last=5)
     assert renewed(batches, model) is None and batches.is_needed
 

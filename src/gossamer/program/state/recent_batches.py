@@ -5,22 +5,22 @@ memory in some steps, most of them near the run's end, and these passes are repe
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.utils import _pytree as pytree
 
 from gossamer.notices import notify
 from gossamer.program.ranks.site import Site
+from gossamer.program.state.argument_copies import ArgumentCopy, NotCopyable
+from gossamer.program.state.call_hooks import hook_calls
 from gossamer.program.state.observer import WeightObserver
-from gossamer.program.state.projection_trace import is_plain
 from gossamer.training.norm_statistics import NUM_BATCHES, norm_layers, renew_statistics
 from gossamer.utils.eager import uncompiled
 from gossamer.utils.heartbeat import beat
-from gossamer.utils.streams import queue_copy
 
 NOT_RENEWED = (
     "the running statistics of batch normalisation may not fit the final model, as this loop's "
@@ -30,7 +30,6 @@ NOT_RENEWED = (
 _BYTES_MAX = 1 << 30  # of one rank's batches
 _PASSES_MAX = 4  # of one module in a step, which may accumulate many batches
 _STEPS_APART_MAX = 31  # a prime, so that the recorded steps follow no period of the loop
-_HOST = torch.device("cpu")
 _PASS_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
 
@@ -39,38 +38,19 @@ class _Pass(NamedTuple):
 
     Attributes:
         layers: the normalisation layers in it that gathered statistics.
-        leaves, devices, form: its arguments in host memory, where each was, and their nesting.
         autocast: the device type and dtype of mixed precision, if that was on.
     """
 
     module: nn.Module
     layers: list[Any]
-    leaves: list[Any]
-    devices: list[torch.device | None]
-    form: Any
+    arguments: ArgumentCopy
     autocast: tuple[str, torch.dtype] | None
 
     def repeat(self) -> None:
-        """Call the module again, with copies that it may overwrite."""
-        pairs = zip(self.leaves, self.devices, strict=True)
-        leaves = [leaf if to is None else _copy(leaf, to) for leaf, to in pairs]
-        given, named = pytree.tree_unflatten(leaves, self.form)
+        """Call the module again."""
+        given, named = self.arguments.restored()
         with nullcontext() if self.autocast is None else torch.autocast(*self.autocast):
             self.module(*given, **named)
-
-
-class _Hook:
-    """A module's hook that compiled code and copies of the module do without."""
-
-    def __init__(self, call: Callable[..., None]) -> None:
-        self._call = call
-
-    def __call__(self, *given: Any) -> None:
-        if not torch.compiler.is_compiling():
-            self._call(*given)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return getattr, (nullcontext(), "__exit__")  # which does nothing, and needs no Gossamer
 
 
 class RecentBatches(WeightObserver):
@@ -91,7 +71,7 @@ class RecentBatches(WeightObserver):
         self._batches: deque[tuple[list[_Pass], int]] = deque(maxlen=NUM_BATCHES)  # with bytes
         self._passes: list[_Pass] = []  # of this step
         self._num_bytes = 0  # likewise
-        self._hooks: list[Any] = []
+        self._hooks: ExitStack | None = None
         self._forwards: dict[nn.Module, object] = {}  # that modules had when they got the hooks
         self._is_enclosing: list[bool] = []  # for each call that is under way
         self._num_steps = 0
@@ -157,12 +137,17 @@ class RecentBatches(WeightObserver):
                 one.repeat()
                 beat()
 
+        called = {one.module for passes in batches for one in passes}
         self._is_enclosing.append(True)  # or they would be recorded again
         try:
             with uncompiled():
-                renew_statistics(layers, forward, batches)
+                try:
+                    renew_statistics(layers, forward, batches)
+                except _PASS_ERRORS:  # some models take other arguments in `eval` mode
+                    with _as_in_training(called, layers):
+                        renew_statistics(layers, forward, batches)
         except _PASS_ERRORS as error:
-            text = f"a training batch cannot be passed through the model in `eval` mode: {error!r}"
+            text = f"a training batch cannot be passed through the model again: {error!r}"
             notify("statistics_not_renewed", text, severity="detail")
             return False
         finally:
@@ -170,17 +155,15 @@ class RecentBatches(WeightObserver):
         return True
 
     def _add_hooks(self) -> None:
-        begin, end = _Hook(self._begin_pass), _Hook(self._end_pass)
+        self._hooks = ExitStack()
         self._forwards = {module: vars(module).get("forward") for module in self._layers}
         for module in self._layers:
-            self._hooks += [
-                module.register_forward_pre_hook(begin, prepend=True, with_kwargs=True),
-                module.register_forward_hook(end, always_call=True),
-            ]
+            hook_calls(module, self._begin_pass, self._end_pass, self._hooks)
 
     def _remove_hooks(self) -> None:
-        while self._hooks:
-            self._hooks.pop().remove()
+        if self._hooks:
+            self._hooks.close()
+        self._hooks = None
 
     def _begin_pass(self, module: nn.Module, given: Any, named: Any) -> None:
         # Lightning puts its `training_step` in the place of `forward`, for one call.
@@ -190,27 +173,23 @@ class RecentBatches(WeightObserver):
         if is_outermost and not _is_recomputed_or_captured():
             self._record(module, (given, named))
 
-    def _end_pass(self, *_: object) -> None:
+    def _end_pass(self) -> None:
         del self._is_enclosing[-1:]
 
     def _record(self, module: nn.Module, arguments: Any) -> None:
         layers = [layer for layer in self._layers[module] if layer.training]
         if not layers or sum(one.module is module for one in self._passes) >= _PASSES_MAX:
             return
-        leaves, form = pytree.tree_flatten(arguments)
-        tensors = [leaf for leaf in leaves if not isinstance(leaf, int | float | str | None)]
-        if not all(map(is_plain, tensors)):  # the loop may change any other object
+        shared = chain(module.modules(), module.parameters())
+        try:
+            copy = ArgumentCopy(arguments, shared, _BYTES_MAX - self._num_bytes)
+        except NotCopyable:
             return
-        self._num_bytes += sum(tensor.nbytes for tensor in tensors)
-        if self._num_bytes <= _BYTES_MAX:
-            devices = [leaf.device if isinstance(leaf, Tensor) else None for leaf in leaves]
-            copies = [
-                _copy(leaf.detach(), _HOST) if isinstance(leaf, Tensor) else leaf for leaf in leaves
-            ]
-            kind = layers[0].running_mean.device.type
-            is_mixed = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
-            autocast = (kind, torch.get_autocast_dtype(kind)) if is_mixed else None
-            self._passes.append(_Pass(module, layers, copies, devices, form, autocast))
+        self._num_bytes += copy.num_bytes
+        kind = layers[0].running_mean.device.type
+        is_mixed = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)
+        autocast = (kind, torch.get_autocast_dtype(kind)) if is_mixed else None
+        self._passes.append(_Pass(module, layers, copy, autocast))
 
     def _end_batch(self) -> None:
         """Keep this step's passes, and drop the oldest ones that no longer fit."""
@@ -231,12 +210,24 @@ def _callers_of_layers(module: nn.Module) -> Iterator[tuple[nn.Module, list[Any]
                 yield from _callers_of_layers(child)
 
 
+@contextmanager
+def _as_in_training(called: Collection[nn.Module], layers: Collection[nn.Module]) -> Iterator[None]:
+    """Within the block, let the modules that have parts train; dropout layers do not.
+
+    Their buffers are restored afterwards, except for those of the normalisation `layers`.
+    """
+    with ExitStack() as restore:
+        for module in {part for outer in called for part in outer.modules()}.difference(layers):
+            for buffer in module.buffers(recurse=False):
+                restore.callback(buffer.copy_, buffer.clone())
+            if module._modules:
+                restore.callback(setattr, module, "training", module.training)
+                module.training = True
+        yield
+
+
 def _is_recomputed_or_captured() -> bool:
     """Return whether a pass is repeated in `backward`, traced, or captured for a CUDA graph."""
     cuda: Any = torch.cuda  # its stubs lack types
     is_captured = cuda.is_initialized() and cuda.is_current_stream_capturing()
     return torch._C._current_graph_task_id() != -1 or torch._C._is_tracing() or is_captured
-
-
-def _copy(tensor: Tensor, device: torch.device) -> Tensor:
-    return tensor.clone() if tensor.device == device else queue_copy(tensor, device)
