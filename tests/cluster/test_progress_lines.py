@@ -1,4 +1,4 @@
-"""The pace and the figures of a console's progress lines, on a clock of the test's own."""
+"""The frequency and the figures of a console's progress lines, on a clock of the test's own."""
 
 import re
 from dataclasses import replace
@@ -9,7 +9,6 @@ import pytest
 from gossamer.cluster.progress_lines import (
     ProgressLines,
     ProgressPoint,
-    TransfersLeft,
     print_progress,
 )
 from gossamer.notices import details_to, notify
@@ -27,10 +26,10 @@ def shown(positions: list[ProgressPoint]) -> dict[int, str]:
 
 
 def test_short_rounds_of_a_resumed_run_get_a_line_in_five_seconds() -> None:
-    lines = shown([at(400 + 10 * second) for second in range(20)])
-    assert list(lines) == [3, 8, 13, 18]
-    left = f"48% done · about {format_duration(52)} left"
-    assert lines[8] == f"round 240 done (of 500) · step 480 · loss 2.5 · goodput 90% · {left}"
+    lines = shown([replace(at(400 + 10 * now), left_s=60 - now) for now in range(20)])
+    assert list(lines) == [0, 5, 10, 15]
+    left = f"45% done · about {format_duration(55)} left"
+    assert lines[5] == f"round 225 done (of 500) · step 450 · loss 2.5 · goodput 90% · {left}"
 
 
 def test_a_quiet_console_gets_lines_more_and_more_rarely(tmp_path: Path) -> None:
@@ -51,35 +50,10 @@ def test_the_last_line_dates_a_held_out_loss_that_is_not_the_final_models() -> N
         assert end.line().endswith(f"held-out loss {text}")
 
 
-def test_a_rollback_is_no_part_of_the_pace() -> None:
-    lines = shown([at(step) for step in (800, 900, 500, 510, 520, 530, 540)])
-    assert lines[6].endswith(f"about {format_duration(46)} left")
-
-
-def test_no_time_left_is_shown_that_a_warm_up_or_a_stall_has_inflated() -> None:
-    warm_up = [1] * 20 + [2] * 10 + [3] * 10
-    steps = [*warm_up, *range(10, 200, 10), *[200] * 30, *range(210, 1000, 10)]
-    timed = {now: line for now, line in shown(list(map(at, steps))).items() if "left" in line}
-    assert min(timed) < 60
-    for now, line in timed.items():
-        assert line.endswith(f"about {format_duration((1000 - steps[now]) / 10)} left")
-
-
-@pytest.mark.parametrize(
-    ("role", "phase", "left_s"),
-    [("worker", "running", 52 + 600), ("syncer", "running", 600), ("worker", "joining", 52)],
-)
-def test_a_transfer_that_the_run_needs_counts_as_time_left(role, phase, left_s) -> None:
-    row = {"role": role, "phase": phase, "transfer": {"left_s": 600, "blocks": True}}
-    transfers = TransfersLeft.of([row])
-    lines = shown([replace(at(400 + 10 * second), transfers=transfers) for second in range(9)])
-    assert lines[8].endswith(f"about {format_duration(left_s)} left")
-
-
 def test_a_full_line_fits_100_columns(tmp_path: Path) -> None:
     point = ProgressPoint(1200, 5000, 360000, 0.24, 0.01234, 0.97, held_out=0.02345, merges=90000)
     with details_to(tmp_path / "log"):
-        line = f"23:59:59 {point.line(3000)}"
+        line = f"23:59:59 {replace(point, left_s=3000).line()}"
     assert len(line) <= 100 and "held-out loss 0.02345" in line and line.endswith("left")
 
 

@@ -493,7 +493,7 @@ def status(**worker: Any) -> dict[str, Any]:
     }  # fmt: skip
     whole = Status(
         run_id="0" * 32, phase="running", note="waiting for the others", num_workers=2,
-        num_rounds=8, round=4, epoch=1, members=(0,), deadline_s=20.0, keepalive_s=3.5,
+        num_rounds=8, round=4, epoch=1, members=(0,), deadline_s=20.0, keepalive_s=3.5, left_s=10,
         workers=(WorkerStatus(**{**row, **worker}),),
         troubles=(Trouble(kind="waiting", text="waiting for the others", age_s=1.0),),
     )  # fmt: skip
@@ -503,7 +503,7 @@ def status(**worker: Any) -> dict[str, Any]:
 def rendered(status: dict[str, Any], states: dict[int, str]) -> str:
     console = Console(width=120, record=True, file=open("/dev/null", "w"))  # noqa: SIM115, PTH123
     with console.file:
-        console.print(ClusterView("diloco", console).render(status, states, time_s=10.0))
+        console.print(ClusterView("diloco", console).render(status, states))
         return console.export_text()
 
 

@@ -126,11 +126,12 @@ def test_the_time_left_follows_from_the_pace_of_the_rounds() -> None:
         return replace(run("a", FALLING[:done], 60, {"train.rounds": 40}, **row), state="running")
 
     pace = RoundTimer()
-    seen = [(3, 0.0), (4, 1.0), (5, 6.0), (6, 11.0), (7, 16.0), (7, 18.0)]  # not virtual 60 s
+    seen = [(3, 0.0), (4, 1.0), (5, 6.0), (6, 11.0), (8, 21.0), (8, 23.0)]  # not virtual 60 s
     found = [pace.progress(running(done), now_s) for done, now_s in seen]
-    assert [each.left_s for each in found] == [None] * 4 + [33 * 5, 33 * 5 - 2]
+    assert [each.left_s for each in found] == [None] * 4 + [pytest.approx(32 * 5)] * 2
     assert pace.progress(run("a"), 14.0) is None
-    assert RoundTimer().progress(running(10, world="cluster"), 0.0) == (10, 40, 30 * 60)
+    real = RoundTimer().progress(running(10, world="cluster"), 0.0)
+    assert real == pytest.approx((10, 40, 30 * 60))
 
 
 def test_a_live_page_has_the_round_of_how_many(folder: Path) -> None:

@@ -122,9 +122,9 @@ def test_progress_shows_a_label_as_it_is(monkeypatch: pytest.MonkeyPatch) -> Non
         display.show(display.run(f"bar {MARKUP}{CONTROLS}"))
         display.say(f"line {MARKUP}\x1b[2J")
     view = ClusterView(f"title {MARKUP}{CONTROLS}", console)
-    status = {"workers": [], "num_rounds": 1, "members": [], "num_workers": 1}
+    status = {"workers": [], "num_rounds": 1, "members": [], "num_workers": 1, "left_s": None}
     status["troubles"] = [{"text": "\x07", "age_s": 0.0}]
-    console.print(view.render(status, {0: ":smile:[/x]"}, 0.0))
+    console.print(view.render(status, {0: ":smile:[/x]"}))
     shown = (f"bar {MARKUP}{ESCAPED}", f"line {MARKUP}\\x1b[2J", f"title {MARKUP}{ESCAPED}")
     for text in (*shown, " :smile:[/x]", r"\x07"):
         assert text in file.getvalue()

@@ -4,19 +4,16 @@ import asyncio
 import math
 import sys
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, NamedTuple
 
 from gossamer.measure.pooled import missing_note
 from gossamer.membership.protocol import Status, Trouble
 from gossamer.metrics import mean
 from gossamer.notices import hides_details
 from gossamer.printing import bars_cleared, folded
-from gossamer.utils.pace import seconds_left
 from gossamer.utils.units import format_duration
 
 LINE_EVERY_S = 5.0
@@ -24,40 +21,8 @@ WITHIN_ROUND_EVERY_S = 30.0  # only the step is new in these lines
 TROUBLES_SHOWN = 3
 BRIEF_S = 2.0  # younger troubles may be part of an orderly change
 LOOK_EVERY_S = 0.5
-LOOKS_TIMED = 2000  # the newest that saw progress: the pace changes when workers come and go
 LINE_WIDTH = 91  # and a time before it
 _ABSENCES = ("lost", "silent")
-
-
-class TransfersLeft(NamedTuple):
-    """The seconds left of the transfers of weights that a run needs before it can end."""
-
-    before_steps_s: float = 0.0
-    beside_steps_s: float = 0.0
-
-    @classmethod
-    def of(cls, rows: Iterable[Mapping[str, Any]]) -> TransfersLeft:
-        """Return those in the rows of a status. A run does not wait for a site that joins."""
-        before_s = 0.0
-        beside_s = 0.0
-        for row in rows:
-            transfer = row.get("transfer")
-            if not transfer or not transfer["left_s"] or row["phase"] != "running":
-                continue
-            if transfer["blocks"] and row["role"] == "worker":
-                before_s = max(before_s, transfer["left_s"])
-            else:
-                beside_s = max(beside_s, transfer["left_s"])
-        return cls(before_s, beside_s)
-
-    def added_to(self, steps_s: float | None) -> float | None:
-        """Return the time left of a run whose steps still take so long, if that is known."""
-        if steps_s is None:
-            return None
-        return max(self.before_steps_s + steps_s, self.beside_steps_s)
-
-
-_NO_TRANSFERS = TransfersLeft()
 
 
 @dataclass(frozen=True)
@@ -75,9 +40,9 @@ class ProgressPoint:
     held_out_note: str = ""  # says if that loss is not of all sites' data
     held_out_round: int = 0
     best_score: str = ""  # see `Status`
-    transfers: TransfersLeft = _NO_TRANSFERS
+    left_s: float | None = None  # likewise
 
-    def line(self, left_s: float | None = None) -> str:
+    def line(self) -> str:
         """Return the figures that are known as one line; the least important give way to fit."""
         done = self.rounds_completed
         is_outdated = self.share >= 1 and self.held_out_round < done  # not the final model's
@@ -85,7 +50,7 @@ class ProgressPoint:
         step = f"step {self.step}"
         merges = f"merge {self.merges} done" if self.merges else ""
         goodput = "" if self.goodput is None else f"goodput {self.goodput:.0%}"
-        share = f"{self.share:.0%} done" if left_s else ""
+        share = f"{self.share:.0%} done" if self.left_s else ""
         parts = [
             f"round {done} done (of {self.num_rounds})" if done else "first round",
             step,
@@ -97,7 +62,7 @@ class ProgressPoint:
             self.best_score and f"best checkpoint's {self.best_score}",
             goodput,
             share,
-            f"about {format_duration(left_s)} left" if left_s else "",
+            f"about {format_duration(self.left_s)} left" if self.left_s else "",
         ]
         parts = [part for part in parts if part]
         for spare in (goodput, step, share):
@@ -115,7 +80,6 @@ def position_of(status: Status) -> ProgressPoint | None:
     losses = [row.loss for row in workers if row.loss is not None]
     merges = [row.ages.get("exchange") for row in present if row.role == "syncer"]
     counts = [age.count for age in merges if age is not None] or [0]
-    transferring = [row.model_dump() for row in present if row.transfer]
     return ProgressPoint(
         rounds_completed=min(row.rounds_completed for row in workers),
         num_rounds=status.num_rounds,
@@ -128,7 +92,7 @@ def position_of(status: Status) -> ProgressPoint | None:
         held_out_round=status.held_out.round if status.held_out else 0,
         best_score=status.best_score,
         merges=max(counts) if status.owners else min(counts),  # a syncer may have had no share
-        transfers=TransfersLeft.of(transferring),
+        left_s=status.left_s,
     )
 
 
@@ -152,17 +116,16 @@ def troubles_to_show(status: Status) -> list[Trouble]:
 
 
 class ProgressLines:
-    """Decides when a position is worth a line, and estimates the time left from the recent pace.
+    """Decides when a position is worth a line.
 
     Where details are hidden, the pause doubles with each line, up to `WITHIN_ROUND_EVERY_S`.
     """
 
     def __init__(self) -> None:
         self._every_s = LINE_EVERY_S
-        self._seen: deque[tuple[float, float]] = deque(maxlen=LOOKS_TIMED)  # share, time
+        self._began_s: float | None = None  # since when there has been a position
         self._shown: ProgressPoint | None = None
         self._shown_s = -math.inf
-        self._rounds = 0  # at the last look
         self._told: list[str] = []  # the troubles in the last line
 
     def due(
@@ -189,23 +152,18 @@ class ProgressLines:
         return "\n".join(filter(None, parts))
 
     def _figures_due(self, position: ProgressPoint | None, now_s: float, *, is_last: bool) -> str:
-        seen = self._seen
-        if position is None or position.rounds_completed < self._rounds:
-            seen.clear()  # a pause or a rollback is no part of the pace
         if position is None:
+            self._began_s = None
             return ""
-        self._rounds = position.rounds_completed
-        if not seen or position.share > seen[-1][0]:
-            seen.append((position.share, now_s))
-        _, first_s = seen[0]
-        newest, _ = seen[-1]
-        left_s = position.transfers.added_to(seconds_left(seen, 1 - newest))
-        is_timed = left_s or (left_s is None and now_s - first_s >= LINE_EVERY_S)
+        if self._began_s is None:
+            self._began_s = now_s
+        left_s = position.left_s
+        is_timed = left_s or (left_s is None and now_s - self._began_s >= LINE_EVERY_S)
         if not is_last and not (is_timed and now_s - self._shown_s >= self._pause_s(position)):
             return ""
         if hides_details():
             self._every_s = min(2 * self._every_s, WITHIN_ROUND_EVERY_S)
-        return position.line(left_s)
+        return position.line()
 
     def _pause_s(self, position: ProgressPoint) -> float:
         if self._shown is None or position.rounds_completed != self._shown.rounds_completed:

@@ -14,6 +14,7 @@ from gossamer.commands import plan_bandwidth, plan_goodput
 from gossamer.commands.options import JsonOption, SetOption, print_json
 from gossamer.errors import ConfigError
 from gossamer.experiments.pool import print_findings
+from gossamer.measure.pace import Pace
 from gossamer.notices import notify
 from gossamer.utils.cgroups import usable_cores
 from gossamer.utils.shell import print_note
@@ -98,7 +99,7 @@ def reproduce(
                 changes or (),
                 together,
                 stop,
-                Pace().show,
+                RunCounter().show,
                 show,
                 starting=_device_notifier(),
             )
@@ -176,20 +177,15 @@ def _planned_tables() -> dict[str, PublishedTable]:
     return {table.name: table for table in tables}
 
 
-class Pace:
-    """Prints the progress of a comparison and the remaining time."""
+class RunCounter:
+    """Prints the progress of a comparison and the time left."""
 
     def __init__(self) -> None:
-        self._begun = time.monotonic()
-        self._before = -1
+        self._pace = Pace()
 
     def show(self, num_done: int, num_runs: int, newest: str) -> None:
         """Print a line on stderr."""
-        if not 0 <= self._before < num_done:  # the first pass of a comparison
-            self._begun = time.monotonic()
-            self._before = num_done
-            left = ""
-        else:
-            pace = (time.monotonic() - self._begun) / (num_done - self._before)
-            left = f", about {format_duration(pace * (num_runs - num_done))} left"
+        self._pace.note(num_done / max(1, num_runs), time.monotonic())
+        left_s = self._pace.left_s()
+        left = f", about {format_duration(left_s)} left" if left_s else ""
         print_note(f"{num_done} of {num_runs} runs{left}: {newest}")

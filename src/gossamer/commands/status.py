@@ -136,12 +136,16 @@ def _print_status(answer: dict[str, Any]) -> None:
 
 
 def _headline(answer: dict[str, Any]) -> str:
+    from gossamer.report.cluster_view import time_left
+
     is_degraded = answer["phase"] == "running" and any(row["trouble"] for row in answer["workers"])
     headline = f"run {answer['name']} ({'degraded' if is_degraded else answer['phase']})"
     if answer["round"] >= 0:
         members = ", ".join(map(str, answer["members"]))
         active = f"active: worker {members}" if members else "no worker is active"
         headline += f": round {answer['round']} of {answer['num_rounds']}; {active}"
+    if left := time_left(answer):
+        headline += f"; {left}"
     if answer["spares"]:
         headline += f"; spare machines: {answer['spares']}"
     return headline

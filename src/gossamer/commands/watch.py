@@ -81,14 +81,15 @@ def _follow(runs: list[str], certs: Path | None, proxy: str | None) -> Callable[
     from gossamer.report.time_left import RoundTimer
 
     read = _reader(runs, certs, proxy)
-    pace = RoundTimer()
+    timer = RoundTimer()
     one_at_a_time = threading.Lock()
 
     def newest() -> Page:
         with one_at_a_time:
             entries, histories = read()
             records = whole_runs(entries)
-            found = {record.label: pace.progress(record, time.monotonic()) for record in records}
+            now_s = time.monotonic()
+            found = {record.label: timer.progress(record, now_s, histories) for record in records}
         progress = {label: known for label, known in found.items() if known is not None}
         title = "Gossamer: " + ", ".join(runs)
         return Page(title, records, live=True, progress=progress, histories=histories)

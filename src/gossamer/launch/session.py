@@ -302,7 +302,7 @@ class Session(ABC):
                 if record.state not in QUIET_STATES
             }
             status = self._coordinator.status().model_dump(mode="json")
-            self._view.update(status, states=states, time_s=self._clock.time_s())
+            self._view.update(status, states=states)
 
     @property
     def _is_stopped(self) -> bool:

@@ -9,6 +9,7 @@
 - `site_shares`: each site's share of the samples, and the weight of its data.
 - `verdict`, `costs`, `causes`: what a run has bought, the sums behind that, and what cost most.
 - `alone`, `pauses`: the time on one site, and the work between a loop's steps.
+- `pace`: the time that is left.
 - `recent_loss`: the training loss that progress lines show.
 - `epoch_factor`: the further epochs that one machine's loss takes.
 - `remedies`: what helps against each cause.

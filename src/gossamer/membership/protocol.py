@@ -909,6 +909,7 @@ class Accepted(Message):
     earlier: SiteTime = SiteTime()  # to a report: of the site, before this process
     advice: tuple[Text, ...] = ()  # to a report: as in `Status`
     troubles: tuple[Trouble, ...] = ()  # likewise, the first few
+    left_s: Seconds | None = None  # likewise
     expiry: Text = ""  # names the expired certificates of processes that take part
     held_out: tuple[HeldOutLoss, ...] = ()  # to an `EventBatch` or a `SiteEvaluation`
     verdict: BestVerdict | None = None  # to a process that leaves, and so gets no further view
@@ -1079,6 +1080,7 @@ class Status(Message):
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
     goodput: float | None = None  # of all sites; None: nobody has trained
     verdict: Verdict | None = None  # likewise
+    left_s: Seconds | None = None  # until the last step, by the present pace; None: not known yet
     data_weights: tuple[float, ...] | None = None  # the shares of the sites' own data
     examples: tuple[Counter | None, ...] = ()  # in each planned site's dataset; None: unknown
     shares: tuple[SiteShare, ...] = ()  # of the sites that have completed a round

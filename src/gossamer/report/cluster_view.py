@@ -9,12 +9,10 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.cluster.progress_lines import TransfersLeft
 from gossamer.metrics import GOODPUT_MEANING
 from gossamer.report.share_table import pooled_line
 from gossamer.report.site_table import trouble_lines
 from gossamer.report.tables import plain_table
-from gossamer.report.time_left import ROUNDS_TIMED, time_left_s
 from gossamer.utils.shell import printable
 from gossamer.utils.terminal import PlainConsole
 from gossamer.utils.units import format_bytes, format_duration
@@ -35,7 +33,6 @@ class ClusterView:
         self.console = console or PlainConsole(stderr=True)
         self.title = title
         self._live: Live | None = None
-        self._ends = [(0, 0.0)]  # the newest rounds, and when each was first shown
 
     def __enter__(self) -> ClusterView:
         if self.console.is_terminal:
@@ -52,16 +49,15 @@ class ClusterView:
         """Return whether there is a live table, which shows each round."""
         return self._live is not None
 
-    def update(self, status: Status, *, states: Mapping[int, str], time_s: float) -> None:
+    def update(self, status: Status, *, states: Mapping[int, str]) -> None:
         """Show the run as it is now.
 
         Args:
             status: the coordinator's.
             states: the launcher's state of each process that is not running normally.
-            time_s: seconds since the first worker began.
         """
         if self._live is not None:
-            self._live.update(self.render(status, states, time_s), refresh=True)
+            self._live.update(self.render(status, states), refresh=True)
 
     def say(self, line: str) -> None:
         """Print a line that stays above the table."""
@@ -71,21 +67,14 @@ class ClusterView:
         """Print a line of the user's program above the table, with its own colours."""
         self.console.print(Text(line), soft_wrap=True)
 
-    def render(self, status: Status, states: Mapping[int, str], time_s: float) -> RenderableType:
+    def render(self, status: Status, states: Mapping[int, str]) -> RenderableType:
         """Return the title, the progress, and a row for each worker."""
         workers = {row["worker"]: row for row in status["workers"]}
         done = min((w["rounds_completed"] for w in workers.values() if _trains(w)), default=0)
         total = status["num_rounds"]
         head = Table.grid(padding=(0, 2))
         bar = ProgressBar(total=total or None, completed=done, width=24)
-        if not any(map(_trains, workers.values())):
-            self._ends = []  # a run that resumes has not done its earlier rounds in this time
-        elif not self._ends or self._ends[-1][0] != done:
-            self._ends = [*self._ends[-ROUNDS_TIMED:], (done, time_s)]
-        since_s = time_s - self._ends[-1][1] if self._ends else 0.0
-        left_s = time_left_s(self._ends, total - done, since_s)
-        left_s = TransfersLeft.of(workers.values()).added_to(left_s)
-        left = "" if left_s is None else f", about {format_duration(left_s)} left"
+        left = f", {text}" if (text := time_left(status)) else ""
         steps = [w["step"] for w in workers.values() if _trains(w) and w["step"]]
         step = f", step {min(steps)}" if steps else ""
         position = f"{done} of {total} rounds{step}{left}" if total else "starting"
@@ -137,6 +126,11 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
 def has_trouble(status: Status) -> bool:
     """Return whether a process of a finished run has not finished, or had failures."""
     return any(row["phase"] != "finished" or _failures(row) for row in status["workers"])
+
+
+def time_left(status: Status) -> str:
+    """Return the coordinator's estimate in words; empty if it has none."""
+    return f"about {format_duration(status['left_s'])} left" if status["left_s"] else ""
 
 
 def goodput_line(status: Status) -> str:

@@ -133,10 +133,27 @@ class RunHistory:
         for age in (age for row in noted["processes"] for age in row["ages"].values()):
             age["seconds"] += passed_s
         troubles = _aged(noted.get("troubles", ()), passed_s)
+        left_s = noted.get("left_s")
         if passed_s > _STALE_S:
+            left_s = None
             troubles.insert(0, {"text": "the coordinator stores no news", "age_s": passed_s})
-        num_workers = self._start["workers"]
-        return {"num_workers": num_workers, "workers": noted["processes"], "troubles": troubles}
+        return {
+            "num_workers": self._start["workers"],
+            "workers": noted["processes"],
+            "troubles": troubles,
+            "left_s": left_s,
+        }
+
+    @property
+    def left_s(self) -> float | None:
+        """Return the coordinator's estimate of the time left, if it has one."""
+        return self._newest_status.get("left_s")
+
+    def is_of(self, run: Record) -> bool:
+        """Return whether a record is of this history's run."""
+        if "run_id" in run.row:
+            return bool(run.row["run_id"] == self._start["run_id"])
+        return run.is_real and run.path.resolve() == self.path.resolve()
 
     def ages(self) -> list[str]:
         """Return the lines on the last merge or mix, checkpoint and upload of a running run."""

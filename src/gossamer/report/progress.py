@@ -4,7 +4,9 @@ Nothing is shown for what takes less than two seconds.
 """
 
 import time
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
 from typing import Any
 
 from rich.console import Console
@@ -12,13 +14,15 @@ from rich.progress import (
     BarColumn,
     Progress,
     ProgressColumn,
+    Task,
     TaskID,
     TextColumn,
     TimeElapsedColumn,
-    TimeRemainingColumn,
 )
 from rich.table import Column
+from rich.text import Text
 
+from gossamer.measure.pace import Pace
 from gossamer.notices import notify
 from gossamer.utils.shell import printable
 from gossamer.utils.terminal import PlainConsole
@@ -206,12 +210,27 @@ def evaluation_lines(event: Mapping[str, Any]) -> list[str]:
     ]
 
 
+class _TimeLeftColumn(ProgressColumn):
+    """The time left of each bar."""
+
+    def __init__(self) -> None:
+        super().__init__(Column(min_width=7))
+        self._paces: defaultdict[TaskID, Pace] = defaultdict(Pace)
+
+    def render(self, task: Task) -> Text:
+        pace = self._paces[task.id]
+        pace.note(task.percentage / 100, task.get_time())
+        left_s = 0.0 if task.finished else pace.left_s()
+        text = "-:--:--" if left_s is None else str(timedelta(seconds=round(left_s)))
+        return Text(text, style="progress.remaining")
+
+
 def _columns() -> list[ProgressColumn]:
     return [
         TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=True)),
         BarColumn(bar_width=12, table_column=Column(min_width=12)),
         TextColumn("{task.percentage:>3.0f}%", table_column=Column(min_width=4)),
         TimeElapsedColumn(table_column=Column(min_width=7)),
-        TimeRemainingColumn(table_column=Column(min_width=7)),
+        _TimeLeftColumn(),
         TextColumn("{task.fields[info]}", markup=False, table_column=Column(no_wrap=True)),
     ]

@@ -10,8 +10,9 @@ import torch
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.coordinator import epoch_forecast, time_forecast
-from gossamer.cluster.coordinator.time_forecast import Outlook
+from gossamer.cluster.coordinator import forecasts
+from gossamer.cluster.coordinator.forecasts import Outlook
+from gossamer.measure import pace
 from gossamer.measure.alone import TimeAlone
 from gossamer.measure.costs import Tally, Workload
 from gossamer.measure.epoch_factor import Fit
@@ -26,8 +27,8 @@ RUNNING = resolve_outer(DEFAULT.with_batch_divisor(4), 4, 3)
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     lines: list[str] = []
-    monkeypatch.setattr(epoch_forecast, "notify", lambda _, text, **__: lines.append(text))
-    monkeypatch.setattr(epoch_forecast, "FIT", Fit(0.25, 0.5, 1, 1, by_size=0.25))
+    monkeypatch.setattr(forecasts, "notify", lambda _, text, **__: lines.append(text))
+    monkeypatch.setattr(forecasts, "FIT", Fit(0.25, 0.5, 1, 1, by_size=0.25))
     return lines
 
 
@@ -40,7 +41,7 @@ def report(
     """Of four sites with 300 steps of a second, which merge a fifth every 12 steps."""
     work = {"planned": 9600, "step_examples": 8, "batch_divisor": 4, "shared_steps": 300}
     merges = {"merges": 10, "merged_rounds": 1, "sized_merges": 10, "shortfall_sum": 50}
-    forecast = epoch_forecast.EpochForecast()
+    forecast = forecasts.EpochForecast()
     for worker in [*range(4)] * 2:
         time_s = steps
         effort = Effort(
@@ -87,9 +88,14 @@ def test_a_run_of_programs_tells_it_while_they_train(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     is_told = threading.Event()
-    monkeypatch.setattr(time_forecast, "_PACE_S", 0.0)
-    monkeypatch.setattr(time_forecast, "_PACE_LEAST_S", 0.0)
-    monkeypatch.setattr(epoch_forecast, "notify", lambda *_, **__: is_told.set())
+    monkeypatch.setattr(pace, "_TIMED_S", 0.0)
+    monkeypatch.setattr(forecasts, "_TOLD_AFTER_S", 0.0)
+
+    def notify(code: str, text: str, severity: str) -> None:
+        if code == "expected_epochs":
+            is_told.set()
+
+    monkeypatch.setattr(forecasts, "notify", notify)
 
     def loop(worker: int) -> None:
         model = torch.nn.Linear(1, 1)

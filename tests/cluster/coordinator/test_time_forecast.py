@@ -2,8 +2,9 @@
 
 import pytest
 
-from gossamer.cluster.coordinator.time_forecast import TimeForecast
+from gossamer.cluster.coordinator.forecasts import TimeForecast
 from gossamer.measure.costs import RunCosts, SiteCosts, Tally, Workload
+from gossamer.measure.pace import Pace
 from gossamer.membership.goodput import Accounts
 from gossamer.membership.protocol import Effort
 from harnesses.notices import Notices
@@ -24,10 +25,22 @@ def costs(steps: int, whole_s: float | None, waited_s: float = 0) -> RunCosts:
     return RunCosts(work, sites, [], START_S + steps + waited_s, None, is_finished=False)
 
 
+class PacedForecast(TimeForecast):
+    """A forecast that times the run itself, in place of a coordinator."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pace = Pace()
+
+    def see(self, run: RunCosts) -> None:
+        self._pace.note(run.workload.share_done, run.time_s)
+        self.look(run, SITES, self._pace.left_s())
+
+
 def follow(whole_s: float | None) -> None:
-    forecast = TimeForecast()
+    forecast = PacedForecast()
     for steps in range(1, 100):
-        forecast.look(costs(steps, whole_s), SITES)
+        forecast.see(costs(steps, whole_s))
 
 
 def test_both_ends_are_told_once_and_early(notices: Notices) -> None:
@@ -40,7 +53,7 @@ def test_both_ends_are_told_once_and_early(notices: Notices) -> None:
 
 
 def test_it_is_told_although_the_sites_report_different_positions(notices: Notices) -> None:
-    accounts, forecast = Accounts(range(0)), TimeForecast()
+    accounts, forecast = Accounts(range(0)), PacedForecast()
     for second in range(1, 60):
         for site, speed in enumerate([0.8, 1, 1.2]):
             run = costs(round(speed * second), whole_s=3)
@@ -49,7 +62,7 @@ def test_it_is_told_although_the_sites_report_different_positions(notices: Notic
                 tally=run.sites[0].tally, workload=run.workload,
             )  # fmt: skip
             accounts.note(site, effort, second, is_founder=True)
-            forecast.look(accounts.costs(str, is_finished=False), SITES)
+            forecast.see(accounts.costs(str, is_finished=False))
     assert notices.codes == ["expected_time"]
     assert forecast.outlook.total_s == pytest.approx(STEPS, rel=0.03)
 
@@ -62,11 +75,11 @@ def test_a_run_that_will_not_pay_is_warned_with_the_cause(caplog: pytest.LogCapt
 
 
 def test_one_machine_is_not_charged_the_examples_of_an_undivided_batch() -> None:
-    forecast = TimeForecast()
+    forecast = PacedForecast()
     for steps in range(1, 100):
         run = costs(steps, whole_s=SITES)
         work = run.workload.model_copy(update={"surplus": SITES, "batch_divisor": 1})
-        forecast.look(run._replace(workload=work), SITES)
+        forecast.see(run._replace(workload=work))
     assert forecast.outlook.alone.estimate_s == pytest.approx(STEPS)
 
 
@@ -77,9 +90,9 @@ def test_without_a_measurement_it_says_why(notices: Notices) -> None:
 
 
 def test_it_is_told_again_if_later_waits_take_the_gain(notices: Notices) -> None:
-    forecast = TimeForecast()
+    forecast = PacedForecast()
     for steps in range(1, 400):
-        forecast.look(costs(steps, whole_s=2.0, waited_s=steps // 50 * 150), SITES)
+        forecast.see(costs(steps, whole_s=2.0, waited_s=steps // 50 * 150))
     first, *later = notices.texts("expected_time")
     assert "sites pay" in first and 1 <= len(later) <= 3
     assert all("will not pay" in text for text in later)

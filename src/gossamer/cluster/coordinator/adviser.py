@@ -2,11 +2,10 @@
 
 from collections.abc import Callable, Mapping, Sequence
 
-from gossamer.cluster.coordinator.epoch_forecast import EpochForecast
+from gossamer.cluster.coordinator.forecasts import EpochForecast, TimeForecast
 from gossamer.cluster.coordinator.history import Row
 from gossamer.cluster.coordinator.learning_rates import RateComparison
 from gossamer.cluster.coordinator.same_batches import SameBatches
-from gossamer.cluster.coordinator.time_forecast import TimeForecast
 from gossamer.measure.costs import RunCosts
 from gossamer.measure.site_shares import SiteWork
 from gossamer.membership.protocol import Agreement, EarlyLosses, ModelSize, Report, RoundSums, View
@@ -119,12 +118,12 @@ class Adviser:
         )
         notify("expected_traffic", line, severity="info")
 
-    def forecast(self, records: Sequence[MemberRecord], costs: RunCosts | None) -> None:
+    def forecast(
+        self, records: Sequence[MemberRecord], costs: RunCosts, left_s: float | None
+    ) -> None:
         """Say whether the run pays, and what one machine's loss takes, when that is measured."""
-        if costs is None:
-            return
         running = _running(records)
-        self._times.look(costs, len(running))
+        self._times.look(costs, len(running), left_s)
         method = self._present_method()
         if method is not None and self._times.outlook is not None:
             self._epochs.tell(method, running, self._times.outlook)

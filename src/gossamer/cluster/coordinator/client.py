@@ -241,6 +241,11 @@ class Client:
         """Return whether this process is to end only so that its supervisor starts it again."""
         return bool(self.me and self._view and self.me.worker in self._view.restarting)
 
+    @property
+    def left_s(self) -> float | None:
+        """Return the run's time left, as the coordinator has said; None while that is away."""
+        return self.answer.left_s if self.connected else None
+
     def troubles(self) -> tuple[Trouble, ...]:
         """Return what is wrong now, as the coordinator has said; or that it is away itself."""
         passed_s = time.monotonic() - self._answered_s

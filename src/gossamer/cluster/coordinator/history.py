@@ -203,7 +203,7 @@ class History:
             self._insert(db, row)
 
     def note_ages(self, status: Callable[[], Status], generation: int) -> None:
-        """Keep the processes' ages, names and troubles for pages, in place of the earlier ones."""
+        """Keep the processes' ages and names, troubles and the time left, in place of the last."""
         last = self._newest.get(("ages", _NOBODY), {"at_s": 0.0})
         if abs(time.time() - last["at_s"]) < _AGES_EVERY_S:
             return
@@ -213,8 +213,9 @@ class History:
         if not processes and "processes" not in last:
             return
         row = {"kind": "ages", "generation": generation, "at_s": time.time()}
+        noted = {"processes": processes, "troubles": troubles, "left_s": now.left_s}
         with self._writing() as db:
-            self._insert(db, {**row, "processes": processes, "troubles": troubles})
+            self._insert(db, row | noted)
             db.execute(
                 "DELETE FROM history WHERE run = ? AND kind = 'ages' "
                 "AND id < (SELECT max(id) FROM history)",

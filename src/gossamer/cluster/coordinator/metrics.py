@@ -20,13 +20,18 @@ _ROUNDS_READ, _ROUNDS_TIMED = 1000, 10
 
 
 def run_metrics(
-    membership: Membership, history: History, ends: Mapping[str, datetime], started_s: float
+    membership: Membership,
+    history: History,
+    ends: Mapping[str, datetime],
+    started_s: float,
+    left_s: float | None = None,
 ) -> list[Metric]:
     """Return all metrics. A value that is not known has no sample.
 
     Args:
         ends: the expiry time of each certificate in use, by holder.
         started_s: the Unix time at which this coordinator started.
+        left_s: the run's time left.
     """
     is_active = membership.phase != "ended" and not membership.is_stopping
     total = membership.accounts.total()
@@ -34,6 +39,7 @@ def run_metrics(
     return [
         _gauge("run_active", "1 until the run has finished or is stopped.", is_active),
         _gauge("rounds_planned", "Rounds of the whole run.", membership.plan.num_rounds or None),
+        _gauge("time_left_seconds", "Estimate of the time until the last step.", left_s),
         _gauge("useful_seconds", "Time of all sites whose work reaches the model.", total.useful_s),
         _gauge("spent_seconds", "Time of all sites.", total.time_s),
         _gauges("certificate_expiry_timestamp_seconds", "End of validity.", expiry, "holder"),

@@ -33,6 +33,10 @@ class Scraped(Protocol):
     history: History
     ended: asyncio.Event
 
+    @property
+    def left_s(self) -> float | None:
+        """Return the run's time left, if that is known."""
+
     def certificate_ends(self) -> dict[str, datetime]:
         """Return the expiry time of each certificate in use, by holder."""
 
@@ -56,7 +60,8 @@ class _Collector:
         run = self._run
         self._scraped_s.append(time.monotonic())
         self._end_was_seen = run.ended.is_set()
-        return run_metrics(run.membership, run.history, run.certificate_ends(), self._started_s)
+        ends = run.certificate_ends()
+        return run_metrics(run.membership, run.history, ends, self._started_s, run.left_s)
 
     async def wait_for_last_scrape(self, stop: asyncio.Event) -> None:
         """Let a regular scraper see the end, or it would take the exit for a crash."""

@@ -46,6 +46,7 @@ from gossamer.cluster.coordinator.collector import ModelCollector
 from gossamer.cluster.coordinator.declarations import Declarations
 from gossamer.cluster.coordinator.disagreement import Disagreement
 from gossamer.cluster.coordinator.evaluation_pool import EvaluationPool
+from gossamer.cluster.coordinator.forecasts import TimeLeft
 from gossamer.cluster.coordinator.gate import Gate
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.metric_series import RunMetricSeries
@@ -500,6 +501,11 @@ class Coordinator:
         return self._adviser.lines
 
     @property
+    def left_s(self) -> float | None:
+        """Return the run's time left; None while that is unknown."""
+        return self._time_left.seconds
+
+    @property
     def data_weights(self) -> tuple[float, ...] | None:
         """Return the shares of the sites' own data; None if there are none, or none yet."""
         return self._sizes.shares
@@ -538,7 +544,7 @@ class Coordinator:
         events = [Event(age_s=now - at, kind=kind, fields=f) for at, kind, f in self._newest_events]
         status = status_of(self.membership, now, events, self.troubles())
         status = status.model_copy(update={"measure_every": self.settings.measure_every})
-        status = status.model_copy(update=self._of_history())
+        status = status.model_copy(update={"left_s": self.left_s, **self._of_history()})
         data = {"data_weights": self.data_weights, "examples": self.examples}
         status = status.model_copy(update=data)
         status = status.model_copy(update={"prepared": self._restart.status(self.membership)})
@@ -604,17 +610,27 @@ class Coordinator:
             self.membership.declaring = set(self._declarations.present)
             self.membership.tick(self._clock.now())
             self._commit()
+            self._predict()
             self.history.note_ages(self.status, self.membership.generation)
             if self._relaying is not None:
                 self._relaying.tick()
             self._complete_rounds()
             self.notices.flush_if_due()
             self._adviser.look(self.membership.seats)
-            if not self.data_weights:  # no one machine could train on the sites' own data
-                self._adviser.forecast(self.membership.seats, costs_so_far(self.membership))
             self._troubles.look(self.membership, self._note_with_expiry(), self._clock.now())
             if note := self._notes.due(self._note, self._clock.now()):
                 self._emit("waiting", {"message": note})
+
+    @cached_property
+    def _time_left(self) -> TimeLeft:
+        return TimeLeft()
+
+    def _predict(self) -> None:
+        """Renew the time left, and tell the forecasts that are due."""
+        costs = costs_so_far(self.membership)
+        self._time_left.look(self.membership.seats, costs, self._clock.now())
+        if costs is not None and not self.data_weights:  # no one machine has the sites' own data
+            self._adviser.forecast(self.membership.seats, costs, self.left_s)
 
     async def _list_for_resumes(self, bucket: RunBucket) -> None:
         """Tell the membership of the bucket's checkpoints, whenever the run is to begin."""
@@ -1119,6 +1135,7 @@ class Coordinator:
             earlier=earlier,
             advice=self.advice,
             expiry=self._expiry,
+            left_s=self.left_s,
             troubles=self._troubles.troubles(self._clock.now())[: TROUBLES_SHOWN + 1],
         )
 

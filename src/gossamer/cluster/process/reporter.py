@@ -113,6 +113,7 @@ class Reporter:
             held_out=self._held_out,
             held_out_round=self._held_out_round,
             best_score=member.client.best_score,
+            left_s=0.0 if has_ended else member.client.left_s,
             held_out_note=" (at this site)" if member.view().data_weights else "",
         )
 
