@@ -594,7 +594,7 @@ def test_master_weights_follow_the_agreement_or_end_the_worker(
 def test_an_error_of_the_users_own_leaves_the_run(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("INFO", "gossamer.cluster.coordinator.server")
+    caplog.set_level("INFO", "gossamer.cluster.coordinator.hosted_run")
     method = gm.LocalSGD(inner_steps=2)
     model = TinyMLP(num_hidden=8).build()
     earlier = set(threading.enumerate())
@@ -642,7 +642,7 @@ def test_the_others_wait_for_one_that_is_at_work(
     slow_step: int,
 ) -> None:
     """It works for longer than the deadline, by the coordinator's clock, and then fails."""
-    caplog.set_level("INFO", "gossamer.cluster.coordinator.server")
+    caplog.set_level("INFO", "gossamer.cluster.coordinator.hosted_run")
     method, report = gm.LocalSGD(inner_steps=2), Membership.report
     ahead_s = 0.0
     heard = threading.Event()  # the one that is busy

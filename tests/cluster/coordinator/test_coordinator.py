@@ -16,7 +16,8 @@ import pytest
 
 from gossamer.cluster.coordinator import client as control
 from gossamer.cluster.coordinator.client import SERVICE, Client, JoinRefused
-from gossamer.cluster.coordinator.server import REVISIONS_PER_START, Coordinator, serve
+from gossamer.cluster.coordinator.hosted_run import REVISIONS_PER_START
+from gossamer.cluster.coordinator.server import Coordinator, serve
 from gossamer.cluster.job import Job
 from gossamer.cluster.net import certs
 from gossamer.cluster.net.certs import Credentials
@@ -439,7 +440,7 @@ async def test_a_full_disk_ends_the_coordinator_and_is_no_reason_to_stop_trainin
         raise CheckpointError("run.sqlite cannot be written: the disk is full")
 
     async with running(tmp_path) as (it, address), workers(address, 3) as fleet:
-        monkeypatch.setattr(it._store, "save", fails)
+        monkeypatch.setattr(it.store, "save", fails)
         assert it.failed is not None
         await fleet[0].stop_watching()
         fleet[0].position = (3, 3)  # news, to be stored

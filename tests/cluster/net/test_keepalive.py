@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from gossamer.cluster.coordinator import server
+from gossamer.cluster.coordinator import hosted_run, server
 from gossamer.cluster.net.channels import open_channel
 from gossamer.cluster.net.keepalive import GROWN_MAX_S, Keepalive, growing_timeout
 from gossamer.cluster.net.marked_sockets import MarkedSocket, can_read_sockets, marked_sockets
@@ -174,14 +174,14 @@ def test_a_ping_waits_for_the_delay_of_the_connection_that_was_just_lost(
             store=tmp_path / "store", workers=2, rounds=9, deadline=120, configuration={}
         )
         coordinator = server.Coordinator(settings, clock=clock)
-        coordinator._start_task(coordinator._tick())
+        coordinator.start_task(coordinator._tick())
         for delay_s in (0.0, 5.0, 0.0):
             monkeypatch.setattr(Keepalive, "longest_delay_s", delay_s)
             await asyncio.sleep(1.1)
             await coordinator._ping(Ping(0, 1, "127.0.0.1:1"))
         await coordinator.close()
 
-    monkeypatch.setattr(server, "dial", dial)
+    monkeypatch.setattr(hosted_run, "dial", dial)
     with closing(VirtualLoop()) as loop:
         clock = Mock(now=loop.time, sleep=asyncio.sleep)
         loop.run_until_complete(main())

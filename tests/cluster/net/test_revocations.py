@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from gossamer.cli import run
-from gossamer.cluster.coordinator import server
+from gossamer.cluster.coordinator import callers
 from gossamer.cluster.coordinator.client import Client, JoinRefused
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net import certs, expiry
@@ -30,7 +30,7 @@ from harnesses.transports import connected
 @pytest.fixture
 def made(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The folder with the authority's key; `old` beside it is a copy from before any revocation."""
-    monkeypatch.setattr(server, "CERTIFICATES_EVERY_S", 0.02)
+    monkeypatch.setattr(callers, "CERTIFICATES_EVERY_S", 0.02)
     certs.issue(tmp_path / "made", 2, ["node.example"])
     shutil.copytree(tmp_path / "made", tmp_path / "old")
     return tmp_path / "made"

@@ -109,8 +109,8 @@ async def test_a_closed_site_lives_while_it_is_at_the_relay(certs: Path, tmp_pat
             port = MemberPort(owner="worker-0", address=closed)
             listener.offer(port, closed)
             record = it.membership.seats[0]
-            assert it._relaying is not None
-            relay = it._relaying.relay
+            assert it.relaying is not None
+            relay = it.relaying.relay
             await until(lambda: record.attached and relay.is_listening(port))
             await site.stop_watching()  # as when a proxy ends that connection
             await until(lambda: record.suspicion is not None and record.suspicion.since_s is None)
