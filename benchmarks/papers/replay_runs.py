@@ -30,8 +30,7 @@ from gossamer.cluster.net.certs import issue
 from gossamer.methods import DiLoCo
 from gossamer.recipe.loading import load_recipe
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing.agent import enter_namespace
-from gossamer.testing.namespaces import HUB_ADDRESS, Hosts, shaped_hosts
+from gossamer.testing.namespaces import HUB_ADDRESS, Hosts, enter_namespace, shaped_hosts
 from gossamer.training.settings import Training
 
 PORT = 7000

@@ -4,10 +4,12 @@ They depend on the weights' values, so a small model with real values is timed a
 """
 
 import asyncio
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -19,12 +21,14 @@ from gossamer.codec.kernels import load_kernels
 from gossamer.comm.context import Round
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.shared_start import share_start
-from gossamer.testing import run_workers
 from gossamer.transfer.best_model import share_best
 from gossamer.transfer.final_ema import average_ema
 from gossamer.transfer.final_group import FinalGroup
 from gossamer.transfer.final_tensors import FinalTensor
 from gossamer.utils.run_files import EMA_STEPS
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
+from harnesses.simulated_workers import run_workers
 
 WIDTH = 1024
 MATRICES = 32  # one for each batch in which 8B parameters travel

@@ -35,6 +35,6 @@ def without_device(path: Path) -> list[ast.Call]:
 
 
 def test_no_tensor_is_made_on_the_default_device() -> None:
-    files = [path for path in PACKAGE.rglob("*.py") if path.parent.name != "testing"]
+    files = PACKAGE.rglob("*.py")
     found = [f"{path}:{call.lineno}" for path in files for call in without_device(path)]
     assert not found, f'add device="cpu", or the device of what they are used with: {found}'

@@ -46,7 +46,7 @@ MODULES = (
     "outer",
     "settings",
     "sim.listener",
-    "testing",
+    "testing.namespaces",
     "training.layout",
     "training.replica",
     "training.settings",

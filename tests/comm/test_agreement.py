@@ -17,8 +17,8 @@ from gossamer.methods import DiLoCo
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing import run_workers
 from harnesses.damage import DAMAGES, damaging
+from harnesses.simulated_workers import run_workers
 
 CONTRIBUTIONS, RESULTS, VOTES = 0, 1, 2  # phases of an all-reduce
 Spoil = Callable[[int, Tag], float]  # receiver, tag: what is added to the payload

@@ -10,7 +10,7 @@ import torch
 
 import gossamer as gm
 from gossamer.comm.transfers import WEIGHTS_BYTES, WEIGHTS_S, WEIGHTS_WAIT_S, announced
-from gossamer.testing import run_workers
+from harnesses.simulated_workers import run_workers
 
 SIZE = 1_000_000
 

@@ -19,9 +19,9 @@ from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import NonFiniteError, PayloadCorrupt
 from gossamer.runtime.context import WorkerContext
 from gossamer.sharding import gathered
-from gossamer.testing import run_workers
 from gossamer.training import layout
 from harnesses.shard_groups import shard_groups, sharded
+from harnesses.simulated_workers import run_workers
 
 NUMEL = 3001
 

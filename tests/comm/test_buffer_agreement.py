@@ -7,7 +7,7 @@ from torch import Tensor, nn
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.context import Context, Round
 from gossamer.sim.network.links import Network
-from gossamer.testing import Outcome, run_workers
+from harnesses.simulated_workers import Outcome, run_workers
 
 
 class Buffered:

@@ -22,8 +22,8 @@ from gossamer.errors import CollectiveFailed
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.network.messages import SimMessage, SimMessages
-from gossamer.testing import run_workers
 from gossamer.training.settings import Training
+from harnesses.simulated_workers import run_workers
 from harnesses.tiers import by_tier
 
 CODECS = ("fp32", "bf16", "fp16", "int8", "int4", "int2", "int1", "e3m0", "ternary", "topk:0.1")

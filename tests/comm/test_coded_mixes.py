@@ -18,8 +18,8 @@ from gossamer.mixing.topologies import mixing_graph, parse_topology
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import PureNoise
-from gossamer.testing import run_workers
 from gossamer.training.settings import Training
+from harnesses.simulated_workers import run_workers
 from harnesses.tiers import by_tier
 
 CODECS = ("bf16", "int8", "int4", "int1", "e3m0", "topk:0.1")

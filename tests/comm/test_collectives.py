@@ -27,7 +27,7 @@ from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CoordinatorRestart, Faults, Hang
 from gossamer.sim.network.links import Network
-from gossamer.testing import run_workers
+from harnesses.simulated_workers import run_workers
 from harnesses.tiers import by_tier
 
 UNITS = ("worker", "step", "transfer", "collective")

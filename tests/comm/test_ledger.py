@@ -11,7 +11,7 @@ from gossamer.comm.ledger import Ledger, LedgerEntry
 from gossamer.comm.traffic import CONTROL
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
-from gossamer.testing import run_workers
+from harnesses.simulated_workers import run_workers
 
 Message = tuple[int, str, int, int, int]
 MESSAGES = st.lists(

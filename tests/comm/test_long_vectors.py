@@ -22,9 +22,9 @@ from gossamer.outer.nesterov import nesterov_step_
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.network.links import Network
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing import run_workers
 from gossamer.training import layout
 from gossamer.utils.heartbeat import listening
+from harnesses.simulated_workers import run_workers
 
 
 def gaussian(*shape: int) -> Tensor:

@@ -18,7 +18,7 @@ from gossamer.mixing.topologies import TOPOLOGIES, mixing_graph, parse_topology
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CoordinatorRestart, Faults, Hang, Outage, Partition
 from gossamer.sim.network.links import Network
-from gossamer.testing import Outcome, run_workers
+from harnesses.simulated_workers import Outcome, run_workers
 from harnesses.tiers import by_tier
 
 NAMED = sorted(set(TOPOLOGIES) - {"edges"})

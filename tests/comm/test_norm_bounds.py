@@ -22,7 +22,7 @@ from gossamer.methods import SGP, AnytimeSGD, DecoupledDiLoCo, DiLoCo, Method, M
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing import run_workers
+from harnesses.simulated_workers import run_workers
 
 SIZE = 3000
 

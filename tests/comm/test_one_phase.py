@@ -16,7 +16,7 @@ from gossamer.comm.context import Round
 from gossamer.errors import CollectiveFailed
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.network.links import Network
-from gossamer.testing import run_workers
+from harnesses.simulated_workers import run_workers
 
 AVERAGES = ("all_reduce", "survivors", "survivors to another vector")
 LATENCY_S = 0.1

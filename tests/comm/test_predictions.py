@@ -13,9 +13,9 @@ from gossamer.comm.predictions import group_js_distance
 from gossamer.measure.divergence import js_distance
 from gossamer.runtime.context import WorkerContext
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing import run_workers
 from gossamer.training.probes import log_probabilities
 from harnesses.damage import DAMAGES, Damage, damaging
+from harnesses.simulated_workers import run_workers
 
 
 class Given(TinyMLP):

@@ -15,7 +15,7 @@ from gossamer.errors import LinkFailed
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network, PairLink
-from gossamer.testing import run_workers
+from harnesses.simulated_workers import run_workers
 from harnesses.transports import connected, run
 
 SEGMENTS, SEGMENT = 6, 1024

@@ -25,9 +25,9 @@ from gossamer.decoupled.storage.log_index import LogEntry, Stamp
 from gossamer.decoupled.storage.update_log import SNAPSHOT_EVERY
 from gossamer.decoupled.updates.recovery import CHECKSUMS, GlobalWeights
 from gossamer.mixing.fragments import Fragment
-from gossamer.testing import run_workers
 from gossamer.transfer.fetch import Fetcher, serve_global
 from gossamer.utils.run_files import UPDATE_LOG
+from harnesses.simulated_workers import run_workers
 
 NUMEL = 4096
 SNAPSHOT = 4 * NUMEL

@@ -68,7 +68,7 @@ from gossamer.methods.decoupled_diloco import LearnerState, SyncerState
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.state_transfer import digest
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing.agent import enter_namespace
+from gossamer.testing.namespaces import enter_namespace
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 

@@ -20,9 +20,9 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP, Vector
-from gossamer.testing import run_workers
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
+from harnesses.simulated_workers import run_workers
 from harnesses.tiers import scheduled
 
 ADAMW = Training(learning_rate=0.02, clip_norm=0)

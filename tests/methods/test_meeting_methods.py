@@ -21,8 +21,8 @@ from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
-from gossamer.testing.workers import run_workers
 from gossamer.training.settings import Training
+from harnesses.simulated_workers import run_workers
 from harnesses.tiers import by_tier, scheduled
 
 LR = 0.1

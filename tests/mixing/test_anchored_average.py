@@ -14,10 +14,10 @@ from gossamer.methods import DecoupledDiLoCo
 from gossamer.mixing.anchored_average import final_model
 from gossamer.sim.faults.settings import Faults, SlowPhase
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing import run_workers
 from gossamer.transfer.final_average import average_replicas
 from harnesses.final_models import CASES, Case, learner
 from harnesses.goodput_cases import LoadedLinks
+from harnesses.simulated_workers import run_workers
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)

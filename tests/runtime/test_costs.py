@@ -31,9 +31,9 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.worker import SimWorker
 from gossamer.sim.world import Simulation
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing import run_workers
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
+from harnesses.simulated_workers import run_workers
 
 
 def tensors_in(*values: Any) -> list[Tensor]:

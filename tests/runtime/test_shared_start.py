@@ -12,9 +12,9 @@ import gossamer as gm
 from gossamer.decoupled.messages import Weights
 from gossamer.runtime.shared_start import share_start
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing import run_workers
 from gossamer.training.layout import ParameterLayout
 from gossamer.transfer.differing import tensor_pieces
+from harnesses.simulated_workers import run_workers
 
 SIZES = [slot.end - slot.offset for slot in ParameterLayout.of(TinyMLP().build()).slots]
 HEADER_BYTES = 8 * len(Weights(step=0, version=0).header())

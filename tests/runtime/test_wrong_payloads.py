@@ -33,8 +33,8 @@ from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.worker import SimWorker
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing import run_workers
 from harnesses.damage import DAMAGES, Damage, damaging, first_attempt_of
+from harnesses.simulated_workers import run_workers
 
 FAULTY = 2
 

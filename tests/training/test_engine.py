@@ -20,11 +20,11 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing import run_workers
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
 from gossamer.utils.seeding import derive_seed, torch_stream
+from harnesses.simulated_workers import run_workers
 
 AT_THE_END = Measure(every=0)
 

@@ -16,13 +16,13 @@ from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults, SlowPhase
 from gossamer.tasks.toy import Quadratic, TinyMLP, Vector
-from gossamer.testing import run_workers
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
 from gossamer.utils.seeding import torch_stream
 from harnesses import engines
+from harnesses.simulated_workers import run_workers
 
 
 class Noisy:

@@ -12,9 +12,9 @@ from gossamer.comm.tasks import in_background
 from gossamer.decoupled.messages import Weights, send
 from gossamer.errors import TimedOut
 from gossamer.tasks.toy import TinyMLP
-from gossamer.testing import run_workers
 from gossamer.transfer.fetch import Fetcher, serve
 from gossamer.transfer.final_weights import FinalUpdates
+from harnesses.simulated_workers import run_workers
 
 METHOD = gm.DecoupledDiLoCo(inner_steps=2, fragments=2)
 TIMEOUT_S, SERVES_S = 1.0, 30.0

@@ -12,11 +12,11 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.sim.faults.settings import CrashAt, Faults
-from gossamer.testing import run_workers
 from gossamer.transfer import final_tensors
 from gossamer.transfer.best_model import share_best, share_first
 from gossamer.transfer.final_average import average_replicas
 from gossamer.utils.run_files import EMA_STEPS
+from harnesses.simulated_workers import run_workers
 
 WIDTH = 200
 MATRIX = WIDTH * WIDTH

@@ -1,7 +1,7 @@
 """Ordinary messages expire with their round, but learners and syncers share no rounds.
 
 So they use *letters*: best-effort messages that nobody waits for, and of which only the newest
-counts. Both runtimes keep these rules (`gossamer.testing` has the checks):
+counts. Both runtimes keep these rules (`tests/harnesses/conformance` has the checks):
 
 - A letter has a key, (sender, kind, part), and a step number. For each key the receiver keeps the
   newest unread letter. A letter is read once, and none with an equal or lower step follows it.

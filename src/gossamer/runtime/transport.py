@@ -1,6 +1,6 @@
 """The message service between workers in every runtime: the semantics that methods rely on.
 
-Rules that every transport keeps (`gossamer.testing` has the suite that checks them):
+Rules that every transport keeps (`tests/harnesses/conformance` checks them):
 
 - A message is known by (sender, tag). It is delivered once, whole and undamaged, or it fails at
   both ends. Its payload is never interpreted.

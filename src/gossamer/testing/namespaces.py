@@ -9,6 +9,7 @@ Each host has its own link to a hub, shaped both ways; the hub is a host too (`h
 `distant_hosts` gives the same hosts with a long round trip between any two, and lost packets.
 """
 
+import ctypes
 import itertools
 import json
 import os
@@ -27,6 +28,7 @@ HUB_ADDRESS = f"{NETWORK}.254"
 
 _numbers = itertools.count()  # of networks of this process, which may have several at a time
 NOBODY = "02:00:00:00:00:00"  # an Ethernet address that no host has
+_CLONE_NEWNET = 0x40000000
 _TUNSETIFF, _TAP_WITHOUT_PREFIX = 0x400454CA, 0x1002  # from <linux/if_tun.h>
 _QUEUE_BYTES_LEAST = 1 << 16
 
@@ -249,3 +251,14 @@ def _tc(namespace: str, *words: str) -> None:
     subprocess.run(
         ["ip", "netns", "exec", namespace, "tc", *words], capture_output=True, check=True
     )
+
+
+def enter_namespace(name: str) -> None:
+    """Open the sockets of this thread, and of those that it starts, in a network namespace."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    handle = os.open(f"/run/netns/{name}", os.O_RDONLY)
+    try:
+        if libc.setns(handle, _CLONE_NEWNET) != 0:
+            raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {name}")
+    finally:
+        os.close(handle)

@@ -6,8 +6,8 @@ import pytest
 
 from gossamer.cluster.probe import LinkSpeed, measure_link
 from gossamer.errors import CommError
-from gossamer.testing.harness import Endpoints
-from gossamer.testing.simulated import SimHarness
+from harnesses.conformance.harness import Endpoints
+from harnesses.conformance.simulated import SimHarness
 
 
 @pytest.mark.extended

@@ -9,14 +9,14 @@ import pytest
 
 from gossamer.cluster.net.certs import issue
 from gossamer.cluster.transport.limits import Limits
-from gossamer.testing.conformance import CHECKS
-from gossamer.testing.conformance_letters import LETTER_CHECKS
-from gossamer.testing.harness import Harness, LetterHarness
-from gossamer.testing.loopback import KEEPALIVE_S, LoopbackHarness
-from gossamer.testing.namespaced import NamespaceHarness, namespaced
 from gossamer.testing.namespaces import missing
-from gossamer.testing.simulated import SimHarness
 from harnesses import warm_python
+from harnesses.conformance.checks import CHECKS
+from harnesses.conformance.harness import Harness, LetterHarness
+from harnesses.conformance.letters import LETTER_CHECKS
+from harnesses.conformance.loopback import KEEPALIVE_S, LoopbackHarness
+from harnesses.conformance.namespaced import NamespaceHarness, namespaced
+from harnesses.conformance.simulated import SimHarness
 from harnesses.tiers import scheduled
 
 pytestmark = pytest.mark.extended

@@ -31,8 +31,8 @@ from gossamer.cluster.transport.wire import DTYPES, Reason, are_finite
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, LinkFailed, PayloadCorrupt, PayloadNotFinite
-from gossamer.testing.harness import numbers, same_bits
-from gossamer.testing.loopback import CuttableLink
+from harnesses.conformance.harness import numbers, same_bits
+from harnesses.conformance.loopback import CuttableLink
 from harnesses.notices import Notices
 from harnesses.polling import until
 from harnesses.ports import reserve_port

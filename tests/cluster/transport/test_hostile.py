@@ -30,8 +30,8 @@ from gossamer.cluster.transport.wire import Header, Reason, Reply
 from gossamer.comm import traffic
 from gossamer.comm.context import Tag
 from gossamer.errors import ConfigError, LinkFailed, TimedOut
-from gossamer.testing.harness import PATIENCE_S, numbers
 from gossamer.utils.tensors import raw_bytes
+from harnesses.conformance.harness import PATIENCE_S, numbers
 from harnesses.transports import RUN, connected, run
 
 LIMITS = Limits(

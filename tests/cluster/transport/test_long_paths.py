@@ -18,8 +18,8 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.threshold import FACTOR
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.testing.harness import numbers, same_bits
-from gossamer.testing.loopback import CuttableLink
+from harnesses.conformance.harness import numbers, same_bits
+from harnesses.conformance.loopback import CuttableLink
 from harnesses.polling import until
 from harnesses.transports import connected
 

@@ -19,8 +19,8 @@ from gossamer.membership.member_log import MemberLog
 from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.progress import Progress
-from gossamer.testing.harness import numbers, same_bits
 from gossamer.training.settings import Training
+from harnesses.conformance.harness import numbers, same_bits
 from harnesses.transports import connected
 
 NARROW = Limits(streams_max=1)

@@ -26,7 +26,7 @@ from gossamer.cluster.transport.site_path import SitePath
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, ConfigError, LinkFailed, PayloadNotFinite, RunFailed
 from gossamer.sharding import Placement, ShardedTensor, ShardGroup, gathered, on_ranks, placed
-from gossamer.testing.harness import numbers, same_bits
+from harnesses.conformance.harness import numbers, same_bits
 from harnesses.notices import Notices
 from harnesses.polling import until
 from harnesses.ports import reserve_port

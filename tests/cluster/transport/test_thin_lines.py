@@ -20,8 +20,8 @@ from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
 from gossamer.errors import LinkFailed
-from gossamer.testing.harness import numbers, same_bits
-from gossamer.testing.loopback import CuttableLink
+from harnesses.conformance.harness import numbers, same_bits
+from harnesses.conformance.loopback import CuttableLink
 from harnesses.coordinators import RECIPE, running
 from harnesses.notices import Notices
 from harnesses.transports import connected

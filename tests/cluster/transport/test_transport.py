@@ -26,8 +26,8 @@ from gossamer.errors import (
     PeerLost,
     TimedOut,
 )
-from gossamer.testing.harness import PATIENCE_S, fate, numbers, same_bits
-from gossamer.testing.loopback import CuttableLink
+from harnesses.conformance.harness import PATIENCE_S, fate, numbers, same_bits
+from harnesses.conformance.loopback import CuttableLink
 from harnesses.polling import until
 from harnesses.tiers import scheduled
 from harnesses.transports import connected

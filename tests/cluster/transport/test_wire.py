@@ -16,8 +16,8 @@ from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD
 from gossamer.errors import LinkFailed
 from gossamer.printing import printable
-from gossamer.testing.harness import payloads, same_bits
 from gossamer.utils.tensors import raw_bytes
+from harnesses.conformance.harness import payloads, same_bits
 
 HEADER = Header(
     run_id="run",

@@ -7,7 +7,7 @@ of large payloads bypass gRPC (`data_path`).
 
 A worker knows its peers by their certificates. Without certificates everything stays on loopback.
 
-`gossamer.runtime.transport` states the rules, and `gossamer.testing.conformance` checks them on the
+`gossamer.runtime.transport` states the rules, and `tests/harnesses/conformance` checks them on the
 simulated network and on gRPC.
 """
 

@@ -12,7 +12,7 @@ from gossamer.cluster.net.sockets import dial_tcp
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.tags import Tag
-from gossamer.testing.harness import SLACK_S, left_over
+from harnesses.conformance.harness import SLACK_S, left_over
 
 KEEPALIVE_S = 1.0
 _SCENARIO_S = 60.0

@@ -18,8 +18,8 @@ from gossamer.comm.context import Transfer
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import LinkFailed, OutOfSync, PayloadCorrupt, TimedOut
-from gossamer.testing.conformance_faults import FAULT_CHECKS
-from gossamer.testing.harness import (
+from harnesses.conformance.faults import FAULT_CHECKS
+from harnesses.conformance.harness import (
     PATIENCE_S,
     Endpoints,
     Harness,

@@ -1,6 +1,6 @@
 """The conformance checks with faults: slow or cut links, and killed workers.
 
-See `gossamer.testing.conformance`.
+See `harnesses.conformance.checks`.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ import torch
 
 from gossamer.comm.tags import Tag
 from gossamer.errors import LinkFailed, PeerLost, TimedOut
-from gossamer.testing.harness import (
+from harnesses.conformance.harness import (
     PATIENCE_S,
     Endpoints,
     Harness,

@@ -1,12 +1,11 @@
 """A worker's transport in a process of its own, which another process drives.
 
-`python -m gossamer.testing.agent` imports everything once and then forks an agent for each line of
-JSON that it reads. An agent enters a network namespace before it opens anything, starts a
+`python -m harnesses.conformance.agent` imports everything once and then forks an agent for each
+line of JSON that it reads. An agent enters a network namespace before it opens anything, starts a
 `GrpcTransport` there and runs the commands that it receives over a Unix socket.
 """
 
 import asyncio
-import ctypes
 import io
 import json
 import os
@@ -28,21 +27,8 @@ from gossamer.comm.context import Transfer
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD
 from gossamer.errors import CommError
-from gossamer.testing.harness import left_over
-
-_CLONE_NEWNET = 0x40000000
-
-
-def enter_namespace(name: str) -> None:
-    """Open the sockets of this thread, and of those that it starts, in a network namespace."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    handle = os.open(f"/run/netns/{name}", os.O_RDONLY)
-    try:
-        if libc.setns(handle, _CLONE_NEWNET) != 0:
-            raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {name}")
-    finally:
-        os.close(handle)
-
+from gossamer.testing.namespaces import enter_namespace
+from harnesses.conformance.harness import left_over
 
 # -------------------------------------------------------------------------------- what is said
 

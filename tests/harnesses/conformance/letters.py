@@ -12,7 +12,7 @@ import torch
 
 from gossamer.comm.traffic import CONTROL
 from gossamer.decoupled.letters import Letter, Mail
-from gossamer.testing.harness import (
+from harnesses.conformance.harness import (
     PATIENCE_S,
     LetterEnds,
     LetterHarness,

@@ -34,9 +34,9 @@ from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.runtime.transport import Transport
-from gossamer.testing.agent import hear, say
-from gossamer.testing.harness import PATIENCE_S, SLACK_S
 from gossamer.testing.namespaces import Hosts, shaped_hosts
+from harnesses.conformance.agent import hear, say
+from harnesses.conformance.harness import PATIENCE_S, SLACK_S
 
 KEEPALIVE_S = 1.0
 MBIT = 1000.0
@@ -219,7 +219,10 @@ class _Forge:
         self._socket = str(folder / "agents.sock")
         self._listener = Listener(self._socket, "AF_UNIX", backlog=16)
         self._parent = subprocess.Popen(
-            [sys.executable, "-m", "gossamer.testing.agent"], stdin=subprocess.PIPE, text=True
+            [sys.executable, "-m", "harnesses.conformance.agent"],
+            stdin=subprocess.PIPE,
+            text=True,
+            cwd=Path(__file__).parents[2],  # which has the package `harnesses`
         )
 
     def start(self, options: dict[str, Any]) -> RemoteEnd:
