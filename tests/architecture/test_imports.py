@@ -93,7 +93,7 @@ LAYERS = {
         {"__init__", "__main__"},
     ],
     "gossamer.cluster": [
-        {"outcome", "progress_lines", "signal_relay", "site_name"},
+        {"full_device", "outcome", "progress_lines", "signal_relay", "site_name"},
         {"net", "changes", "program_fingerprint"},
         {"relay"},
         {"settings", "transport"},

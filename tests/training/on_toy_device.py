@@ -26,6 +26,7 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DeviceMesh, DTensor, Shard
 
 import gossamer as gm
+from gossamer.cluster.full_device import MARK_VARIABLE
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.logged import LoggedValues, checked_values
@@ -51,7 +52,7 @@ from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.held_weights import HeldWeights
 from gossamer.program.state.parameters import UserParameters
 from gossamer.program.state.projection_search import ProjectionSearch
-from gossamer.program.state.state_device import ANYWHERE
+from gossamer.program.state.state_device import ANYWHERE, note_full_device
 from gossamer.program.trainer_gradients import GradientCheck
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
@@ -1123,6 +1124,52 @@ def test_a_turns_copies_use_the_room_that_the_steps_leave(
                 network.take(Turn(limit=1, writes=added(-1, FIRST, SECOND, THIRD)))
                 gc.collect()  # the device's own code has cycles
     assert not sanitizer.races
+
+
+def run_out_of_memory(*_: object, **__: object) -> Tensor:
+    raise torch.OutOfMemoryError
+
+
+def test_a_room_that_another_process_has_taken_is_not_asked_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with sanitized():
+        room = DeviceRoom(torch.device("toy", 0))
+        assert room.lend(100, torch.float32) is not None
+        with monkeypatch.context() as full:
+            full.setattr(torch, "empty", run_out_of_memory)
+            assert room.lend(100, torch.float32) is None
+        assert room.lend(100, torch.float32) is None
+
+
+def test_a_checkpoint_that_finds_no_room_is_copied_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    values = torch.arange(1000.0)
+    with sanitized():
+        state = {"moment": values.to("toy")}
+        monkeypatch.setattr(type(state["moment"]), "clone", run_out_of_memory, raising=False)
+        copied = HostCopies().of(state, staging_workers=1)
+    assert torch.equal(copied["moment"], values)
+
+
+def test_each_lack_of_memory_leaves_more_of_the_device(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(MARK_VARIABLE, str(tmp_path / "of-a-rank" / "mark"))
+
+    def use(state_on: Any = "auto") -> tuple[str, bool]:
+        model = Deep().build().to("toy")
+        joined = gm.join("127.0.0.1:1", method=gm.DiLoCo(), model=model, state_on=state_on)
+        values = joined.given.program.values
+        with sanitized():
+            return values.device.type, values.may_stream
+
+    note_full_device(error := torch.OutOfMemoryError(), "device", is_resident=True)
+    assert use() == ("toy", False) and 'state_on="host"' in error.__notes__[0]
+    note_full_device(torch.OutOfMemoryError(), "auto", is_resident=True)
+    assert use() == ("cpu", True)
+    note_full_device(torch.OutOfMemoryError(), "auto", is_resident=False)
+    assert use() == ("cpu", False)
+    assert use("device") == ("toy", False)
 
 
 def test_a_copy_has_the_update_that_found_no_room(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Literal, Protocol
 
+from gossamer.cluster.full_device import MARK_NAME, MARK_VARIABLE
 from gossamer.cluster.outcome import (
     LAUNCHED_VARIABLE,
     OUTCOME_VARIABLE,
@@ -31,7 +32,7 @@ from gossamer.launch.programs import Program, SiteProgram
 from gossamer.launch.rank_launchers import failed_rank
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.slurm import until_first_failure
-from gossamer.launch.tracebacks import TracebackFilter, lasting_exception
+from gossamer.launch.tracebacks import TracebackFilter, final_exception, lasting_exception
 from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
 from gossamer.utils.debug_log import is_debug_line
 
@@ -346,6 +347,7 @@ class Child:
             host: where it listens; None: as its settings say.
         """
         variables = program.variables(host)
+        variables[MARK_VARIABLE] = str(program.log.absolute().with_suffix(f".{MARK_NAME}"))
         cleanup = contextlib.ExitStack()
         name = variables.get(OUTCOME_VARIABLE)
         if name is None:  # only a site of `start` keeps its outcome, for its next start
@@ -444,7 +446,8 @@ class Child:
             rank, code, error = failure
             return f"{rank}: {error if error and code > 0 else describe_exit(code)}"
         lines = [line for line in text.splitlines() if not is_debug_line(line)]
-        return (lines or [""])[-1]
+        raised = final_exception("\n".join(lines)) if self._child.returncode == 1 else ""
+        return raised or (lines or [""])[-1]
 
 
 def _opened_log(path: Path) -> BinaryIO:

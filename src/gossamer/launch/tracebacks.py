@@ -25,6 +25,7 @@ _DIVERGED = (
     "`gossamer export` writes the last sound model, and with --best the best one"
 )
 _LINES_MAX = 400  # of a traceback and the output after it
+_MESSAGE_LINES_MAX = 8  # CUDA's errors have five, with their cause in the first
 
 
 def lasting_exception(output: str, first_error: str = "", code: int = 1) -> str:
@@ -45,6 +46,13 @@ def lasting_exception(output: str, first_error: str = "", code: int = 1) -> str:
         return _DIVERGED
     is_transient = _TRANSIENT.search(last[1]) and not _OF_CODE.match(last[1])
     return "" if is_transient else re.sub(r"0x[0-9a-f]{6,}", "0x...", last[0])
+
+
+def final_exception(output: str) -> str:
+    """Return the first line of the exception with which the output ends; empty if it has none."""
+    *_, last = None, *_TRACEBACK.finditer(output)
+    is_final = last is not None and output[last.end() :].count("\n") < _MESSAGE_LINES_MAX
+    return last[1] if last and is_final else ""
 
 
 class TracebackFilter:

@@ -77,6 +77,7 @@ from gossamer.program.state.models import (
     Models,
 )
 from gossamer.program.state.offloading import is_offloaded
+from gossamer.program.state.state_device import note_full_device
 from gossamer.program.state.user_state import Stateful
 from gossamer.program.state.zero_engines import (
     clips_gradients,
@@ -528,8 +529,10 @@ class SiteRun(Run):
         is_early = error is None and not self.over
         counts = (self.steps_completed, self.engine.steps_here)
         has_counted_steps = is_early and self.tokens is not None and self.num_steps in counts
-        if isinstance(error, torch.OutOfMemoryError) and self.engine.values.device.type != "cpu":
-            error.add_note('`gm.join(..., state_on="host")` leaves more GPU memory to training')
+        if isinstance(error, torch.OutOfMemoryError):
+            is_resident = self.engine.values.device.type != "cpu"
+            if is_resident or self.engine.replica.room is not None:
+                note_full_device(error, self.options.state_on, is_resident=is_resident)
         self.leave(error)
         if is_early and self._has_asked_to_end:
             raise ConfigError(

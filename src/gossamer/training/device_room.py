@@ -42,7 +42,11 @@ class DeviceRoom:
         num_bytes = numel * dtype.itemsize
         if sum(self._lent.copy().values()) + (1 + _SCRATCH_COPIES) * num_bytes > self._bytes_max:
             return None
-        memory = torch.empty(numel, dtype=dtype, device=self._device)
+        try:
+            memory = torch.empty(numel, dtype=dtype, device=self._device)
+        except torch.OutOfMemoryError:  # the program, or another process, has taken the room
+            self._bytes_max = 0
+            return None
         loan = object()
         self._lent[loan] = num_bytes
         weakref.finalize(memory.untyped_storage(), self._lent.pop, loan).atexit = False

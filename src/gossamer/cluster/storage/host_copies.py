@@ -69,7 +69,10 @@ class HostCopies:
         """
         distinct = _distinct(tensors)
         staged = _staged_names(distinct, staging_workers) if staging_workers else set()
-        self._staged = {name: distinct[name].detach().clone() for name in staged}
+        try:
+            self._staged = {name: distinct[name].detach().clone() for name in staged}
+        except torch.OutOfMemoryError:  # spare memory may lie in pieces, or be another process's
+            self._staged = {}
         self._buffers = {
             name: buffer
             for name, buffer in self._buffers.items()
@@ -81,7 +84,7 @@ class HostCopies:
                 self._buffers[name] = _new_buffer(tensor)
             if isinstance(tensor, ShardedTensor):
                 sharded.append((tensor, self._buffers[name]))
-            elif name not in staged:
+            elif name not in self._staged:
                 copy_across(tensor.detach(), self._buffers[name])
         for device in {tensor.device for tensor in self._staged.values()}:
             finish_queued(device)

@@ -183,7 +183,9 @@ class UserParameters:
     @property
     def may_stream(self) -> bool:
         """True if the vectors are on the host only to leave room on the model's one device."""
-        if self._place.state_on != "auto" or not self.flat.is_cpu or self._site.size > 1:
+        place = self._place
+        is_wanted = place.state_on == "auto" and place.allowed != "nothing"
+        if not is_wanted or not self.flat.is_cpu or self._site.size > 1:
             return False
         tensors = *self.tensors().values(), *self.master_tensors().values()
         device, *others = {tensor.device for tensor in tensors}

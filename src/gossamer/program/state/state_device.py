@@ -2,7 +2,8 @@
 
 On the model's device the state is faster, as only outgoing messages are copied to host memory. But
 a program's activations are not known before it trains, and may fill the device. So by default the
-state goes there only if it takes a small fraction of the free memory.
+state goes there only if it takes a small fraction of the free memory. A site that runs out of
+memory all the same is restarted with less on its device (`gossamer.cluster.full_device`).
 """
 
 from collections.abc import Sequence
@@ -11,6 +12,7 @@ from typing import NamedTuple, get_args
 import torch
 from torch import Tensor
 
+from gossamer.cluster.full_device import DeviceUse, allowed_use, mark_full
 from gossamer.errors import ConfigError
 from gossamer.membership.settings import StateOn
 from gossamer.methods.base import SITE_VECTORS, Method
@@ -25,10 +27,11 @@ _HOST = torch.device("cpu")
 
 
 class StatePlace(NamedTuple):
-    """The `state_on` setting, and the state's size: see `Method.site_vectors`."""
+    """The `state_on` setting, the state's size (`Method.site_vectors`), and a limit for "auto"."""
 
     state_on: StateOn
     vectors: float
+    allowed: DeviceUse = "state"
 
 
 ANYWHERE = StatePlace("auto", SITE_VECTORS)
@@ -42,7 +45,7 @@ def state_place(state_on: StateOn, method: Method) -> StatePlace:
     if state_on not in get_args(StateOn):
         raise ConfigError(f'state_on: got {state_on!r}; allowed: "auto", "device", "host"')
     needs_host = state_on == "auto" and not method.is_built_in
-    return StatePlace("host" if needs_host else state_on, method.site_vectors)
+    return StatePlace("host" if needs_host else state_on, method.site_vectors, allowed_use())
 
 
 def choose_state_device(
@@ -71,6 +74,8 @@ def choose_state_device(
         obstacle = "the model is on the CPU"
     elif state_on == "host":
         obstacle = 'state_on is "host", or the method is one of your own'
+    elif state_on == "auto" and place.allowed != "state":
+        obstacle = f'this site has run out of memory on {device}; `state_on="device"` tries again'
     elif state_on == "auto":
         training_bytes = TRAINING_VECTORS * sum(part.nbytes for part in parts)
         obstacle = _lack_of_room(device, state_bytes, training_bytes)
@@ -90,6 +95,18 @@ def choose_state_device(
         f"{state} is on {device}, so that only payloads are copied to the host; "
         f'`state_on="host"` (`gm.join`, [cluster]) leaves that memory to training'
     )
+
+
+def note_full_device(error: BaseException, state_on: StateOn, *, is_resident: bool) -> None:
+    """Let the site's next start leave more of its device, or tell the user how to.
+
+    Args:
+        is_resident: the state is on the device; otherwise its fragments stream through it.
+    """
+    if state_on == "auto" and mark_full("state" if is_resident else "fragments"):
+        error.add_note("From its next start on, this site leaves more GPU memory to training")
+    else:
+        error.add_note('`gm.join(..., state_on="host")` leaves more GPU memory to training')
 
 
 def _lack_of_room(device: torch.device, state_bytes: int, training_bytes: int) -> str | None:
