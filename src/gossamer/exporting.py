@@ -54,6 +54,7 @@ from gossamer.runtime.identity.description import SETTINGS, program_tensors_in
 from gossamer.sim.best_model import read_best
 from gossamer.stored.checkpoints import VERSIONS
 from gossamer.stored.programs import FOLDERS
+from gossamer.stored.simulations import open_for_export
 from gossamer.tasks.data.tokenizer import FILE as TOKENIZER
 from gossamer.tasks.data.tokenizer import Tokenizer
 from gossamer.tasks.models.portable import make_portable
@@ -393,7 +394,7 @@ def _export_checkpoint(run: RunFolder, out: Path, recipe: Path | None) -> Export
     document = read_label(checkpoint)
     if "header" not in document:
         raise ConfigError(f"{str(run.path)!r} has a worker's checkpoints; name it worker-NNN again")
-    selection = _select_simulated(checkpoint, document)
+    selection = _select_simulated(checkpoint, open_for_export(document))
     paths = list(selection.paths.values())
     if recipe is not None or (run.has_begun and run.settings()["task.name"] != "program"):
         write_averaged(paths, _with_data(_engine_of(run, recipe)), out, selection.weights)
@@ -405,17 +406,16 @@ def _export_checkpoint(run: RunFolder, out: Path, recipe: Path | None) -> Export
 
 def _select_simulated(checkpoint: Path, document: Mapping[str, Any]) -> Selection:
     """Return the workers of a simulator's checkpoint that take part, and are furthest on."""
-    processes = document.get("places", document.get("workers", {}))  # the latter: of schema 1
     files = {
         int(file.stem.removeprefix(WORKER_PREFIX)): file
         for file in sorted(checkpoint.glob(f"{WORKER_GLOB}.safetensors"))
     }
     done = {}
     for worker in files:
-        saved = processes.get(str(worker))
-        if saved and saved["state"] and not saved.get("absence"):
+        saved = document["places"].get(str(worker))
+        if saved and saved["state"] and not saved["absence"]:
             done[worker] = saved["state"]["rounds_completed"]
-    finished = document["begun"].get("finished", ())
+    finished = document["begun"]["finished"]
     done |= dict.fromkeys(finished, document["header"]["train"]["rounds"])
     newest = max(done.values())
     if all(RECORD in StoredTensors(files[worker]) for worker in done):  # which count at any round

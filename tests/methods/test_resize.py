@@ -109,7 +109,7 @@ def test_of_runs_with_syncers_only_the_default_takes_another_number_of_workers(
             configuration={"method": method.identity(), "train": {"workers": workers}},
         )
 
-    saved = {"membership": {"seats": []}, "identity": settings(3).identity()}
+    saved = {"membership": {"seats": []}, "identity": settings(3).identity(), "declarations": {}}
     if method.name == "decoupled_diloco":
         assert settings(after).change(saved)
         return

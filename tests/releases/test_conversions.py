@@ -3,6 +3,7 @@
 import json
 import shutil
 import tarfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -10,11 +11,19 @@ import torch
 from safetensors.torch import load_file
 
 from gossamer import cli
+from gossamer.cluster.coordinator.bucket import read_state
+from gossamer.cluster.coordinator.server import Coordinator
+from gossamer.cluster.coordinator.store import peek_state
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.selection import read_label
+from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
 from gossamer.launch.program_session import stopped_run
+from gossamer.measure.verdict import lines_in
+from gossamer.membership.persistence import dump
+from gossamer.membership.spec import RunSpec, SharedSettings
+from gossamer.membership.state_machine import Membership
 from gossamer.recipe.loading import dump_recipe, load_recipe, variant
 from gossamer.report.run_folder import RunFolder
 from gossamer.reproduce.results import PlannedRun
@@ -23,6 +32,7 @@ from gossamer.stored.checkpoints import VERSION, has_other_cut, open_checkpoint
 from gossamer.stored.programs import open_order
 from gossamer.stored.runs import RECIPE_HEADING
 from gossamer.stored.settings import open_method_text, open_options
+from harnesses.coordinators import settings
 from harnesses.notices import Notices
 
 STORED = Path(__file__).parent / "stored"
@@ -32,6 +42,40 @@ REAL = '[task]\nname = "least_squares"\n[method]\nname = "diloco"\n[run]\nworld 
 
 def summary_of(run: Path) -> dict:
     return json.loads((run / "summary.json").read_text())
+
+
+def test_each_stored_store_and_copy_has_the_fields_that_are_always_written(tmp_path: Path) -> None:
+    fresh = dump(Membership(RunSpec(2, 9, SharedSettings()), "0" * 32, now_s=0))
+    coordinator = Coordinator(settings(tmp_path))
+    coordinator.commit()
+    with closing(coordinator.store) as store:
+        written = store.load()
+    opened = [peek_state(path) for path in STORED.glob("**/*.sqlite")]
+    opened += [read_state(UrlStore(path.as_uri())) for path in STORED.glob("*/bucket")]
+    assert len(opened) > 30
+    for document in filter(None, opened):
+        assert document.keys() >= written.keys()
+        assert document["membership"].keys() >= fresh.keys()
+        assert document["membership"]["log"].keys() == fresh["log"].keys()
+
+
+def test_each_stored_verdict_has_its_lines() -> None:
+    summaries = [summary_of(path.parent) for path in STORED.glob("*/*/summary.json")]
+    verdicts = [summary for summary in summaries if summary.get("verdict")]
+    assert any("alone_least_s" not in summary["verdict"] for summary in verdicts)
+    for summary in verdicts:
+        assert f"{summary['verdict']['trained']:,} of" in lines_in(summary)[0]
+
+
+def test_the_first_releases_unfinished_simulation_is_exported(tmp_path: Path) -> None:
+    run = shutil.copytree(STORED / "dc24eb6f/train-diloco", tmp_path / "run")
+    files = run.glob("checkpoints/round-000002/worker-*.safetensors")
+    workers = torch.stack([load_file(file)["parameters"] for file in files])
+    for name in ("summary.json", "workers.safetensors", "model.safetensors"):
+        (run / name).unlink()
+    assert cli.run(["export", str(run), "--out", str(tmp_path / "out")]) == 0
+    (weights,) = load_file(tmp_path / "out/model.safetensors").values()
+    torch.testing.assert_close(weights.flatten(), workers.mean(0))
 
 
 def test_each_stored_recipe_opens_as_one_that_is_written_today(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from gossamer.report.figures import loss_plots
 from gossamer.report.history import RunHistory
 from gossamer.report.page import Page
 from gossamer.report.records import Record
+from gossamer.stored.stores import open_event
 
 NAME, ESCAPED = "<b>$$a$$", "&lt;b&gt;$$a$$"
 AGES = {"worker": 0, "ages": {"exchange": {"seconds": 30.0, "count": 4}}}
@@ -20,7 +21,7 @@ SITE = {**AGES, "role": "worker", "name": NAME, "gpus": "8 x H100", "phase": "ru
 def parts_of(phase: str, passed_s: float, **noted: Any) -> dict[str, str]:
     start = {"run_id": "r", "configuration": {}, "workers": 1, "syncers": 0, "rounds": 9}
     events = [{"kind": "start", "at_s": 0.0, **start}, {"kind": "ages", "at_s": 0.0, **noted}]
-    history = RunHistory(events, Path(), phase, read_s=passed_s)
+    history = RunHistory(list(map(open_event, events)), Path(), phase, read_s=passed_s)
     return json.loads(Page("x", [history.record()], histories=[history]).news())
 
 

@@ -11,7 +11,7 @@ from gossamer.report.tables import table_cells
 def test_the_top_chart_has_no_gap_and_the_table_names_the_method() -> None:
     start = {"run_id": "a" * 32, "workers": 1, "syncers": 0, "rounds": 99, "at_s": 0.0}
     events: list[dict[str, Any]] = [
-        {"kind": "start", "configuration": {"method": {"name": "gasloc"}}, **start}
+        {"kind": "start", "name": "", "configuration": {"method": {"name": "gasloc"}}, **start}
     ]
     for count, index in enumerate([*range(1, 51), 4, 5, 6], start=1):
         row = {"round": index, "generation": int(count > 50), "at_s": float(count)}

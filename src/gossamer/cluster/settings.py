@@ -64,7 +64,7 @@ def check_given_rounds(saved: dict[str, Any], new: dict[str, Any], *, remedy: st
         new: the configuration with the given rounds.
         remedy: how the user takes --rounds back.
     """
-    agreed = saved.get("declarations", {}).get("agreed")
+    agreed = saved["declarations"].get("agreed")
     if not agreed:
         return  # no program has declared its batch or length
     old = saved["identity"]["configuration"]

@@ -162,7 +162,7 @@ def _newest_state(
             copies.append((state, without_secrets(bucket)))
     except RunFailed as error:
         notify("download_failed", str(error))
-    return max(copies, key=lambda copy: copy[0].get("saves", 0), default=None)
+    return max(copies, key=lambda copy: copy[0]["saves"], default=None)
 
 
 def at_url[T](url: str, work: Callable[[UrlStore], T]) -> T:
@@ -189,7 +189,7 @@ def _of_state(state: dict[str, Any] | None, source: str) -> FinishedRun | None:
         status.run_id,
         status.num_rounds,
         status.goodput,
-        name=state.get("name"),
+        name=state["name"],
     )
 
 

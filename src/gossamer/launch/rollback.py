@@ -76,8 +76,8 @@ def roll_back(
             set_results_aside(path.parent)
         elif request.to_round is not None:
             membership.go_back(reply.rollbacks, 0.0)
-            saved.update(membership=persistence.dump(membership), saves=saved.get("saves", 0) + 1)
-            if url := bucket or saved.get("bucket"):
+            saved.update(membership=persistence.dump(membership), saves=saved["saves"] + 1)
+            if url := bucket or saved["bucket"]:
                 _copy_to_bucket(url, saved)
             store.save(membership.revision, saved)
             write_rollbacks(beside_store(path), membership.run_id, reply.rollbacks)

@@ -12,6 +12,7 @@ from gossamer.measure.alone import TimeAlone, time_alone
 from gossamer.measure.causes import main_cause
 from gossamer.measure.costs import RunCosts
 from gossamer.measure.remedies import Kind
+from gossamer.stored.journals import open_verdict
 from gossamer.utils.units import format_bytes, format_duration
 
 
@@ -44,8 +45,8 @@ class Verdict(BaseModel):
     machine_hours: float
     goodput: float | None
     alone_s: float
-    alone_least_s: float | None = None
-    alone_most_s: float | None = None
+    alone_least_s: float
+    alone_most_s: float
     alone_unknown: str | None = None
     alone_share: float
     total_s: float | None = None
@@ -93,8 +94,7 @@ class Verdict(BaseModel):
 
     @property
     def _alone(self) -> TimeAlone:
-        least_s = self.alone_least_s or self.alone_s
-        return TimeAlone(least_s, self.alone_most_s or self.alone_s, self.alone_unknown)
+        return TimeAlone(self.alone_least_s, self.alone_most_s, self.alone_unknown)
 
     def _gain(self) -> str:
         alone = self._alone
@@ -167,13 +167,13 @@ def _bill(time_s: float, machine_hours: float) -> str:
 def lines_in(summary: Mapping[str, Any]) -> list[str]:
     """Return the lines of the verdict in a summary, if it has one."""
     stored = summary.get("verdict")
-    return Verdict.model_validate(stored).lines() if stored else []
+    return Verdict.model_validate(open_verdict(stored)).lines() if stored else []
 
 
 def answer_in(summary: Mapping[str, Any]) -> str | None:
     """Return the `Verdict.answer` in a summary, if it has one."""
     stored = summary.get("verdict")
-    return Verdict.model_validate(stored).answer() if stored else None
+    return Verdict.model_validate(open_verdict(stored)).answer() if stored else None
 
 
 def verdict_of(run: RunCosts) -> Verdict | None:

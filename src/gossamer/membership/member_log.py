@@ -169,5 +169,5 @@ class MemberLog:
         log.newest_started = saved["newest_started"]
         log._since = dict(saved["since"])
         log._gone = set(saved["gone"])
-        log._done = set(saved.get("done", ()))
+        log._done = set(saved["done"])
         return log

@@ -90,7 +90,7 @@ def load(
         settled: its processes are known to be unchanged. Otherwise each has to report first.
     """
     membership = Membership(
-        plan, saved["run_id"], history=saved["history"], base=saved.get("base", 0), now_s=now_s
+        plan, saved["run_id"], history=saved["history"], base=saved["base"], now_s=now_s
     )
     if "early_end" in saved:
         membership.set_early_end(EarlyEnd(**current_early_end(saved["early_end"])))
@@ -102,7 +102,7 @@ def load(
     membership.owners = tuple(saved.get("owners", ()))
     membership.losses = [Loss(**loss) for loss in saved["losses"]]
     # The drained processes may have ended meanwhile; new ones are meant to continue the run.
-    (membership.leaving if settled else membership.were_leaving).update(saved.get("leaving", ()))
+    (membership.leaving if settled else membership.were_leaving).update(saved["leaving"])
     for record, lease in zip(membership.seats, saved.get("leases", ()), strict=False):
         record.resume(lease)
     for record in membership.seats:
@@ -145,7 +145,7 @@ def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) ->
 
 def take_accounts(membership: Membership, saved: dict[str, Any]) -> None:
     """Continue the goodput of a `dump`; a site that is no longer planned stops counting."""
-    accounts = saved.get("accounts", [])
+    accounts = saved["accounts"]
     num_kept = len(_without_moved_places(saved, membership.plan)["seats"])
     moved = {seat["worker"]: seat["role"] for seat in saved["seats"][num_kept:]}
     membership.accounts.load(accounts, moved)
@@ -229,6 +229,8 @@ def rebuild(
         record.reason = _ASKS_AGAIN
     saved = {
         "run_id": view.run_id,
+        "base": 0,
+        "accounts": [],
         "generation": max((entry.generation for entry in view.entries), default=0),
         "history": view.log.newest_started > 0,
         "phase": view.phase,

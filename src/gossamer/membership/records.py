@@ -205,12 +205,13 @@ class MemberRecord:
     @classmethod
     def load(cls, saved: dict[str, Any], now_s: float) -> MemberRecord:
         """Return a stored record; a live process gets a full lease, and must report again."""
+        saved = open_member(saved)
         entry = saved["entry"]
         values = {
-            **open_member(saved),
+            **saved,
             "checkpoint_rounds": tuple(saved["checkpoint_rounds"]),
             "relayed_for": frozenset(saved.get("relayed_for", ())),
-            "left_out": tuple(map(tuple, saved.get("left_out", ()))),
+            "left_out": tuple(map(tuple, saved["left_out"])),
             "kept": tuple(Series.model_validate(s, strict=False) for s in saved.get("kept", ())),
             "entry": None if entry is None else Entry(**entry),
         }

@@ -19,6 +19,7 @@ from gossamer.notices import notify
 from gossamer.report import bill
 from gossamer.report.history import RunHistory
 from gossamer.report.records import Event, Record, read_records
+from gossamer.stored.stores import open_event
 from gossamer.utils.metrics_file import METRICS
 from gossamer.utils.run_files import SUMMARY, WORKER_GLOB
 
@@ -152,7 +153,7 @@ def _shown_events(store: Store) -> list[Event]:
     for (run_id,) in store.query("SELECT run FROM history ORDER BY id DESC LIMIT 1"):
         history, last = History(store, run_id, num_workers=1), 0
         while (page := history.page(last)).events:
-            events += map(json.loads, page.events)
+            events += (open_event(json.loads(event)) for event in page.events)
             last = page.last
     return events
 

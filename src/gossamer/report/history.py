@@ -72,7 +72,7 @@ class RunHistory:
     @property
     def name(self) -> str:
         """Return the name that `status` and the run's folder have, or else its id's start."""
-        return printable(self._start.get("name") or self._start["run_id"][:8])
+        return printable(self._start["name"] or self._start["run_id"][:8])
 
     def commands(self) -> dict[str, list[int]]:
         """Return the newest command of each site's program, with the workers that run it."""
@@ -132,8 +132,8 @@ class RunHistory:
         passed_s = max(0.0, self.read_s - noted["at_s"])
         for age in (age for row in noted["processes"] for age in row["ages"].values()):
             age["seconds"] += passed_s
-        troubles = _aged(noted.get("troubles", ()), passed_s)
-        left_s = noted.get("left_s")
+        troubles = _aged(noted["troubles"], passed_s)
+        left_s = noted["left_s"]
         if passed_s > _STALE_S:
             left_s = None
             troubles.insert(0, {"text": "the coordinator stores no news", "age_s": passed_s})

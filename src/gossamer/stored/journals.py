@@ -1,12 +1,24 @@
-"""The journals of earlier releases, completed from their process's summary.
+"""The summaries of earlier releases, and their journals, completed from those.
 
 Until 0.3.0 a journal had no "end" and syncers kept none. In 0.1.0 workers kept none either.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 _TOTALS = ("samples", "time_s", "train_time_s", "failed_transfers", "bytes_by_kind", "records")
+
+
+def open_verdict(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a summary's verdict. The first ones had no range for the time of one site alone."""
+    ends = {key: saved.get(key) or saved["alone_s"] for key in ("alone_least_s", "alone_most_s")}
+    return {**saved, **ends}
+
+
+def summary_generation(summary: Mapping[str, Any], of_checkpoints: Iterable[int]) -> int | None:
+    """Return a summary's generation. The first ones had none, but that of the last checkpoint."""
+    generation: int | None = summary.get("generation", max(of_checkpoints, default=None))
+    return generation
 
 
 def completed_journal(

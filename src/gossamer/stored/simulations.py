@@ -6,6 +6,7 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.stored.checkpoints import has_other_cut, is_unsealed
+from gossamer.stored.stores import open_membership
 
 _EVERY = "checkpoint_every"
 _NO_PROGRESS = {"steps_completed": 0, "samples_completed": 0, "learning_rate": 0.0}
@@ -18,7 +19,16 @@ def open_simulation(document: dict[str, Any], header: dict[str, Any]) -> dict[st
     if has_other_cut(document):  # letters and simulated disks name the old fragments
         places = {name: _anew(place, document) for name, place in document["places"].items()}
         document = document | {"places": places, "letters": []}
-    return document
+    begun = document["begun"]
+    return document | {"begun": begun | {"members": open_membership(begun["members"])}}
+
+
+def open_for_export(document: dict[str, Any]) -> dict[str, Any]:
+    """Return the document with today's `places` and finished workers; it needs no other run."""
+    if "places" in document:
+        return document
+    places = {worker: {"absence": None} | saved for worker, saved in document["workers"].items()}
+    return document | {"places": places, "begun": {"finished": []} | document["begun"]}
 
 
 def open_tensors(

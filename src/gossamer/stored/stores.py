@@ -41,23 +41,49 @@ UPGRADES = {1: _TO_VERSION_2 + _TO_NEWEST, **dict.fromkeys(range(2, VERSION), _T
 
 
 def open_store(document: dict[str, Any]) -> dict[str, Any]:
-    """Return the document of a store."""
+    """Return the document of a store, or of its copy in a bucket."""
     membership, identity = document.get("membership"), document.get("identity")
     if not (isinstance(membership, dict) and isinstance(identity, dict)):
         return document
     configuration = open_configuration(identity.get("configuration"))
-    if "generation" not in membership:  # of 0.1.0
-        membership = membership | {"generation": 0}
-        if configuration.get("task") == {"name": "own"}:
-            configuration.setdefault("keepalive_s", _KEEPALIVE_S)
+    is_of_first_release = "generation" not in membership
+    if is_of_first_release and configuration.get("task") == {"name": "own"}:
+        configuration.setdefault("keepalive_s", _KEEPALIVE_S)
     if "configuration" in identity:
         identity = identity | {"configuration": configuration}
-    return document | {"identity": identity, "membership": membership}
+    later = {
+        "saves": 0,
+        "bucket": "",
+        "name": None,
+        "takes_over": True,
+        "revoked": None,
+        "declarations": {},
+        "programs": {},
+        "site_sizes": {},
+        "step_offsets": {},
+    }
+    return later | document | {"identity": identity, "membership": open_membership(membership)}
+
+
+def open_membership(saved: dict[str, Any]) -> dict[str, Any]:
+    """Return a coordinator's membership, real or simulated, with the fields of later releases."""
+    later = {"generation": 0, "base": 0, "accounts": [], "leaving": []}
+    return later | saved | {"log": {"done": []} | saved["log"]}
 
 
 def open_member(saved: dict[str, Any]) -> dict[str, Any]:
     """Return a process's record. Up to 0.4.0, only a drained one was retired."""
-    return {"retired": (saved["phase"], saved.get("cause")) == ("lost", "drained"), **saved}
+    is_drained = (saved["phase"], saved.get("cause")) == ("lost", "drained")
+    return {"retired": is_drained, "left_out": [], **saved}
+
+
+def open_event(event: dict[str, Any]) -> dict[str, Any]:
+    """Return an event of a store's history, with the fields of later releases."""
+    if event["kind"] == "start":
+        return {"name": ""} | event
+    if event["kind"] == "ages":
+        return {"troubles": [], "left_s": None} | event
+    return event
 
 
 def open_site_data(given: Any) -> Any:

@@ -58,7 +58,7 @@ class Run:
         self.store = Store(path)
         self.history = History(self.store, RUN, num_workers=128)
         about = {"run_id": RUN, "workers": 2, "syncers": 0, "rounds": 9, "configuration": RECIPE}
-        self.history.add("start", about, 0)
+        self.history.add("start", about | {"name": ""}, 0)
         self.boxes = [outbox.Outbox(), outbox.Outbox()]
 
     def read(self) -> RunHistory:

@@ -28,6 +28,7 @@ from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError, NotOwner, RunFailed
 from gossamer.membership.lineage import Labels
 from gossamer.notices import notify
+from gossamer.stored.stores import open_store
 from gossamer.utils.checkpoint_folders import STATE
 from gossamer.utils.files import write_atomically
 from gossamer.utils.run_files import ROUND_PREFIX, WORKER_PREFIX, round_of
@@ -72,14 +73,16 @@ def read_state(remote: UrlStore, claim: Claim | None = None) -> dict[str, Any] |
     """Return the coordinator's state in a bucket, if any. Raises `NotOwner` for a wrong `claim`."""
     if claim is not None:
         claim.check(remote)
-    return json.loads(remote.read(_STATE)) if STATE in remote.names(_FOLDER) else None
+    if STATE not in remote.names(_FOLDER):
+        return None
+    return open_store(json.loads(remote.read(_STATE)))
 
 
 def replace_state(remote: UrlStore, state: dict[str, Any]) -> None:
     """Replace the bucket's copy of a state while no coordinator runs. Raises `NotOwner`."""
     if theirs := read_state(remote):
         is_same_run = theirs["membership"]["run_id"] == state["membership"]["run_id"]
-        if not is_same_run or theirs.get("saves", 0) >= state["saves"]:
+        if not is_same_run or theirs["saves"] >= state["saves"]:
             raise NotOwner(
                 f"{remote.shown} holds another run than this store, or a later state; start the "
                 f"coordinator, and then repeat this command"
@@ -97,7 +100,7 @@ def _fetch(remote: UrlStore, path: Path, claim: Claim) -> bool:
             ours = store.load()
     if ours is not None:
         run = theirs["membership"]
-        is_current = ours.get("saves", 0) >= theirs["saves"]
+        is_current = ours["saves"] >= theirs["saves"]
         # Until a run has trained, its coordinator may take another id.
         if ours["membership"]["run_id"] != run["run_id"] and (run["history"] or not is_current):
             raise NotOwner(f"{remote.shown} holds another run than {path}; give another URL")

@@ -103,7 +103,7 @@ class HostedRun:
             self.store = Store(settings.store, outlasts_disk=True)
         try:
             saved = self._load_store()
-            self.gate = Gate(credentials, (saved or {}).get("revoked"))  # whichever run it was
+            self.gate = Gate(credentials, saved["revoked"] if saved else None)  # of any run
             self.listed_at_start = self.gate.listed()
             saved = self._load_length(saved)
             self.membership = self._resume(saved)
@@ -157,7 +157,7 @@ class HostedRun:
         """Return the stored state, and prepare its copies."""
         saved = self.store.load()
         url = self.settings.bucket
-        self._saves = (saved or {}).get("saves", 0)  # says which of two copies is newer
+        self._saves = saved["saves"] if saved else 0  # says which of two copies is newer
         claim = Claim(self.credentials, self.settings.take_over)
         self.bucket = RunBucket(url, self.store, claim) if url else None
         return saved
@@ -186,7 +186,7 @@ class HostedRun:
         if self.settings.begin_again:
             saved = None
         else:
-            self._takes_over = saved is None or saved.get("takes_over", True)
+            self._takes_over = saved is None or saved["takes_over"]
         if saved is None:
             if self.settings.run_id is not None:
                 return self.without_store(self.settings.run_id, history=True)

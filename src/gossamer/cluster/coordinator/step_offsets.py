@@ -20,7 +20,7 @@ class StepOffsets:
     def __init__(self, settings: CoordinatorSettings, saved: dict[str, Any] | None) -> None:
         self._in_step = not settings.syncers
         saved = None if settings.begin_again else saved
-        stored = (saved or {}).get("step_offsets", {})
+        stored = saved["step_offsets"] if saved else {}
         self._known: dict[str, int] = stored.get("known", {})
         self._left_at: dict[str, int] = stored.get("left_at", {})  # rounds; the last report lags
         self._earlier: list[list[int]] = stored.get("earlier", [])  # last round, H and offset

@@ -29,6 +29,7 @@ from gossamer.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.mixing.data_weights import shares_among
 from gossamer.notices import notify
 from gossamer.stored.checkpoints import VERSIONS, open_checkpoint
+from gossamer.stored.journals import summary_generation
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
 from gossamer.utils.run_files import (
     DELIVERED,
@@ -352,7 +353,7 @@ def _saved_in(folder: Path, worker: int, result: str | None) -> list[SavedModel]
             summary.get("rounds_completed"),
             is_final=True,
             run_id=summary.get("run_id"),
-            generation=summary.get("generation", max(own, default=None)),  # older ones have none
+            generation=summary_generation(summary, own),
             left_out=tuple(summary.get("left_out", ())),
             failure=summary.get("failure"),
             data_weights=tuple(summary.get("data_weights") or ()),
