@@ -6,9 +6,11 @@ site. Other work, such as validation, is taken to follow the steps, of which the
 more alone.
 """
 
+from collections import defaultdict
 from typing import NamedTuple
 
 from gossamer.measure.costs import RunCosts, Tally
+from gossamer.measure.pace import Pace
 
 CLOSE = 1.3  # the middle of such a range is within 15 % of both ends
 PAYS_FROM = 1.1  # a smaller speed-up is within the estimate's error
@@ -116,3 +118,29 @@ def time_alone(run: RunCosts) -> TimeAlone:
     return time_alone_with(
         run, steps_s / run.timed_share, other_work_alone_s(run) / run.timed_share
     )
+
+
+class AloneForecast:
+    """Follows a run, and continues its `time_alone` to the end at the recent pace."""
+
+    def __init__(self) -> None:
+        self._steps: defaultdict[str, Pace] = defaultdict(Pace)  # by site
+        self._other_work = Pace()
+
+    def look(self, run: RunCosts) -> TimeAlone | None:
+        """Return the time of the whole program alone; None until its pace is known."""
+        planned = run.workload.planned + run.replanned
+        for site in run.sites:
+            if site.tally.speed:
+                examples = site.tally.examples
+                self._steps[site.name].note(examples / planned, examples / site.tally.speed)
+        other_s = other_work_alone_s(run)
+        self._other_work.note(run.trained / planned, other_s)
+        all_steps_s = min(filter(None, map(Pace.whole_s, self._steps.values())), default=None)
+        all_other_s = self._other_work.whole_s()
+        if all_steps_s is None or all_other_s is None:
+            return None
+        steps_s = seconds_at_fastest(run)
+        rest = max(0.0, 1 - steps_s * run.top_speed / planned)
+        steps_s = (steps_s + rest * all_steps_s) / run.workload.surplus
+        return time_alone_with(run, steps_s, other_s + rest * all_other_s)

@@ -45,14 +45,20 @@ class Pace:
 
     def left_s(self) -> float | None:
         """Return the time for the rest of the work; None until enough has been timed."""
+        whole_s = self.whole_s()
+        if whole_s is None or not self._is_timed():
+            return None
+        return max(0.0, 1 - self._points[-1].share) * whole_s
+
+    def whole_s(self) -> float | None:
+        """Return the time of all the work at the recent pace, however briefly that was timed."""
         parts = self._parts()
-        if len(parts) < _PARTS_LEAST or not self._is_timed():
+        if len(parts) < _PARTS_LEAST:
             return None
         _, *steady = parts
         *_, second_slowest, _ = sorted(seconds / work for work, seconds in steady)
         timed_s = sum(min(seconds, work * second_slowest) for work, seconds in steady)
-        timed = sum(work for work, _ in steady)
-        return max(0.0, 1 - self._points[-1].share) * timed_s / timed
+        return max(0.0, timed_s) / sum(work for work, _ in steady)
 
     def _is_timed(self) -> bool:
         first, last = self._points[0], self._points[-1]

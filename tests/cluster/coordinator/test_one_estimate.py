@@ -124,6 +124,10 @@ async def test_all_figures_agree_and_are_near_the_truth_after_a_slow_start_and_a
     for second, text in forecasts.items():
         left, total = map(format_duration, (estimates[second], second + estimates[second]))
         assert f"ends in about {left}, after {total} in all" in text
+        # The fastest site does all sites' steps, with their slow ones.
+        alone_s = SITES * (STEPS - 5 + WARM_S)
+        alone_min = re.search(r"alone would take about ([\d.]+) min", text)[1]
+        assert 60 * float(alone_min) == pytest.approx(alone_s, rel=0.05)
 
 
 def positions(*speeds: float) -> Iterator[tuple[list[MemberRecord], int]]:

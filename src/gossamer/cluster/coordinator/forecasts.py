@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from gossamer.decoupled.merging.sizes import fitting_size
-from gossamer.measure.alone import TimeAlone, other_work_alone_s, time_alone_with, whole_batch_share
+from gossamer.measure.alone import AloneForecast, TimeAlone, whole_batch_share
 from gossamer.measure.causes import main_cause
 from gossamer.measure.costs import RunCosts, Tally, Workload
 from gossamer.measure.epoch_factor import FIT, KINDS, MergePattern, why_unknown
@@ -96,18 +96,6 @@ class Outlook(NamedTuple):
     alone: TimeAlone
 
 
-class _Sums(NamedTuple):
-    """A run's sums at one time."""
-
-    time_s: float
-    trained: float
-    other_work_s: float  # of the program alone
-
-    @classmethod
-    def of(cls, run: RunCosts) -> _Sums:
-        return cls(run.time_s, run.trained, other_work_alone_s(run))
-
-
 class TimeForecast:
     """Tells the time left and one machine's time, and again if the answer or the sites change.
 
@@ -118,7 +106,8 @@ class TimeForecast:
     def __init__(self) -> None:
         self.outlook: Outlook | None = None
         self._num_sites = 0
-        self._first: _Sums | None = None
+        self._alone = AloneForecast()
+        self._since_s: float | None = None  # the run's time when these sites had settled
         self._told: tuple[int, bool | None] | None = None  # the sites, and whether they pay
         self._told_total_s = 0.0
         self._told_pace_s = 0.0  # for how long the pace had been measured then
@@ -126,20 +115,21 @@ class TimeForecast:
     def look(self, run: RunCosts, num_running: int, left_s: float | None) -> None:
         """Renew the outlook from a run's costs so far and its `TimeLeft`; tell it if it is news."""
         self.outlook = None
-        if num_running != self._num_sites or (self._first and run.trained < self._first.trained):
+        if num_running != self._num_sites:
             self._num_sites = num_running
-            self._first = None
+            self._since_s = None
             self._told_pace_s = 0.0
         if num_running < 2 or not _has_settled(run):
             return
-        now = _Sums.of(run)
-        self._first = self._first or now
-        pace_s = now.time_s - self._first.time_s
-        if not left_s or pace_s < _TOLD_AFTER_S or now.trained == self._first.trained:
+        if self._since_s is None or run.time_s < self._since_s:
+            self._since_s = run.time_s
+        pace_s = run.time_s - self._since_s
+        alone = self._alone.look(run)
+        if not left_s or alone is None or pace_s < _TOLD_AFTER_S:
             return
-        self.outlook = _outlook(run, self._first, now, left_s)
-        total_s = self.outlook.total_s
-        answer = num_running, self.outlook.alone.pays(total_s)
+        total_s = _past_s(run, left_s) + left_s
+        self.outlook = Outlook(total_s, left_s, alone)
+        answer = num_running, alone.pays(total_s)
         is_close = self._told_total_s / _CHANGE_TOLD < total_s < self._told_total_s * _CHANGE_TOLD
         is_news = answer != self._told or not is_close
         if is_news and pace_s >= 2 * self._told_pace_s:
@@ -154,20 +144,13 @@ def _has_settled(run: RunCosts) -> bool:
     work = run.workload
     examples = sum(site.tally.examples for site in run.sites)
     has_steps = run.top_speed > 0 and examples >= _FIRST_STEPS * len(run.sites) * work.step_examples
-    return has_steps and _has_timed_batches(run)
+    return has_steps and work.planned + run.replanned > 0 and _has_timed_batches(run)
 
 
-def _outlook(run: RunCosts, first: _Sums, now: _Sums, left_s: float) -> Outlook:
-    work = run.workload
-    planned = work.planned + run.replanned
-    seconds = now.time_s - first.time_s
-    examples = now.trained - first.trained
-    spans_left = max(0.0, planned - now.trained) / examples
-    other_s = now.other_work_s + spans_left * max(0.0, now.other_work_s - first.other_work_s)
-    steps_s = planned / work.surplus / run.top_speed
-    # After a lost store, the time before the resume is unknown.
-    past_s = now.time_s if run.is_whole else now.trained / examples * seconds
-    return Outlook(past_s + left_s, left_s, time_alone_with(run, steps_s, other_s))
+def _past_s(run: RunCosts, left_s: float) -> float:
+    """Return the run's time so far. After a lost store, it follows from the present pace."""
+    untrained = run.workload.planned + run.replanned - run.trained
+    return run.time_s if run.is_whole or untrained <= 0 else left_s * run.trained / untrained
 
 
 def _tell(run: RunCosts, outlook: Outlook, num_sites: int) -> None:
