@@ -13,7 +13,7 @@ PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 FASHION := /usr/share/datasets/fashion-mnist
 KUBERNETES := $(CURDIR)/build/kubernetes
 SEAWEEDFS := $(CURDIR)/build/seaweedfs
-SITE_CHECKS := site_files over_ssh lost_hosts shared_merging s3_server slurm kubernetes torchtitan_sites
+SITE_CHECKS := site_files over_ssh first_command lost_hosts shared_merging s3_server slurm kubernetes torchtitan_sites
 DEBIAN_FOR_SITES := slurm-wlm munge iproute2 nftables openssl openssh-server rsync tcsh
 
 .PHONY: help demo test quick sites check-sites lint docs format environment constraints data clean

@@ -45,28 +45,20 @@ jobs:
       - run: python -m pytest tests/program/test_zero_state.py --tier full
 
   beside:
-    name: Beside ${{ matrix.tool }}, with none of its packages changed
+    name: Beside ms-swift, with none of its packages changed
     runs-on: ubuntu-latest
     timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        include: # each tool with its own bound on DeepSpeed
-          - { tool: llamafactory, deepspeed: "<=0.18.4" }
-          - { tool: ms-swift, deepspeed: "<0.19" }
-          - { tool: axolotl, deepspeed: "<0.20" }
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
       - uses: astral-sh/setup-uv@v7
-      - run: uv pip install ${{ matrix.tool }} 'deepspeed${{ matrix.deepspeed }}'
+      - run: uv pip install ms-swift 'deepspeed<0.19' # the tool's own bound
       - run: uv pip freeze > pins.txt
       - run: uv pip install --constraints pins.txt --editable '.[hf,deepspeed]' $TEST_PACKAGES
       - run: python -m pytest $TRAINER_TESTS
-      - if: matrix.tool == 'ms-swift'
-        run: python tests/stress/attached_swift.py
+      - run: python tests/stress/attached_swift.py
 
   demo:
     name: The demo, with only the packages that it installs

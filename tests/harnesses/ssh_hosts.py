@@ -50,15 +50,17 @@ def put(root: Path, files: dict[str, str]) -> None:
         (root / name).write_text(text)
 
 
-def put_wheel(folder: Path, name: str, version: str, source: str) -> None:
+def put_wheel(
+    folder: Path, name: str, version: str, source: str, requires: Iterable[str] = ()
+) -> None:
     """Write a wheel of one module."""
     info = f"{name}-{version}.dist-info"
     folder.mkdir(exist_ok=True)
     with zipfile.ZipFile(folder / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
         wheel.writestr(f"{name}.py", source)
-        wheel.writestr(
-            f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
-        )
+        metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+        metadata += "".join(f"Requires-Dist: {line}\n" for line in requires)
+        wheel.writestr(f"{info}/METADATA", metadata)
         wheel.writestr(
             f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
         )
@@ -124,6 +126,7 @@ class SshHosts:
         self.names = names
         self.root, self.network, self.work = root, network, root / "my $work"
         self._path = ""  # of logins, if not the default of sshd
+        self.hidden: list[Path] = []  # programs that the hosts lack after their next boot
         self.started: list[subprocess.Popen[bytes]] = []
         for folder in (self.work, root / "bin", Path("/run/sshd")):  # sshd's empty chroot
             folder.mkdir(exist_ok=True)
@@ -172,6 +175,8 @@ class SshHosts:
         if (self.root / "passwd").exists():  # `ip netns exec` keeps this mount to that process
             mounts = 'mount --bind "$0" /etc/passwd && exec "$@"'
             words = ["sh", "-c", mounts, str(self.root / "passwd"), *words]
+        for program in self.hidden:
+            words = ["sh", "-c", 'mount --bind /dev/null "$0" && exec "$@"', str(program), *words]
         self.started.append(subprocess.Popen([*inside, *words]))
         Command(self.started[-1], log).wait_for("listening")
 

@@ -18,7 +18,7 @@ import psutil
 import pytest
 from safetensors.torch import load_file
 
-from gossamer import __version__, cli
+from gossamer import cli
 from gossamer.cluster.storage.abandoned import write_rollbacks
 from gossamer.commands import hosts_ending
 from gossamer.errors import ConfigError, Interrupted, RunFailed
@@ -740,13 +740,9 @@ def test_a_killed_site_is_told_from_a_stopped_one(tmp_path: Path, code: str, sta
 @pytest.mark.extended
 @pytest.mark.processes
 def test_each_unfit_host_is_named_before_anything_is_made(hosts: SshHosts) -> None:
-    put(hosts.root / "gpu1", {"old/gossamer.py": "__version__ = '0.6.0'"})
-    with (hosts.root / "gpu1" / "my env").open("a") as file:
-        file.write("PYTHONPATH=~/old\n")
     hosts.power_off("gpu2")
     (hosts.root / "gpu3" / "my env").unlink()
     output = hosts.gossamer("launch", "--hosts=gpu1,gpu2,gpu3", *ACTIVATE, "--", "x").output(2)
-    assert f"gpu1: has Gossamer 0.6.0, and this machine {__version__}; install" in output
     assert "gpu2: no SSH connection" in output
     assert "gpu3: --activate has failed" in output
     assert not [*hosts.work.iterdir(), *hosts.root.glob("*/gossamer-runs")]

@@ -388,11 +388,14 @@ def test_packages_that_setup_installs_from_the_copy_come_from_each_runs_own(work
 def test_an_installed_gossamer_takes_its_requirements_from_its_metadata(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert {"torch", "grpcio"} <= {line.partition(">")[0] for line in own_wheel._requirements()}
-    needed = ["torch>=2", 'grpcio; extra == "cluster"']
+    names = {line.partition(">")[0] for line in own_wheel.requirements(["ray"])}
+    assert {"torch", "grpcio", "ray"} <= names
+    listed = ["torch>=2", 'grpcio; extra == "cluster"', 'ray; extra == "ray"']
+    listed.append('gossamer[cluster]; extra == "ray"')
     monkeypatch.setattr(own_wheel, "_PACKAGE", tmp_path / "site-packages/gossamer")
-    monkeypatch.setattr(own_wheel, "requires", lambda _: [*needed, 'ray; extra == "ray"'])
-    assert own_wheel._requirements() == needed
+    monkeypatch.setattr(own_wheel, "requires", lambda _: listed)
+    assert own_wheel.requirements(["cluster"]) == ["torch>=2", "grpcio"]
+    assert own_wheel.requirements(["ray"]) == ["torch>=2", "ray", "grpcio"]
 
 
 @needs_rsync

@@ -163,19 +163,13 @@ def two_experiments(hosts: SshHosts) -> None:
 
 
 def failures(hosts: SshHosts) -> None:
-    """An unreachable host, another release, a killed launcher, two reboots, and Ctrl-C."""
+    """An unreachable host, a killed launcher, two reboots, and Ctrl-C."""
     words = [*LAUNCH, "--out=run", *trainer(hosts, 5400)]
     hosts.network.cut(1)
-    activation = hosts.root / "gpu3" / "my env"
-    text = activation.read_text()
-    activation.write_text(text + "PYTHONPATH=~\n")
-    activation.with_name("gossamer.py").write_text("__version__ = '0.6.0'")
     output = hosts.gossamer(*words).output(2)
     assert "gpu2: no SSH connection" in output, output
-    assert "gpu3: has Gossamer 0.6.0" in output, output
     hosts.wait_until_idle()
     hosts.network.restore(1)
-    activation.write_text(text)
 
     (hosts.root / "slow").touch()
     trains_on(hosts, "gpu2", hosts.gossamer(*words))

@@ -123,7 +123,7 @@ _HOST_FOLDER = typer.Option(
 _ACTIVATE = typer.Option(metavar="COMMAND", help="Shell command that chooses a host's own Python.")
 _SETUP = typer.Option(
     metavar="COMMAND",
-    help="Make an environment on each host, with this Gossamer and what this command installs.",
+    help="Install the hosts' packages by this command, not from the project's own lists.",
 )
 _DATA = typer.Option(
     metavar="PATH", help="Send this file or folder to each host once, for all runs. Repeatable."
@@ -198,7 +198,7 @@ def launch(
 
         gossamer launch --hosts gpu1,me@gpu2 --attach -- python train.py
 
-        gossamer launch --hosts a,b --tunnel --setup 'pip install .' -- python train.py
+        gossamer launch --hosts a,b --tunnel --data corpus -- python train.py
     """
     require_cluster_extra("ray" if on == "ray" else "cluster")
     if resume is not None and out is not None:

@@ -11,7 +11,7 @@ from gossamer.commands.hosts_ending import fetch_without_coordinator, follow, re
 from gossamer.commands.hosts_start import Ready, Start
 from gossamer.commands.options import print_json
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
-from gossamer.launch.ssh import growth, host_keys, keys
+from gossamer.launch.ssh import growth, host_keys, keys, tools
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.host_watch import Change
 from gossamer.launch.ssh.login import LOCALHOST
@@ -95,7 +95,8 @@ class _Launcher:
     def _census(self, folder: Path, names: list[str]) -> Census:
         self._lock.enter_context(lock_run(folder))
         keys.move_out(folder)
-        return self._logins.enter_context(closing(Census(HostsRecord.read(folder), names)))
+        census = Census(HostsRecord.read(folder), names, tools.connect)
+        return self._logins.enter_context(closing(census))
 
     def _adapt(self, folder: Path, followed: HostsRecord, change: Change) -> Ready:
         """Return the run after a change. A move is repeated if further hosts are lost during it."""

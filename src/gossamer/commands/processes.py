@@ -755,4 +755,5 @@ def require_cluster_extra(extra: str = "cluster") -> None:
     with needs_extra(extra, "a cluster run"):
         import cryptography  # noqa: F401
         import grpc  # noqa: F401
+        import packaging  # noqa: F401
         import xxhash  # noqa: F401

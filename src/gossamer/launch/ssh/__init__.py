@@ -2,11 +2,13 @@
 
 The coordinator and each site is a `node`: one detached `gossamer start`. The launcher controls it
 through a `login`, at whose other end the package `host` answers, and moves its files by `transfer`.
-A login begins with a `python_search`, and may let the user confirm `host_keys`.
+A login begins with a `python_search`, and may let the user confirm `host_keys`. A host without
+a Python first gets the launcher's `tools`, through a `host_shell`.
 
 The `options` and their `host_list` make the run's `record`. `startup` checks the hosts and their
 `gpu_use`, finds the coordinator's `address` or a route for `tunnels`, and gives the sites their
-`supplies`: the `working_folder`, the `data_paths`, and an environment with Gossamer's `own_wheel`.
+`supplies`: the `working_folder`, the `data_paths`, and `environments` with Gossamer's `own_wheel`
+and the project's `requirements`. Hosts without the internet install `sent_packages`.
 The user's `credentials` stay on this machine, and the run's own `keys` outside its folder.
 `monitor` follows the run, `growth` changes its sites, and `results` and `models` fetch what it
 leaves, in one `download`, with a `parallel_fetch` of large files. Other commands get `access` to

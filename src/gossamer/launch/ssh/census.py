@@ -5,7 +5,7 @@ under their old addresses with empty disks.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.ssh.host import holdings
@@ -19,6 +19,7 @@ class Census:
 
     Args:
         names: the hosts that the user has now, where lost nodes are looked for; default: the run's.
+        connect: logs in to a node's host; by default nothing is installed for that.
 
     Attributes:
         record: the run's, with the present names of its hosts.
@@ -27,7 +28,13 @@ class Census:
         full: the hosts whose disks are full.
     """
 
-    def __init__(self, record: HostsRecord, names: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        record: HostsRecord,
+        names: Sequence[str] = (),
+        connect: Callable[[Node], None] | None = None,
+    ) -> None:
+        self._connect = connect or Node.connect
         self.record = record.model_copy(deep=True)
         self.nodes = nodes_of(self.record)
         self.silent: dict[str, str] = {}
@@ -73,7 +80,7 @@ class Census:
 
     def _survey(self, node: Node) -> None:
         try:
-            node.connect()
+            self._connect(node)
             self._held[node.host] = node.call_host(holdings.survey, self.record.remote)
             if node.call_host(holdings.is_disk_full):
                 self.full.add(node.host)

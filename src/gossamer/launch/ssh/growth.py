@@ -8,7 +8,7 @@ from pathlib import Path
 
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.site_file import COORDINATOR_FILE
-from gossamer.launch.ssh import address, fencing, gpu_use, keys, startup, supplies, tunnels
+from gossamer.launch.ssh import address, fencing, gpu_use, keys, startup, supplies, tools, tunnels
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.host import code_copy, holdings
 from gossamer.launch.ssh.host_list import Host
@@ -193,7 +193,7 @@ def _prepare_site(folder: Path, record: HostsRecord) -> int:
 
 
 def _check(folder: Path, first: Node, new: list[Node]) -> None:
-    on_all(startup.check_host, new)
+    tools.on_all_downloading(startup.check_host, new)
     for node in new:
         fencing.fence(first.record, node)
         node.call(holdings.vacate)

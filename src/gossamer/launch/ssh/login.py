@@ -32,18 +32,18 @@ _SSH_OPTIONS = (
     "-oExitOnForwardFailure=no",
 )
 # Any login shell can run this line. The user's text follows on stdin.
-_SHELL = "sh -c 'command -v bash >/dev/null && exec bash; exec sh'"
+SHELL = "sh -c 'command -v bash >/dev/null && exec bash; exec sh'"
 ACTIVATE_ADVICE = "name its environment, as in --activate '. ~/venv/bin/activate'"
-_SSH_FAILED = 255
+SSH_FAILED = 255
 _FAILURES = {  # by exit code
     python_search.NO_RSYNC: "rsync is missing; install it there",
     python_search.ACTIVATE_FAILED: (
         "--activate has failed{said}; it must work in the home folder, without ~/.bashrc"
     ),
     python_search.NO_PYTHON: (
-        f"no Python from 3.14 on is found; install one there, or {ACTIVATE_ADVICE}"
+        f"no Python from {python_search.OLDEST} on is found; `gossamer launch` installs one"
     ),
-    _SSH_FAILED: "no SSH connection{said}; the host may be down",
+    SSH_FAILED: "no SSH connection{said}; the host may be down",
 }
 _REFUSED = "no SSH connection{said}; `ssh {host}` must log in without a question"
 _EXITED = b"\0ssh has exited\n"
@@ -52,6 +52,10 @@ _PREAMBLE = re.compile(r"^ssh: connect to host ")
 
 class ConnectionLost(RunFailed):
     """Raised if a host does not answer, or a connection to it has ended."""
+
+
+class NoPython(RunFailed):
+    """Raised if a host has no Python on which Gossamer runs."""
 
 
 class LoginRefused(RunFailed):
@@ -83,15 +87,21 @@ class Login:
     Args:
         activate: the user's command that chooses the host's Python.
         needs_gossamer: among several Pythons, prefer one with Gossamer to one with only PyTorch.
+        host_folder: that of --host-folder, which may have a Python from an earlier launch.
         options: further ones for ssh.
     """
 
     def __init__(
-        self, host: str, activate: str | None, *options: str, needs_gossamer: bool
+        self,
+        host: str,
+        activate: str | None,
+        *options: str,
+        needs_gossamer: bool,
+        host_folder: str = "~",
     ) -> None:
         self._host = host
         script = python_search.script_for(
-            activate, is_local=host == LOCALHOST, needs_gossamer=needs_gossamer
+            activate, host_folder, is_local=host == LOCALHOST, needs_gossamer=needs_gossamer
         )
         try:
             self._open(options, script)
@@ -102,7 +112,7 @@ class Login:
 
     def _open(self, options: tuple[str, ...], script: str) -> None:
         # In its own session ssh survives Ctrl-C, after which the launcher still needs it.
-        words = [*shell_on(self._host, *options), _SHELL]
+        words = [*shell_on(self._host, *options), SHELL]
         reader, writer = os.pipe()
         self._output = os.fdopen(reader, "rb")
         self._process = Popen(
@@ -154,18 +164,20 @@ class Login:
         last_words = _PREAMBLE.sub("", output[-1]) if output else ""
         said = f" ({last_words})" if last_words else ""
         text = _FAILURES.get(code, "the connection has ended{said}")
-        is_refused = code == _SSH_FAILED and is_refusal(" ".join(output))
+        is_refused = code == SSH_FAILED and is_refusal(" ".join(output))
         if is_refused:
             text = _REFUSED
         if "Could not resolve hostname" in last_words:
             text = "no SSH connection{said}; --hosts takes known hosts, or an existing hostfile"
         command = shlex.join(word for word in destination_of(self._host) if word != "--")
         message = f"{self._host}: {text.format(said=said, host=command)}"
-        if code == _SSH_FAILED and "Host key verification failed." in output:
+        if code == SSH_FAILED and "Host key verification failed." in output:
             return UnknownHostKey(message)
         if is_refused:
             return LoginRefused(message)
-        is_lost = code == _SSH_FAILED or code < 0  # or `close` has ended it
+        if code == python_search.NO_PYTHON:
+            return NoPython(message)
+        is_lost = code == SSH_FAILED or code < 0  # or `close` has ended it
         return ConnectionLost(message) if is_lost else RunFailed(message)
 
 

@@ -19,6 +19,7 @@ from gossamer.launch.ssh.login import ConnectionLost, Login
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
 from gossamer.utils.limits import LOGINS_AT_ONCE
+from gossamer.utils.units import format_duration
 
 RETRY_PAUSES_S = (3.0, 10.0, 30.0, 60.0)
 _NAME_LENGTH_MAX = 64
@@ -90,7 +91,11 @@ class Node:
         self.close()
         record = self.record
         self._login = Login(
-            self.host, record.activate, *options, needs_gossamer=record.setup is None
+            self.host,
+            record.activate,
+            *options,
+            needs_gossamer=record.setup is None,
+            host_folder=record.host_folder,
         )
         self.call_host(folders.choose_parent, record.host_folder)
         self.about = self.call_host(agent.describe)
@@ -123,6 +128,9 @@ class Node:
         request = json.dumps([function.__module__, function.__name__, folder, arguments])
         with self._lock:
             answer = json.loads(self._login.exchange(request + "\n"))
+            while "progress" in answer:
+                notify("setting_up", setup_line(self.host, *answer["progress"]), severity="info")
+                answer = json.loads(self._login.exchange(""))
         if "error" in answer:
             raise RunFailed(f"{self.host}: {answer['error']}")
         value: T = answer["value"]
@@ -206,6 +214,11 @@ class Node:
         if record.attach:
             words.append("--attach")
         return [*words, "--", *record.words]
+
+
+def setup_line(host: str, elapsed_s: float, last_line: str) -> str:
+    """Return the progress of an installation, with the last line of its output."""
+    return f"{host}: installing for {format_duration(elapsed_s)}{': ' * bool(last_line)}{last_line}"
 
 
 def _name_on_pages(label: str, otherwise: str) -> str:

@@ -56,7 +56,7 @@ def record_of(given: dict[str, Any], kept: HostsRecord | None) -> HostsRecord:
     _check_options(given, record)
     _check_addresses(record)
     _check_rate_and_bucket(given)
-    _check_this_machine(record)
+    check_this_machine(record)
     if kept is None:
         advice = "put the program into a folder of its own, and launch from there"
         data_paths.refuse_home(record.directory, f"the working folder {record.directory}", advice)
@@ -104,7 +104,8 @@ def _check_rate_and_bucket(given: dict[str, Any]) -> None:
         check_bucket(given["bucket"])
 
 
-def _check_this_machine(record: HostsRecord) -> None:
+def check_this_machine(record: HostsRecord) -> None:
+    """Raise `ConfigError` unless it has the variables, programs and code of a record."""
     unset = [name.partition("=")[0] for name in record.env if name not in os.environ]
     if unset:
         names = ", ".join(unset)

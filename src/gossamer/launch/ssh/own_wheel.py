@@ -3,14 +3,20 @@
 import base64
 import hashlib
 import io
+import re
+import sys
 import sysconfig
 import tomllib
 import zipfile
+from collections.abc import Iterable
+from functools import cache
 from importlib.metadata import requires
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
 import gossamer
+from gossamer.errors import ConfigError
 
 _PACKAGE = Path(gossamer.__file__).parent
 
@@ -22,6 +28,7 @@ class Wheel(NamedTuple):
     content: bytes
 
 
+@cache
 def own_wheel() -> Wheel:
     """Return the wheel."""
     paths = sorted(path for path in _PACKAGE.rglob("*") if "__pycache__" not in path.parts)
@@ -30,12 +37,12 @@ def own_wheel() -> Wheel:
         for path in paths
         if path.is_file()
     }
-    requirements = _requirements()
-    digest = hashlib.sha256(repr([_record_of(files), requirements]).encode()).hexdigest()
+    needed = requirements(["cluster"])
+    digest = hashlib.sha256(repr([_record_of(files), needed]).encode()).hexdigest()
     version = f"{gossamer.__version__}+g{digest[:12]}"
     metadata = ["Metadata-Version: 2.1", "Name: gossamer", f"Version: {version}"]
     metadata += ["Requires-Python: >=3.14", "Provides-Extra: cluster"]
-    metadata += [f"Requires-Dist: {requirement}" for requirement in requirements]
+    metadata += [f"Requires-Dist: {requirement}" for requirement in needed]
     info = f"gossamer-{version}.dist-info"
     files[f"{info}/METADATA"] = "\n".join([*metadata, ""]).encode()
     files[f"{info}/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
@@ -50,10 +57,34 @@ def own_wheel() -> Wheel:
 
 def pip_wheel() -> Wheel | None:
     """Return the pip that this Python's `ensurepip` would install, for hosts that have neither."""
+    path = _bundled_pip()
+    return None if path is None else Wheel(path.name, path.read_bytes())
+
+
+def pip_command() -> list[str]:
+    """Return the words that run pip here; uv's environments have none. Raises `ConfigError`."""
+    if find_spec("pip"):
+        return [sys.executable, "-Pm", "pip"]
+    path = _bundled_pip()
+    if path is None:
+        raise ConfigError("this machine needs pip to download for the hosts; install python3-pip")
+    return [sys.executable, str(path / "pip")]
+
+
+def requirements(extras: Iterable[str]) -> list[str]:
+    """Return Gossamer's requirements, with those of some extras; unknown ones have none."""
+    by_extra = _requirements_by_extra()
+    lines = []
+    for line in (line for extra in ("", *extras) for line in by_extra.get(extra, [])):
+        own = re.match(r"gossamer\[(.+?)\]", line)
+        lines += requirements(own[1].split(",")) if own else [line]
+    return list(dict.fromkeys(lines))
+
+
+def _bundled_pip() -> Path | None:
     bundled = Path(sysconfig.get_path("stdlib"), "ensurepip", "_bundled")
     folder = Path(sysconfig.get_config_var("WHEEL_PKG_DIR") or bundled)
-    path = max([*folder.glob("pip-*.whl"), *bundled.glob("pip-*.whl")], default=None)
-    return None if path is None else Wheel(path.name, path.read_bytes())
+    return max([*folder.glob("pip-*.whl"), *bundled.glob("pip-*.whl")], default=None)
 
 
 def _record_of(files: dict[str, bytes]) -> str:
@@ -64,11 +95,14 @@ def _record_of(files: dict[str, bytes]) -> str:
     return "".join(lines)
 
 
-def _requirements() -> list[str]:
-    """Return Gossamer's requirements, with those of the extra `cluster`."""
+def _requirements_by_extra() -> dict[str, list[str]]:
     pyproject = _PACKAGE.parents[1] / "pyproject.toml"  # of a clone, whose metadata may be old
     if _PACKAGE.parent.name == "src" and pyproject.is_file():
         project = tomllib.loads(pyproject.read_text("utf-8"))["project"]
-        return [*project["dependencies"], *project["optional-dependencies"]["cluster"]]
-    lines = requires("gossamer") or []
-    return [line for line in lines if "extra ==" not in line or 'extra == "cluster"' in line]
+        return {"": project["dependencies"], **project["optional-dependencies"]}
+    by_extra: dict[str, list[str]] = {}
+    for line in requires("gossamer") or []:
+        marker = re.search(r"""(;| and) *extra == ["'](.+)["']$""", line)
+        extra, requirement = (marker[2], line[: marker.start()]) if marker else ("", line)
+        by_extra.setdefault(extra, []).append(requirement)
+    return by_extra

@@ -2,13 +2,16 @@
 
 A command over SSH lacks the user's interactive settings, and providers often activate their Python
 only there. So unless --activate names the environment, the script also asks an interactive shell.
+The Python that the launcher has brought comes last.
 """
 
+import re
 import shlex
 import sys
 
 from gossamer.launch.ssh.host import loader
 from gossamer.launch.ssh.host.agent import MARK
+from gossamer.launch.ssh.host.folders import PYTHON, ROOT, TOOLS
 
 NO_RSYNC = 96
 ACTIVATE_FAILED = 97
@@ -16,7 +19,9 @@ NO_PYTHON = 98
 
 _OLDEST_MINOR = 14
 _USUAL = ["python3", "python"]
-_NUMBERED = [f"python3.{minor}" for minor in range(_OLDEST_MINOR, 20)]
+VERSIONS = [f"3.{minor}" for minor in range(_OLDEST_MINOR, 20)]
+OLDEST = VERSIONS[0]
+_NUMBERED = [f"python{version}" for version in VERSIONS]
 _FINDS = (
     "import sys; from importlib.util import find_spec; "
     f"sys.exit(sys.version_info < (3, {_OLDEST_MINOR}) or not find_spec(sys.argv[1]))"
@@ -48,12 +53,13 @@ login_path=$PATH
 shell_first=${{shell_path:+$shell_path:}}$PATH"""
 
 
-def script_for(activate: str | None, *, is_local: bool, needs_gossamer: bool) -> str:
+def script_for(
+    activate: str | None, host_folder: str, *, is_local: bool, needs_gossamer: bool
+) -> str:
     """Return the script. It prints `MARK` before the agent runs, or exits with a code above."""
     packages = ["gossamer", "torch", "os"] if needs_gossamer else ["torch", "os"]
     lines = [
-        "cd",
-        f"eval {shlex.quote(activate or ':')} </dev/null || exit {ACTIVATE_FAILED}",
+        *_entry(activate, host_folder),
         f"command -v rsync || exit {NO_RSYNC}",
         _DEFINES_TRY,
     ]
@@ -68,8 +74,29 @@ def script_for(activate: str | None, *, is_local: bool, needs_gossamer: bool) ->
             # A host in a lab may have this machine's Python.
             lines += ["PATH=$login_path", _try(package, ["python3", sys.executable, "python"])]
             lines += ["PATH=$shell_first", _try(package, [*_USUAL, *_NUMBERED])]
+    lines += ["PATH=${login_path:-$PATH}", f'try os "$tools/{PYTHON}/bin/python3"']
     # In braces the shell reads all of it first, and leaves the rest of stdin to the agent.
     return "\n".join(["{", *lines, f"exit {NO_PYTHON}", "}\n"])
+
+
+def as_user(activate: str | None, host_folder: str) -> str:
+    """Return lines that give a script the user's PATH, and the folder of the tools as $tools."""
+    asks = [] if activate else [_ASKS_SHELL, "PATH=$shell_first"]
+    return "\n".join([*_entry(activate, host_folder), *asks])
+
+
+def _entry(activate: str | None, host_folder: str) -> list[str]:
+    """Return a script's first lines. They find the same folder as `host.folders.root`."""
+    start, _, rest = host_folder.partition("/")
+    if re.fullmatch(r"~[\w.-]*", start):
+        parent = f"{start}/{shlex.quote(rest)}" if rest else start
+    else:
+        parent = ("" if host_folder.startswith("/") else "~/") + shlex.quote(host_folder)
+    return [
+        "cd",
+        f"eval {shlex.quote(activate or ':')} </dev/null || exit {ACTIVATE_FAILED}",
+        f"tools={parent}/{ROOT}/{TOOLS}",
+    ]
 
 
 def _try(package: str, pythons: list[str]) -> str:

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh import address, fencing, gpu_use, keys, supplies, tunnels
+from gossamer.launch.ssh import address, fencing, gpu_use, keys, supplies, tools, tunnels
 from gossamer.launch.ssh.census import Census
 from gossamer.launch.ssh.host import code_copy, holdings, processes
 from gossamer.launch.ssh.node import Node, failures_of, on_all, persistently
@@ -18,7 +18,7 @@ KILLED_S = 30.0
 
 def check_hosts(nodes: list[Node]) -> None:
     """Log in to the nodes' hosts. Raises `ConfigError` if any cannot take part."""
-    on_all(check_host, nodes)
+    tools.on_all_downloading(check_host, nodes)
     supplies.report_hosts(nodes)
     gpu_use.report(nodes[1:])
 
@@ -72,8 +72,7 @@ def find_address(nodes: list[Node]) -> str:
 
 def check_host(node: Node) -> None:
     """Log in to a node's host. Raises `RunFailed` if it cannot take part."""
-    node.connect()
-    supplies.check_release(node)
+    tools.connect(node)
     if node.call_host(holdings.is_disk_full):
         raise RunFailed(f"{node.host}: its disk is full; make room there, or leave it out")
 

@@ -1,21 +1,23 @@
-"""The supplies of a run's sites: code, data, and the environment of --setup."""
+"""The supplies of a run's sites: code, data, and an environment."""
 
-import base64
 import tempfile
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from gossamer import __version__
-from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh import data_paths, transfer, working_folder
+from gossamer.errors import ConfigError
+from gossamer.launch.ssh import (
+    data_paths,
+    environments,
+    requirements,
+    tools,
+    transfer,
+    working_folder,
+)
 from gossamer.launch.ssh.data_paths import DataPath
-from gossamer.launch.ssh.host import code_copy, environment, shared_data
+from gossamer.launch.ssh.host import code_copy, shared_data
 from gossamer.launch.ssh.host.folders import CODE
-from gossamer.launch.ssh.login import ACTIVATE_ADVICE
 from gossamer.launch.ssh.node import Node, on_all, persistently
-from gossamer.launch.ssh.own_wheel import Wheel, own_wheel, pip_wheel
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
 from gossamer.utils.units import format_bytes
@@ -30,6 +32,7 @@ class Current(NamedTuple):
 
 def current_of(record: HostsRecord) -> Current:
     """Return what this machine has, and record it as the run's. Raises `ConfigError`."""
+    requirements.check_project(record)
     words = [*record.words, record.recipe or ""]
     setup = record.setup or ""
     files = working_folder.files_to_copy(record.directory, words, list(record.data), setup)
@@ -66,20 +69,6 @@ def give_kept(folder: Path, donor: Node, new: list[Node], moved: list[Node]) -> 
     _give_data(data, [*new, *moved])
 
 
-def check_release(node: Node) -> None:
-    """Raise `RunFailed` unless a host has this machine's Gossamer, or will get it by --setup."""
-    if node.record.setup is not None:
-        return
-    release = node.call_host(environment.release)
-    advice = f"there, add --setup to have that done, or {ACTIVATE_ADVICE}"
-    if release is None:
-        problem = f"{node.host}: no Python with Gossamer is found"
-        raise RunFailed(f"{problem}; install Gossamer {__version__} {advice}")
-    if release != __version__:
-        problem = f"{node.host}: has Gossamer {release}, and this machine {__version__}"
-        raise RunFailed(f"{problem}; install the same release {advice}")
-
-
 def report_hosts(nodes: list[Node]) -> None:
     """Say which Python and which folder each of these connected nodes' hosts uses."""
     for host, about in {node.host: node.about for node in nodes}.items():
@@ -90,18 +79,16 @@ def report_hosts(nodes: list[Node]) -> None:
 
 
 def give_environments(nodes: list[Node]) -> None:
-    """Give each node the environment of --setup, if that is given; hosts make it where needed."""
-    if nodes[0].record.setup is not None:
-        _first_on_each_host(partial(_give_environment, own_wheel()), nodes)
+    """Give each node its environment; hosts make it where needed."""
+    for group, is_first in zip(_firsts_and_others(nodes), (True, False), strict=True):
+        give = partial(environments.give, is_first=is_first)
+        tools.on_all_downloading(partial(persistently, give), group)
 
 
-def _first_on_each_host(action: Callable[[Node], None], nodes: list[Node]) -> None:
-    """Do something for one node of each host, and then for the others, which reuse its work."""
-    one_by_host = {node.host: node for node in nodes}
-    firsts = list(one_by_host.values())
-    others = [node for node in nodes if node not in firsts]
-    on_all(partial(persistently, action), firsts)
-    on_all(partial(persistently, action), others)
+def _firsts_and_others(nodes: list[Node]) -> tuple[list[Node], list[Node]]:
+    """Return one node of each host, and the others, which can reuse its work."""
+    firsts = list({node.host: node for node in nodes}.values())
+    return firsts, [node for node in nodes if node not in firsts]
 
 
 def _give_code(source: Path, files: list[str], site: Node) -> None:
@@ -130,24 +117,5 @@ def _give_data(data: list[DataPath], sites: list[Node]) -> None:
     if data:
         sizes = ", ".join(f"{path.name} ({format_bytes(path.size_bytes)})" for path in data)
         notify("data", f"data: {sizes}; each host gets what it lacks", severity="info")
-    _first_on_each_host(send, sites)
-
-
-def _give_environment(wheel: Wheel, node: Node) -> None:
-    assert node.about
-    setup = environment.Setup(
-        command=node.record.setup or "",
-        site=node.site_name,
-        wheel_name=wheel.name,
-        variables=node.record.passed_variables(),
-    )
-    if node.call(environment.reuse, setup):
-        return
-    log = f"{node.about['root']}/{node.record.remote}/{node.site_name}/setup.log"
-    notify("setup", f"{node.host}: making the environment; its log is {log}", severity="info")
-    if not node.about["has_torch"]:
-        problem = f"{node.host}: its Python has no PyTorch, so pip installs one"
-        notify("no_torch", f"{problem}; if another Python there has it, {ACTIVATE_ADVICE}")
-    wheels = filter(None, [wheel, pip_wheel()])
-    encoded = {sent.name: base64.b64encode(sent.content).decode() for sent in wheels}
-    node.call(environment.make, setup, encoded)
+    for group in _firsts_and_others(sites):
+        on_all(partial(persistently, send), group)

@@ -17,6 +17,8 @@ from gossamer.launch.ssh.host.folders import HOST_NAME, free_bytes, root
 MARK = "@gossamer@"  # precedes each answer, as a login shell may print anything
 HEARTBEAT_S = 30.0
 
+_output_lock = threading.Lock()
+
 
 class About(TypedDict):
     """A host's paths and name, and the two ends of the SSH connection to it, if there is one."""
@@ -25,6 +27,7 @@ class About(TypedDict):
     free_bytes: int
     python: str
     python_version: str
+    machine: str
     rsync: str
     name: str
     has_torch: bool
@@ -35,8 +38,7 @@ class About(TypedDict):
 
 def main() -> None:
     """Answer the requests on stdin. Each names a function, a folder or none, and arguments."""
-    output_lock = threading.Lock()
-    threading.Thread(target=_send_heartbeats, args=(output_lock,), daemon=True).start()
+    threading.Thread(target=_send_heartbeats, daemon=True).start()
     for line in sys.stdin:
         module, name, folder, arguments = json.loads(line)
         function = getattr(import_module(module), name)
@@ -46,16 +48,26 @@ def main() -> None:
             answer = {"value": function(*arguments)}
         except OSError as error:
             answer = {"error": str(error)}
-        with output_lock:
-            print(f"{MARK}{json.dumps(answer)}", flush=True)
+        _write(answer)
 
 
-def _send_heartbeats(output_lock: threading.Lock) -> None:
+def tell(elapsed_s: float, last_line: str) -> None:
+    """Tell the launcher how far a long request is; that goes on if the launcher has gone."""
+    with suppress(OSError):
+        _write({"progress": [elapsed_s, last_line]})
+
+
+def _write(answer: object) -> None:
+    with _output_lock:
+        print(f"{MARK}{json.dumps(answer)}", flush=True)
+
+
+def _send_heartbeats() -> None:
     """Write empty lines, without which sshd takes hours to notice that the launcher has gone."""
     with suppress(OSError):
         while True:
             time.sleep(HEARTBEAT_S)
-            with output_lock:
+            with _output_lock:
                 os.write(sys.stdout.fileno(), b"\n")
 
 
@@ -68,6 +80,7 @@ def describe() -> About:
         free_bytes=free_bytes(),
         python=sys.executable,
         python_version=platform.python_version(),
+        machine=platform.machine(),
         rsync=shutil.which("rsync") or "rsync",
         name=HOST_NAME,
         has_torch=find_spec("torch") is not None,

@@ -1,7 +1,7 @@
-"""The Python environment in which a node runs: the host's own, or one that --setup has made.
+"""The Python environment in which a node runs: the host's own, or one that is made for the project.
 
-One of the latter is in PROJECT/environments/KEY. The key is a digest of all that it is made from,
-so it never changes once it is ready.
+One of the latter is made by --setup or an `installation`, in PROJECT/environments/KEY. The key is a
+digest of all that it is made from, so it never changes once it is ready.
 """
 
 import base64
@@ -15,25 +15,28 @@ import sys
 import tempfile
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 from urllib.parse import unquote, urlsplit
 
-from gossamer.launch.ssh.host import code_copy, host_packages
+from gossamer.launch.ssh.host import code_copy, host_packages, installation, package_sources
 from gossamer.launch.ssh.host.dependency_files import dependency_files
 from gossamer.launch.ssh.host.folders import (
     CODE,
     ENVIRONMENTS,
+    TOOLS,
     USES,
+    UV,
     project_of,
     remove_tree,
+    root,
     use,
     wait_for_lock,
     write_private,
 )
+from gossamer.launch.ssh.host.setup_log import SetupLog
 
 _LINK = "environment"
 _READY = "import-roots.json"  # written last
-_LAST_LINES = 8
 _REPEATED = "repeated without the host's packages, as the environment has its own PyTorch"
 
 
@@ -43,12 +46,14 @@ class Setup(TypedDict):
     Args:
         site: the name of the node in whose code the command runs.
         wheel_name: that of the launcher's Gossamer, which has a digest of its files.
+        installation: what is done in place of the command, without --setup.
     """
 
     command: str
     site: str
     wheel_name: str
     variables: dict[str, str]
+    installation: NotRequired[installation.Installation]
 
 
 def python_of(folder: Path) -> str:
@@ -67,7 +72,7 @@ def variables_of(folder: Path, code: Path, import_roots: list[str]) -> dict[str,
             variables["UV_NO_SYNC"] = "1"
         import_roots = [*import_roots, *json.loads((environment / _READY).read_bytes())]
     if import_roots:
-        paths = [str(code / root) for root in dict.fromkeys(import_roots)]
+        paths = [str(code / name) for name in dict.fromkeys(import_roots)]
         variables["PYTHONPATH"] = os.pathsep.join(paths)
     return variables
 
@@ -79,6 +84,11 @@ def release() -> str | None:
     return None if done.returncode else done.stdout.strip().rpartition("\n")[2]
 
 
+def use_own(folder: Path) -> None:
+    """Let a node run in the host's own Python."""
+    (folder / USES / _LINK).unlink(missing_ok=True)
+
+
 def reuse(folder: Path, setup: Setup) -> bool:
     """Give a node the environment of a setup, if that is ready; return whether it is."""
     environment = _place_of(folder, setup)
@@ -88,11 +98,12 @@ def reuse(folder: Path, setup: Setup) -> bool:
     return True
 
 
-def make(folder: Path, setup: Setup, wheels: dict[str, str]) -> None:
+def make(folder: Path, setup: Setup, wheels: dict[str, str], by_uv: bool = False) -> None:
     """Make the environment of a setup, and give it to a node.
 
     Args:
         wheels: in base64, by name: Gossamer, and pip if the launcher has it.
+        by_uv: an installation takes nothing from the host's Python.
     """
     environment = _place_of(folder, setup)
     environment.parent.mkdir(exist_ok=True)
@@ -105,7 +116,7 @@ def make(folder: Path, setup: Setup, wheels: dict[str, str]) -> None:
                 with tempfile.TemporaryDirectory() as sent:
                     for name, content in wheels.items():
                         Path(sent, name).write_bytes(base64.b64decode(content))
-                    _build(environment, site, setup, Path(sent))
+                    _build(environment, site, setup, Path(sent), by_uv)
             except OSError:
                 remove_tree(environment)
                 raise
@@ -134,11 +145,12 @@ def _environment_of(folder: Path) -> Path | None:
 
 
 def _activation(environment: Path) -> dict[str, str]:
-    path = os.pathsep.join([str(environment / "bin"), os.environ.get("PATH", os.defpath)])
+    with_uv = (root() / TOOLS / UV).parent
+    folders = [environment / "bin", os.environ.get("PATH", os.defpath), with_uv]
     return {
         "VIRTUAL_ENV": str(environment),
         "UV_PROJECT_ENVIRONMENT": str(environment),  # uv's projects ignore the former
-        "PATH": path,
+        "PATH": os.pathsep.join(map(str, folders)),
     }
 
 
@@ -146,7 +158,8 @@ def _place_of(folder: Path, setup: Setup) -> Path:
     site = folder.with_name(setup["site"])
     names = dependency_files(site / CODE, code_copy.copied(site), setup["command"])
     files = {name: _digest_of(site / CODE / name) for name in names}
-    sources = [setup["command"], setup["wheel_name"], files, host_packages.identity()]
+    sources: list[object] = [setup["command"], setup["wheel_name"], files, host_packages.identity()]
+    sources.append(setup.get("installation"))
     key = hashlib.sha256(json.dumps(sources).encode()).hexdigest()[:16]
     return project_of(folder) / ENVIRONMENTS / key
 
@@ -158,49 +171,37 @@ def _digest_of(path: Path) -> str:
     return str(path.readlink()) if path.is_symlink() else ""  # a link to data names its version
 
 
-def _build(environment: Path, site: Path, setup: Setup, wheels: Path) -> None:
-    log = site / "setup.log"
-    log.unlink(missing_ok=True)
-    variables = os.environ | setup["variables"] | _activation(environment)
+def _build(environment: Path, site: Path, setup: Setup, wheels: Path, by_uv: bool) -> None:
+    variables = os.environ | package_sources.for_pip() | setup["variables"]
+    log = SetupLog(site / "setup.log", site / CODE, variables | _activation(environment))
+    wheel = wheels / setup["wheel_name"]
+    if by_uv:
+        installation.by_uv(environment, log, setup["installation"], wheel)
+    else:
+        venv = ["-m", "venv", "--without-pip", str(environment)]
+        log.run("`python -m venv`", sys.executable, *venv)
+        host_packages.lend_to(environment)
+        if "installation" in setup:
+            _provide_pip(environment, log, wheels)
+            installation.by_pip(environment, log, setup["installation"], wheel)
+        else:
+            _set_up(environment, log, setup["command"], wheel)
+    write_private(environment / _READY, json.dumps(_import_roots(environment, site)))
 
-    def run(step: str, *words: str) -> None:
-        with log.open("ab") as output:
-            start = output.tell()
-            done = subprocess.run(
-                words,
-                cwd=site / CODE,
-                env=variables,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-                check=False,
-            )
-        if done.returncode != 0:
-            problem = f"{step} has failed with exit code {done.returncode}"
-            raise OSError(f"{problem}; the end of {log}: {_last_lines(log, start)}")
 
-    python = str(environment / "bin" / "python")
-
-    def provide_pip() -> None:
-        if not _can_import(python, "pip", variables):
-            run("--setup: installing pip", python, *_pip_installer(python, wheels, variables))
-
+def _set_up(environment: Path, log: SetupLog, command: str, wheel: Path) -> None:
     def install(step: str) -> None:
-        provide_pip()
-        wheel_file = wheels / setup["wheel_name"]
-        pip = [python, "-Pm", "pip", "install"]
+        _provide_pip(environment, log, wheel.parent)
+        pip = [str(environment / "bin" / "python"), "-Pm", "pip", "install"]
         # The command may need Gossamer, and its versions of Gossamer's requirements come first.
         only_itself = ["--no-deps", "--no-index", "--no-compile"]
-        run("--setup: installing Gossamer", *pip, *only_itself, str(wheel_file))
-        run(step, shutil.which("bash") or "sh", "-c", setup["command"])
-        provide_pip()  # `uv sync` may have removed it, and Gossamer
-        run("--setup: installing Gossamer's requirements", *pip, f"{wheel_file}[cluster]")
+        log.run("--setup: installing Gossamer", *pip, *only_itself, str(wheel))
+        log.run(step, shutil.which("bash") or "sh", "-c", command)
+        _provide_pip(environment, log, wheel.parent)  # `uv sync` may have removed it, and Gossamer
+        log.run("--setup: installing Gossamer's requirements", *pip, f"{wheel}[cluster]")
 
-    venv = ["-m", "venv", "--without-pip", str(environment)]
-    run("--setup: `python -m venv`", sys.executable, *venv)
-    host_packages.lend_to(environment)
-    paths_before = set((site / CODE).rglob("*"))
-    option = f"--setup {shlex.quote(setup['command'])}"
+    paths_before = set(log.folder.rglob("*"))
+    option = f"--setup {shlex.quote(command)}"
     try:
         install(option)
     except OSError:
@@ -209,11 +210,15 @@ def _build(environment: Path, site: Path, setup: Setup, wheels: Path) -> None:
     if host_packages.mixes_pytorches(environment):
         # pip has skipped what the host has, so the command must run again.
         host_packages.stop_lending_to(environment)
-        _remove_new_paths(site / CODE, paths_before)
-        with log.open("a") as output:
-            print(f"--setup: {_REPEATED}", file=output)
+        _remove_new_paths(log.folder, paths_before)
+        log.note(f"--setup: {_REPEATED}")
         install(f"{option} ({_REPEATED})")
-    write_private(environment / _READY, json.dumps(_import_roots(environment, site)))
+
+
+def _provide_pip(environment: Path, log: SetupLog, wheels: Path) -> None:
+    python = str(environment / "bin" / "python")
+    if not _can_import(python, "pip", log.variables):
+        log.run("installing pip", python, *_pip_installer(python, wheels, log.variables))
 
 
 def _remove_new_paths(code: Path, before: set[Path]) -> None:
@@ -238,15 +243,10 @@ def _pip_installer(python: str, wheels: Path, variables: dict[str, str]) -> list
     wheel = next(wheels.glob("pip-*.whl"), None)
     if wheel is None:
         raise OSError(
-            "--setup: neither this host's Python nor the launcher's has `ensurepip`; install "
+            "neither this host's Python nor the launcher's has `ensurepip`; install "
             "python3-venv on one of them"
         )
     return [str(wheel / "pip"), "install", "--no-index", "--ignore-installed", str(wheel)]
-
-
-def _last_lines(log: Path, start: int) -> str:
-    lines = log.read_bytes()[start:].decode(errors="replace").splitlines()
-    return " | ".join([line.strip() for line in lines if line.strip()][-_LAST_LINES:])
 
 
 def _import_roots(environment: Path, site: Path) -> list[str]:
@@ -265,8 +265,8 @@ def _import_roots(environment: Path, site: Path) -> list[str]:
             project = Path(unquote(urlsplit(origin["url"]).path)).resolve()
             sources = [path for path in copied if path.is_relative_to(project)]
             roots += _roots_of(distribution, sources)
-    resolved = dict.fromkeys(root.resolve() for root in roots)
-    return [str(root.relative_to(code)) for root in resolved if root.is_relative_to(code)]
+    resolved = dict.fromkeys(path.resolve() for path in roots)
+    return [str(path.relative_to(code)) for path in resolved if path.is_relative_to(code)]
 
 
 def _lines_of(path: Path) -> list[str]:

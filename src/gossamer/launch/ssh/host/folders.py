@@ -2,8 +2,9 @@
 
 ROOT/PROJECT/RUN/NODE/              a node's site file, log, code and checkpoints
 ROOT/PROJECT/RUN/NODE/uses/         links to what it uses of the next two
-ROOT/PROJECT/environments/KEY/      an environment of --setup
+ROOT/PROJECT/environments/KEY/      a Python environment
 ROOT/PROJECT/data/KEY/VERSION/      a path of --data
+ROOT/.tools/                        the uv, Python and packages that the launcher has brought
 """
 
 import fcntl
@@ -23,7 +24,13 @@ FORWARDS = "forwards"  # in a node's folder: see `cluster.relay.forwards`
 MEMBER_PORTS = "ports.json"  # in a tunnelled site's folder: those of its worker and syncers
 USES = "uses"
 ENVIRONMENTS = "environments"
+CACHE = ".cache"  # among the environments: that of uv
 DATA = "data"
+TOOLS = ".tools"
+UV = "bin/uv"  # among the tools, as are the next three
+PYTHONS = "pythons"
+PYTHON = "python"  # a link to the one that logins use
+PACKAGES = "packages"
 LAUNCH_LOCK = ".launch.lock"  # in a project's folder: shared by launches, against a clean-up
 HOST_NAME = socket.gethostname()  # in file names, as hosts may share their home
 _PARENT = "GOSSAMER_HOST_FOLDER"  # a variable, so that the agent's children have it too

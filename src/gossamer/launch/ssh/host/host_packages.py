@@ -8,8 +8,9 @@ import shlex
 import site
 import sys
 import sysconfig
-from importlib.metadata import PackageNotFoundError, distributions, entry_points, version
+from importlib.metadata import PackageNotFoundError, distributions, entry_points, requires, version
 from pathlib import Path
+from typing import TypedDict
 
 _PATHS_FILE = "zz-host-packages.pth"  # read last
 # To a shell this starts the environment's Python; to Python it is a string.
@@ -23,6 +24,22 @@ from importlib.metadata import EntryPoint
 if __name__ == "__main__":
     sys.exit(EntryPoint({name!a}, {value!a}, "console_scripts").load()())
 """
+
+
+class Installed(TypedDict):
+    """A package's version and its requirements."""
+
+    version: str
+    requires: list[str]
+
+
+def describe(packages: list[str]) -> dict[str, Installed]:
+    """Return those of some packages that the host's Python has."""
+    return {
+        name: Installed(version=found, requires=requires(name) or [])
+        for name in packages
+        if (found := version_of(name))
+    }
 
 
 def version_of(package: str) -> str | None:

@@ -8,6 +8,7 @@ from typing import TypedDict
 
 from gossamer.launch.ssh.host import processes
 from gossamer.launch.ssh.host.folders import (
+    CACHE,
     DATA,
     ENVIRONMENTS,
     LAUNCH_LOCK,
@@ -98,6 +99,8 @@ def remove_unused(project: str, keeps_newest: bool) -> int:
         return 0
     with _without_launches(folder):
         before = _bytes_in(folder)
+        if (folder / ENVIRONMENTS / CACHE).exists():  # environments keep their links to its files
+            remove_tree(folder / ENVIRONMENTS / CACHE)
         used = {link.resolve() for link in folder.glob(f"*/*/{USES}/*")}
         for kind in (folder / ENVIRONMENTS, *_folders_in(folder / DATA)):
             oldest_first = sorted(_folders_in(kind), key=os.path.getmtime)
