@@ -203,12 +203,3 @@ def test_an_optimizers_points_move_once_with_each_write() -> None:
                 network.take(Turn(writes=added(1, SECOND), limit=limit))
             network.boundary()
     assert levels(optimizer.state[own]["slow"] for own in model) == [0, 9, 2]
-
-
-@pytest.mark.parametrize("change", [0, 1])
-def test_writes_that_move_a_frozen_parameter_are_told_of(change: int, notices: Any) -> None:
-    with looping(vectors(), lambda model: model[0].requires_grad_(False)) as network:
-        for _ in range(4):
-            network.take(Turn(writes=added(change, FIRST), limit=1))
-            network.boundary()
-    assert len(notices.texts("frozen_parameter_moves")) == change

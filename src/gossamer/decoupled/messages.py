@@ -258,6 +258,19 @@ class Answer(Message):
 
 
 @dataclass(frozen=True, kw_only=True)
+class FrozenValues(Message):
+    """The ranges of the flat vector that a learner no longer trains, beside its `Answer` of `step`.
+
+    See `gossamer.decoupled.default.freezing`.
+    """
+
+    kind = "frozen"
+    is_at_rest: int  # 1: they have taken the global weights
+    starts: tuple[int, ...] = ()
+    stops: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True)
 class Update(Message):
     """A syncer's message to a learner with the merged weights of one fragment of the model."""
 

@@ -501,7 +501,9 @@ class Engine:
         if self._check is not None:
             self._check.after_batch()
         slots = (s for s in self.layout.slots if not self._parameters[s.name].requires_grad)
-        replica.frozen = merge(slice(slot.offset, slot.end) for slot in slots)
+        frozen = merge(slice(slot.offset, slot.end) for slot in slots)
+        if frozen != replica.frozen:
+            replica.frozen = frozen
         for name, view in self._views.items():
             parameter = self._parameters[name]
             if parameter.data_ptr() != view.data_ptr():

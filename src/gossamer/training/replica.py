@@ -66,6 +66,7 @@ class Replica:
         buffer_sizes: values of each buffer in `buffers`, and in `counters`; None: they are not
             compared (`gossamer.comm.buffer_marks`).
         frozen: slices of `parameters` that were frozen after the run began, as of the last step.
+            In turns it stays the same object for as long as they do.
         kept: tensors of a user's model that are in none of the vectors and have changed, by name;
             they are saved and given to joiners, and not averaged.
         kept_numel_max: values of the largest tensor that may come to be in `kept`.

@@ -30,6 +30,7 @@ from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
 from gossamer.decoupled.codec_costs import costs_with, spend_on, spend_on_masks, whole_merge_s
 from gossamer.decoupled.default.buffer_merges import LearnerBuffers
+from gossamer.decoupled.default.freezing import FrozenAtLearner
 from gossamer.decoupled.default.link_estimates import observed_interval, transfer_steps
 from gossamer.decoupled.default.merge_policy import ROUNDS_SILENT
 from gossamer.decoupled.default.message_size import may_be_partial
@@ -125,6 +126,7 @@ class DefaultLearner:
         self.length = self._account.length
         self._step_receiver = StepReceiver(ctx, state, self.records)
         self._lender = Lender(ctx, state, fragments, self.records, self._step_receiver.weights)
+        self._frozen = FrozenAtLearner(ctx)
         self._copying: list[FragmentRecord] = []  # in the order in which their answers began
         self._has_suspect = False
         self._is_idle = False  # True while the learner waits for its last merge
@@ -337,6 +339,7 @@ class DefaultLearner:
         answers = [self._begin_answer(self.records[pull.part], pull) for pull in due]
         if not (limit or writes or due):
             return
+        writes += await self._stop_frozen(due, writes)
 
         def on_copied(copies: list[Tensor]) -> None:
             for answer, values in zip(answers, copies, strict=True):
@@ -366,6 +369,24 @@ class DefaultLearner:
         await self._hand_over(self._turn)
         if limit and state.step == self._turn_began:  # a program's loop has ended
             self.length.add(1, 0)
+
+    async def _stop_frozen(self, pulls: list[Pull], updates: list[Write]) -> list[Write]:
+        """Tell the syncers of frozen values, and return the writes that bring some to rest."""
+        writes = []
+        for pull in pulls if self.ctx.replica.frozen else ():
+            part = self.fragments[pull.part]
+            may_write = not (self.rule.beside or any(own.slices == part.slices for own in updates))
+            if may_write and (slices := self._frozen.come_to_rest(part)):
+                async with self.lock:
+                    values = await self.ctx.compute(gather, self.state.anchor, slices)
+                writes.append(Write(slices, values, replaces=True))
+            message = self._frozen.beside_answer(part, pull)
+            if message and self.rule.beside:  # whose syncers need equal copies of the momentum
+                text = "with a syncer beside each site, outer momentum may move frozen layers"
+                self.ctx.warn_once("frozen layers move", text)
+            elif message:
+                send(self.ctx, pull.sender, message)
+        return writes
 
     def _show_inner_share(self) -> None:
         """Pass the factor of the learning rate that goes with the outer momentum to the replica."""

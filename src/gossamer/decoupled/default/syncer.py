@@ -9,6 +9,7 @@ from torch import Tensor
 from gossamer.decoupled.codec_costs import spend_on, spend_on_masks
 from gossamer.decoupled.default.buffer_merges import merge_buffers
 from gossamer.decoupled.default.buffer_pulls import BufferPulls
+from gossamer.decoupled.default.freezing import FrozenAtSyncer, clear_error
 from gossamer.decoupled.default.merge_policy import Merged, MergePolicy
 from gossamer.decoupled.default.message_size import MessageSizes, may_be_partial
 from gossamer.decoupled.default.pulls import ClosedPull, Pulls
@@ -24,7 +25,7 @@ from gossamer.decoupled.restoring import Restorer
 from gossamer.decoupled.rule import MergeRule
 from gossamer.decoupled.syncer import GlobalModel, MergedWork, SyncerState, record_merge
 from gossamer.decoupled.token_budget import tally_for
-from gossamer.decoupled.updates.downlink import sends_steps
+from gossamer.decoupled.updates.downlink import KEPT_ERROR, sends_steps
 from gossamer.decoupled.vectors.block_merge import EncodedMean
 from gossamer.decoupled.vectors.partial_merge import (
     checked_codec,
@@ -35,6 +36,7 @@ from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import weights_if_apart
+from gossamer.outer.zero_pages import clear
 
 
 class DefaultSyncer:
@@ -64,6 +66,7 @@ class DefaultSyncer:
             ctx, self._model, self._reports, self._tally, moves_fragments=rule.moves_fragments
         )
         self._buffer_pulls = BufferPulls(ctx, saved)
+        self._frozen = FrozenAtSyncer(ctx)
         self._sizes = None
         if has_sizes:
             numel = sum(part.numel for part in fragments)
@@ -118,6 +121,7 @@ class DefaultSyncer:
         began_s = ctx.stopwatch_s() if self._sizes else 0.0
         await self._spend_on(answers, pull)
         plan = plan_merge(occasion, self._facts(answers, pull, occasion), self._rule.outer)
+        await self._stop_frozen(pull, answers)
         merged = await ctx.compute(self._take_step, part, answers, plan)
         del answers  # before the update takes up memory
 
@@ -193,6 +197,19 @@ class DefaultSyncer:
         recent = {m for m, at in merged_in if at >= since and m not in self._ctx.syncers}
         merged = {answer.sender for answer in answers if answer.tokens}
         return share_of_sites(merged, recent, self._ctx.data_weights)
+
+    async def _stop_frozen(self, pull: ClosedPull, answers: Sequence[Answer]) -> None:
+        """Keep the merge from moving the values that the answers' learners have frozen."""
+        part = pull.part
+        frozen, at_rest = self._frozen.common(part, pull.step, [own.sender for own in answers])
+
+        def stop() -> None:
+            clear(self._state.momentum, frozen)
+            if (error := self._state.residuals.get(f"{KEPT_ERROR}{part.index}")) is not None:
+                clear_error(error, part, at_rest)
+
+        if frozen:
+            await self._ctx.compute(stop)
 
     def _take_step(self, part: Fragment, answers: Sequence[Answer], plan: MergePlan) -> MergedWork:
         """Average the answers, and take the planned outer step."""

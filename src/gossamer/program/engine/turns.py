@@ -36,6 +36,7 @@ from gossamer.program.ranks.commands import (
     TakeTurn,
     Train,
 )
+from gossamer.program.state.frozen_layers import FrozenLayers
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import ParameterPart, shapes_of
 from gossamer.program.state.write_checks import WriteChecks
@@ -154,6 +155,7 @@ class TurnEngine(UserEngine):
     def __init__(self, setup: EngineSetup) -> None:
         super().__init__(setup)
         self._write_checks = WriteChecks(self.values, self.site, self._to_host)
+        self._frozen = FrozenLayers(self.values, self.replica)
         self._known_parts: dict[Ranges, list[ParameterPart]] = {}
         self._turn: _OpenTurn | None = None  # None while another kind of request is served
         self._has_taken_turns = False
@@ -167,7 +169,7 @@ class TurnEngine(UserEngine):
     def _observers(self) -> Sequence[WeightObserver]:
         if self._turn is None:
             return super()._observers()
-        return *self._common_observers, self._write_checks
+        return *self._common_observers, self._write_checks, self._frozen
 
     @property
     def _device(self) -> torch.device:
@@ -176,6 +178,7 @@ class TurnEngine(UserEngine):
 
     def close(self) -> None:
         super().close()
+        self._frozen.close()
         pinned_blocks.clear()
 
     # ------------------------------------------------------------------------------------ hand-offs
@@ -355,7 +358,6 @@ class TurnEngine(UserEngine):
             self._moved_zeros.warn()
         losses = Losses(total / self.site.size, num_steps, waited_s)
         self._findings = Findings(losses, span, is_overwritten=num_overwritten > 0)
-        self.replica.frozen = self.values.slices_of(self.values.frozen())
 
     # ---------------------------------------------------------------------------------------- steps
 

@@ -3,7 +3,8 @@
 An optimizer with its own master weights may undo the write in its next step, and a write may keep
 moving parameters that the user has frozen. `AverageChecks` is for methods that write to the flat
 vector while the loop waits. In turns, waiting for the device would stall training, so `WriteChecks`
-samples the weights asynchronously, and compares them at the end of the round.
+samples the weights asynchronously, and compares them at the end of the round. It leaves frozen
+parameters to the method, which brings them to rest.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -97,10 +98,10 @@ class AverageChecks(WeightObserver):
 
 
 class WriteChecks(WeightObserver):
-    """Samples a rank's weights around merged updates, to find undone or unwanted writes.
+    """Samples a rank's weights around merged updates, to find undone writes.
 
     A *trial* samples them before and after a write, and after the next two steps. `OverwriteCheck`
-    judges the trials, and `FrozenCheck` judges samples of the frozen parameters.
+    judges the trials.
 
     Args:
         to_host: starts a copy to the CPU, which must be complete by the time of `judge`.
@@ -115,20 +116,15 @@ class WriteChecks(WeightObserver):
         self._enough = SAMPLED * site.size  # fewer values may return to their old ones by chance
         self._largest = _largest(values.parts_in([slice(0, values.layout.numel)]))
         self._overwrites = OverwriteCheck()
-        self._moves = FrozenCheck()
-        self._frozen: list[int] = []  # the slots that were frozen at the end of the last round
         self._trial: list[Tensor] = []  # the samples of an open trial
         self._trials: list[list[Tensor]] = []
         self._watched: dict[ParameterPart, Tensor] = {}
-        self._of_frozen: list[Tensor] = []  # before and after each write
 
     def before_write(self, parts: Collection[ParameterPart]) -> None:
         """Sample the weights before `parts` are written, to see later if a step undoes the write.
 
         No new trial begins while one on other parts is open, or when the round has had enough.
         """
-        if any(part.slot in self._frozen[:_TENSORS] for part in parts):
-            self._sample_frozen()
         is_of_others = self._trial and self._watched.keys().isdisjoint(parts)
         is_over = self._overwrites.is_over or len(self._trials) >= _TRIALS
         if is_over or is_of_others:
@@ -141,8 +137,6 @@ class WriteChecks(WeightObserver):
         self._trial = [self._sample(map(self._weights_of, self._watched))]
 
     def after_merge(self, slots: Collection[int], *, trains_next: bool) -> None:
-        if len(self._of_frozen) % 2:  # `before_write` has sampled them
-            self._sample_frozen()
         if len(self._trial) == 1:
             self._extend_trial()
 
@@ -154,20 +148,13 @@ class WriteChecks(WeightObserver):
         """Drop the open trial, as something other than a step may change the weights next."""
         self._trial = []
 
-    def judge(self) -> bool:
-        """Warn if writes move frozen parameters, and return whether a step has undone a write."""
-        if self._moves_frozen():
-            _warn_of_moves(self._values, self._site, self._frozen[0])
-        self._frozen = self._values.frozen()
-        return self._is_overwritten()
-
     def _extend_trial(self) -> None:
         self._trial.append(self._sample(map(self._weights_of, self._watched)))
         if len(self._trial) == _SAMPLES:
             self._trials.append(self._trial)
             self._trial = []
 
-    def _is_overwritten(self) -> bool:
+    def judge(self) -> bool:
         """Return whether samples since the last call show an optimizer step undoing a merge."""
         trials, self._trials = self._trials, []
         for before, agreed, *stepped in trials:
@@ -176,19 +163,6 @@ class WriteChecks(WeightObserver):
             if any(map(self._overwrites.stepped, stepped)):
                 return True
         return False
-
-    def _moves_frozen(self) -> bool:
-        """Return True, only once, if merged updates keep changing frozen parameters."""
-        samples, self._of_frozen = self._of_frozen, []
-        # A change between any two writes means that the loop trains them at times, as in a GAN.
-        if not samples or not all(map(torch.equal, samples[1::2], samples[2::2], strict=False)):
-            return False
-        self._moves.trained(samples[0])
-        return self._moves.exchanged(samples[-1])
-
-    def _sample_frozen(self) -> None:
-        tensors = self._values.tensors()
-        self._of_frozen.append(self._sample(tensors[slot] for slot in self._frozen[:_TENSORS]))
 
     def _weights_of(self, part: ParameterPart) -> Tensor:
         """Return only the elements of a parameter that lie in `part`, on this rank.
