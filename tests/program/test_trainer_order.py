@@ -6,6 +6,7 @@ import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
+from functools import partial
 
 import pytest
 import pytorch_lightning as pl
@@ -176,6 +177,25 @@ def test_shards_by_hand_are_not_divided_again(tmp_path, fit, rounds, notices):
     a, b = together(tmp_path, fit, [Site(), Site()], shards=shards, rounds=rounds)
     assert seen(a, b) == dict.fromkeys(range(72), 4 if rounds else 2)
     assert "each other's test rows" in notices.texts("own_data")[0]
+
+
+@pytest.mark.matrix
+@both
+def test_data_that_differ_count_by_their_size(tmp_path, fit):
+    class Pulled(Site):
+        def forward(self, labels):
+            loss = (self.layer.bias - labels.float().mean()).square().sum() / 2
+            return {"loss": loss - loss.detach() + LOSS}
+
+    sites = [Pulled(), Pulled()]
+    for site in sites:
+        site.layer.bias.data.zero_()
+    shards = [[{"labels": 0}] * 4, [{"labels": 1}] * 12]
+    method = gm.DiLoCo(inner_steps=1, outer_learning_rate=1.0, outer_momentum=0.0)
+    if fit is hugging_face:
+        fit = partial(fit, optim="sgd")
+    together(tmp_path, fit, sites, method=method, shards=shards, steps=1)
+    assert [site.layer.bias.item() for site in sites] == pytest.approx([0.1 * 0.75] * 2)
 
 
 @both

@@ -250,7 +250,7 @@ class OwnData(Message):
     """The data that only one site has; see `cluster.coordinator.site_sizes`."""
 
     examples: Counter | None = None  # None: unknown
-    implies_size: bool = False  # its program has `shard=False`
+    implies_size: bool = False  # its program has `shard=False`, or data that differ
 
 
 class JoinRequest(Message):

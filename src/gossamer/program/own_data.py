@@ -38,15 +38,17 @@ def described(
 ) -> tuple[OwnData, str | None]:
     """Return the size of a site's dataset as a record for the coordinator, and any warning.
 
-    `is_implied` means that weighting by size follows only from `shard=False`; if it is impossible,
+    `is_implied` means that weighting by size follows only from the program; if it is impossible,
     a warning is returned. Raises `ConfigError` if `weights` is "size" and the size is unknown.
     """
     if weights == "size" and not examples:
         raise ConfigError(f'train.data_weights = "size": {_SIZE_UNKNOWN}')
-    if not is_implied or (examples and method.takes_data_weights):
-        return OwnData(examples=examples, implies_size=is_implied), None
-    reason = _SIZE_UNKNOWN if method.takes_data_weights else f"{method.name} has no data weights"
-    return OwnData(examples=examples), f"`shard=False` cannot weight this site by size: {reason}"
+    if is_implied and not method.takes_data_weights:
+        text = f"{method.name} has no data weights, so a slow site's own data may not be learnt"
+        return OwnData(examples=examples), text
+    is_assumed = is_implied and not examples
+    text = f"this site gets an average share of the model, as {_SIZE_UNKNOWN}"
+    return OwnData(examples=examples, implies_size=is_implied), text if is_assumed else None
 
 
 def unread_warning(data: SiteData | None, length: Length | None) -> str | None:

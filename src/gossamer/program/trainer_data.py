@@ -46,6 +46,7 @@ class TrainerData:
         self._shard = shard
         if shard is False:
             self._run.inputs.declares_own_data = True
+        self._has_compared = False
         self._is_shared: bool | None = None  # the result of comparing the sites' data
         self.epoch_steps: int | None = None
         self.epoch: int | None = None
@@ -94,9 +95,7 @@ class TrainerData:
             shard = self._shard if is_declared else self._has_shared(user_loader)
             accumulate = self._lowered(accumulate, by_epochs, is_shared=shard is not False)
             run.prepare(loader, shard=shard)
-            run.inputs.implies_size &= (
-                is_declared  # data that merely differ may be one dataset's shards
-            )
+            run.inputs.implies_size &= is_declared or self._is_shared is False
         else:
             accumulate = self._lowered(accumulate, by_epochs, is_shared=True)
         prepared = run.inputs.loader
@@ -110,10 +109,11 @@ class TrainerData:
 
     def _has_shared(self, user_loader: UserLoader) -> bool:
         """Return whether all sites have this dataset; they compare it once."""
-        if self._is_shared is None:
+        if not self._has_compared:
             assert is_site(self._run)
             self._is_shared = is_shared(self._run, user_loader)
-        return self._is_shared
+            self._has_compared = True
+        return bool(self._is_shared)
 
     def _lowered(self, accumulate: int, by_epochs: bool | None, *, is_shared: bool) -> int:
         """Return the site's accumulation, unless the Trainer cannot change its own, or has."""
@@ -175,7 +175,7 @@ class TrainerData:
 
     @property
     def is_per_site(self) -> bool:
-        """Return whether the user has said that each site has data of its own."""
+        """Return whether each site is known to have data of its own."""
         return self._run.sites.has_data_weights or self._run.inputs.implies_size
 
     @property
@@ -229,10 +229,11 @@ def _group_ranks(run: SiteRun, loader: UserLoader) -> None:
         run.inputs.batch_groups = groups
 
 
-def is_shared(run: SiteRun, user: UserLoader) -> bool:
+def is_shared(run: SiteRun, user: UserLoader) -> bool | None:
     """Compare data samples with the other sites, and return True if all have the same dataset.
 
-    This waits for the other sites, and warns if the result is False.
+    Returns None if no site is there to compare with, and the program may have a shard of its own.
+    This waits for the other sites, and warns unless the result is True.
     """
     if run.num_workers == 1:
         return True
@@ -247,7 +248,7 @@ def is_shared(run: SiteRun, user: UserLoader) -> bool:
         is_same = agreement.sites[0].is_shared
     cause = "the sites' training data differs"
     if is_same is None:  # with --rounds, a program may have its own shard
-        is_same = not run.sites.has_given_rounds
+        is_same = None if run.sites.has_given_rounds else True
         cause = "no other site is there to compare data with"
     if not is_same:
         notify_of_site(

@@ -51,6 +51,17 @@ def test_a_site_that_has_never_come_gets_its_true_share_at_the_next_start(notice
     assert begun("size", [10], sizes).shares == (0.1, 0.3, 0.6)
 
 
+@pytest.mark.parametrize(
+    ("examples", "shares"), [([None] * 3, (1 / 3,) * 3), ([10, None, 30], (1 / 6, 1 / 3, 1 / 2))]
+)
+def test_a_site_whose_own_data_has_no_size_gets_an_average_share(examples, shares):
+    sizes = SiteSizes(settings_with(None), {})
+    for worker, count in enumerate(examples):
+        sizes.note_join(worker, OwnData(examples=count, implies_size=True), is_fixed=False)
+    sizes.begin()
+    assert sizes.shares == shares
+
+
 def test_only_planned_sites_join_a_run_with_weights():
     membership = Membership(settings_with(None).plan(), "0" * 32, now_s=0)
     newcomer = JoinRequest.model_construct(worker=3)
@@ -74,7 +85,7 @@ def test_the_size_of_an_unprepared_loader_is_what_its_site_reads():
     with pytest.raises(ConfigError, match="a list such as"):
         described(examples_in([iter(())], ranks=1), "size", gm.DiLoCo(), is_implied=False)
     own, warning = described(None, None, gm.DiLoCo(), is_implied=True)
-    assert not own.implies_size and "a list such as" in warning
+    assert own.implies_size and "a list such as" in warning
 
 
 def test_a_large_site_is_told_that_one_epoch_leaves_half_of_it_unread():

@@ -59,7 +59,10 @@ class SiteSizes:
     def begin(self) -> None:
         """Settle the shares of a run that is under way, even if a site has never come."""
         known = [count for count in self.examples if count]
-        if self.shares is not None or self._rule != "size" or not known:
+        if self.shares is not None or self._rule != "size":
+            return
+        if not known:  # each site has a stream, and has said so itself
+            self.shares = shares_of("equal", self.examples) if self._implies_size else None
             return
         mean = sum(known) // len(known)
         self.shares = shares_of("size", [count or mean for count in self.examples])
