@@ -247,7 +247,7 @@ def test_a_group_that_is_added_later_is_saved_with_a_warning() -> None:
     first.add_param_group({"params": list(models[0][1].parameters())})
     step(models[0], [first], 0)
     with pytest.warns(UserWarning, match="Adam has got another group"):
-        donor.check()
+        donor.check_groups()
     with pytest.raises(ConfigError, match=r"'1\.\w+' in optimizer 0.*Call `add_param_group` bef"):
         hand_over(donor, joiner)
     second.add_param_group({"params": list(models[1][1].parameters())})

@@ -167,17 +167,6 @@ def test_merges_change_no_bit_of_a_layer_that_stays_frozen(tmp_path):
     assert all(model.backbone.equal(first) for model in models)
 
 
-def test_a_finetuning_callback_gets_a_warning_before_it_unfreezes_anything(tmp_path):
-    model = Model()
-    model.backbone = nn.Linear(1, 1)
-    model.configure_callbacks = lambda: pl.callbacks.BackboneFinetuning(
-        unfreeze_backbone_at_epoch=5
-    )
-    with noticed("unfreezing_will_fail", match="BackboneFinetuning"):
-        train_sites(lightning, [model], tmp_path, epochs=1)
-    assert model.steps
-
-
 @pytest.mark.parametrize("fit", [hugging_face, lightning])
 def test_sites_whose_loss_turns_nan_end_with_their_best_checkpoint(tmp_path, notices, fit):
     models = [Model(lambda step: math.nan if step > 16 else 1.0) for _ in range(2)]

@@ -18,6 +18,7 @@ from gossamer.errors import ConfigError
 from gossamer.integrations.best_checkpoint import share_lightning_best
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import tokens_of, wrapped
+from gossamer.integrations.lightning_finetuning import Finetuning, finetuning_callbacks
 from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
 from gossamer.integrations.lightning_weights import (
     averages_of,
@@ -27,7 +28,6 @@ from gossamer.integrations.lightning_weights import (
 )
 from gossamer.integrations.trainer_files import lightning_files
 from gossamer.integrations.trainer_schedules import setup_optimizers
-from gossamer.notices import notify
 from gossamer.program.run import Run
 from gossamer.program.schedule.hyperparameters import values_in, warn_of_restored
 from gossamer.program.trainer_data import shuffle_anew
@@ -108,7 +108,7 @@ class LightningCallback:
 
         def with_optimizers(set_up: Callable[[Any], None], trainer: Any) -> None:
             setup_optimizers(part, set_up, trainer)
-            part.note_trainable(pl_module)
+            part.note_trainable(pl_module, may_add_any=bool(finetuning_callbacks(trainer)))
 
         source = trainer.fit_loop._data_source
         part.hooks.enter_context(wrapped(source, "dataloader", prepared))
@@ -124,6 +124,8 @@ class LightningCallback:
         self._part.resume(step, checkpoint.get(MARK))
         if step and not self._part.first_step:
             checkpoint.update(optimizer_states=[], lr_schedulers=[])
+            for callback in finetuning_callbacks(trainer):  # which would add its groups at once
+                checkpoint.get("callbacks", {}).pop(callback.state_key, None)
 
     def on_fit_start(self, trainer: Any, pl_module: nn.Module) -> None:
         """Note the program's hyperparameters, before the Trainer loads its checkpoint's."""
@@ -148,16 +150,20 @@ class LightningCallback:
         if not run.is_alone:
             skip_statistics_epoch(trainer)
             _release_sigterm(trainer)
+        is_finetuned = finetuning_callbacks(trainer) and not run.is_alone
+        finetuning = Finetuning(part, trainer) if is_finetuned else None
+        part.run.inputs.adds_groups = finetuning
         last_step, epochs = self._length(trainer)
         tokenizer = getattr(pl_module, "tokenizer", None)
         with part.all_trainable(trainer.optimizers):
             run.use(pl_module, optimizer=trainer.optimizers, scheduler=schedulers)
             part.start(last_step, epochs, tokenizer=tokenizer, files=lightning_files(trainer))
+        if finetuning is not None:
+            finetuning.after_start()
         if not run.is_alone:
             part.schedule.check(last_step, is_constant=not schedulers or trainer.max_steps < 0)
             _share_decisions(part, trainer, partial(self._report, trainer))
             share_lightning_best(part, trainer)
-            _warn_of_finetuning(part, trainer)
             validate_shared_model(part, trainer)
             if part.data.is_ordered:
                 self._follower = LoopFollower(part, trainer)
@@ -302,18 +308,6 @@ def _release_sigterm(trainer: Any) -> None:
     connector = trainer._signal_connector
     if connector._original_handlers.get(signal.SIGTERM) == signal.SIG_DFL:
         connector._register_signal(signal.SIGTERM, signal.SIG_DFL)
-
-
-def _warn_of_finetuning(part: TrainerRun, trainer: Any) -> None:
-    """Warn at the start of a `BaseFinetuning` callback, which would end the run much later."""
-    for callback in trainer.callbacks:
-        if part.is_leader and hasattr(callback, "unfreeze_and_add_param_group"):
-            notify(
-                "unfreezing_will_fail",
-                f"the run will end with an error if {type(callback).__name__} unfreezes a layer "
-                f"that the optimizer does not have yet. Give the optimizer all layers, and freeze "
-                f"and unfreeze them with `requires_grad_` from `on_train_start` on",
-            )
 
 
 def _prepared_with_accumulation(

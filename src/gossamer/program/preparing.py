@@ -14,6 +14,7 @@ from gossamer.membership.protocol import (
 from gossamer.program.loaders import LoaderRun, PreparedLoader, prepared_loader
 from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.program.loop import LoopDriver, Loops
+from gossamer.program.schedule.loop_rates import AddsGroups
 from gossamer.program.schedule.program_schedules import ProgramSchedules
 from gossamer.training.whole_batch import RecentParts
 
@@ -43,6 +44,7 @@ class ProgramInputs:
     compares_tokenizer: bool = False  # it must be equal at all sites
     trainer_files: TrainerFiles | None = None
     has_trainer: bool = False  # which owns the loop, and evaluates and saves after its last step
+    adds_groups: AddsGroups | None = None
 
 
 class Sites(Protocol):

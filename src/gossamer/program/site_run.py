@@ -311,6 +311,7 @@ class SiteRun(Run):
         self.given.settle_outside(self._reservation)
         position, plan = self.sites.declare_start(has_folder=self.options.folder is not None)
         self.given.program.rates.is_of_trainer = self.inputs.has_trainer
+        self.given.program.rates.adds_groups = self.inputs.adds_groups
         self.sites.fit_schedules(self.given.program.rates)
         self._made_engine = self._build_engine(position, plan)
         self._watchdog = RankWatchdog(self.engine)

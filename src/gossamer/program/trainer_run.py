@@ -28,6 +28,7 @@ from gossamer.program.trainer_data import TrainerData
 from gossamer.program.trainer_gradients import GradientCheck
 from gossamer.program.trainer_site import TrainerSite, is_site
 from gossamer.training.layout import plain_name
+from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.utils.units import format_count
 
 MARK = "gossamer"  # the key of `TrainerRun.mark` in a Trainer's checkpoints
@@ -93,9 +94,17 @@ class TrainerRun:
 
     # ----------------------------------------------------------------------------- before the start
 
-    def note_trainable(self, model: nn.Module) -> None:
-        """Note what the Trainer's optimizer was made to train, before callbacks can freeze it."""
-        self._trainable = {own: name for name, own in model.named_parameters() if own.requires_grad}
+    def note_trainable(self, model: nn.Module, *, may_add_any: bool = False) -> None:
+        """Note what the Trainer's optimizer was made to train, before callbacks can freeze it.
+
+        Args:
+            may_add_any: a callback may add frozen parameters to the optimizer later.
+        """
+        self._trainable = {
+            own: name
+            for name, own in model.named_parameters()
+            if own.requires_grad or (may_add_any and _can_be_trained(own))
+        }
 
     @contextmanager
     def all_trainable(self, optimizer: object) -> Iterator[None]:
@@ -106,7 +115,7 @@ class TrainerRun:
         frozen = [parameter for parameter in self._trainable if not parameter.requires_grad]
         stepped = {own for group in parameters_by_optimizer(optimizer) for own in group}
         # An optimizer with master weights has none of the model's parameters.
-        if not stepped.isdisjoint(self._trainable):
+        if self.run.inputs.adds_groups is None and not stepped.isdisjoint(self._trainable):
             frozen = [parameter for parameter in frozen if parameter in stepped]
         if frozen and is_site(self.run):  # a resumed run has the parameters of its checkpoints
             left_out = self.run.sites.frozen_in_checkpoint()
@@ -442,6 +451,10 @@ class TrainerRun:
                 f"this worker; `run.end_early()` ends it for all",
                 stacklevel=3,
             )
+
+
+def _can_be_trained(parameter: Tensor) -> bool:
+    return parameter.is_floating_point() and unusual_kind(parameter) is None
 
 
 def _num_values(parameters: Iterable[Tensor]) -> int:

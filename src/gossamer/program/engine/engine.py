@@ -438,6 +438,8 @@ class UserEngine:
         if program.optimizer is not None:
             schedule = program.rates.state(self.replica.worker) | self._scaling.state()
             self._inbox.publish_schedule(schedule)
+            if program.rates.adds_groups is None:
+                program.optimizer.check_groups()
             program.optimizer.check()
 
     def _end_training(self, request: Conclude | End, command: SiteCommand) -> None:
@@ -479,6 +481,7 @@ class UserEngine:
         if setup.position is not None:
             setup.position.follow(state.entry, state.steps_completed)
         if setup.program.optimizer is not None:
+            setup.program.rates.restore_groups(state)
             self._load_optimizer(setup.program.optimizer)
         changes = setup.program.rates.follow(state, setup.length, replica.learning_rate)
         self._scaling.follow(state, trains=trains)

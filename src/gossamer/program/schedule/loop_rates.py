@@ -6,10 +6,10 @@ moves them to the run's step, and records the learning rates for the coordinator
 """
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from fractions import Fraction
-from typing import Any
+from typing import Any, Protocol
 
 from torch.utils.hooks import RemovableHandle
 
@@ -37,6 +37,16 @@ _STEPS_SEEN = 3  # steps that it takes to see how a loop calls its schedulers
 _VALUES_REPORTED = 256  # with many parameter groups, a report has fewer rounds
 
 
+class AddsGroups(Protocol):
+    """A part of a Trainer that adds groups to the optimizers during the run."""
+
+    def state(self) -> dict[str, Any]:
+        """Return how far it has come, as JSON data."""
+
+    def restore(self, state: Mapping[str, Any] | None) -> None:
+        """Give the optimizers the groups that they had with a `state`; None: at the start."""
+
+
 class LoopRates:
     """Restores a loop's LR schedulers, keeps them at the run's step, and records the rates used.
 
@@ -50,6 +60,7 @@ class LoopRates:
 
     is_of_trainer = False
     reads_progress = False
+    adds_groups: AddsGroups | None = None
     _position: Position | None = None
     _length: RunLength | None = None
     _hooks: Sequence[RemovableHandle] = ()
@@ -121,11 +132,18 @@ class LoopRates:
         state: dict[str, Any] = {}
         if self.schedule:
             state = self.schedule.state()
+        if self.adds_groups is not None:
+            state["added_groups"] = self.adds_groups.state()
         if self._length is not None:
             state["length"] = [self._length.tokens, self._length.num_steps]
         if self._clock is not None:
             state["clock"] = self._clock.state()
         return state | {"worker": worker, "program": self._program.state(), "plan": self._plan()}
+
+    def restore_groups(self, state: WorkerState) -> None:
+        """Give the optimizers the groups of any schedule in `state`, before they load theirs."""
+        if self.adds_groups is not None and state.schedule is not None:
+            self.adds_groups.restore(state.schedule.get("added_groups"))
 
     def follow(self, state: WorkerState, length: RunLength | None, saved_rate: float) -> Changes:
         """Load any schedule in `state`, and move the schedulers to its global step.

@@ -118,6 +118,8 @@ class PacedSchedule:
         that position. `scale` multiplies the number of calls of per-step schedulers.
         """
         state, firsts = self._first
+        if not self._schedule.has_groups_of(state):
+            return False
         calls = {}
         for watched, first in zip(self._watched, firsts, strict=True):
             count = watched.count
@@ -312,7 +314,7 @@ class PacedSchedule:
         now = self.now
         for watched in self._watched:
             watched.count.classify(now)
-        if self._undo and self._is_ahead():
+        if self._undo and self._is_ahead() and self._schedule.has_groups_of(self._undo[0]):
             state, made = self._undo
             self._undo = None
             self._schedule.load(state)

@@ -182,11 +182,8 @@ class UserOptimizer:
             if parameter.requires_grad and id(parameter) not in known
         ]
 
-    def check(self) -> None:
-        """Warn once of optimizer state that cannot be saved or sent, or loaded after a restart.
-
-        A restarted process could not load the state of parameter groups added since `gm.join`.
-        """
+    def check_groups(self) -> None:
+        """Warn once of each parameter group that is new, as a restarted process would lack it."""
         for index, optimizer in enumerate(self.optimizers):
             if len(optimizer.param_groups) > self._num_groups[index]:
                 self._num_groups[index] = len(optimizer.param_groups)
@@ -196,6 +193,9 @@ class UserOptimizer:
                     f"{_ADD_EARLY}",
                     stacklevel=6,  # the caller of `Run.step`
                 )
+
+    def check(self) -> None:
+        """Warn once of optimizer state that cannot be saved or sent."""
         if self._is_unsendable:
             return
         values = list(self._values())
@@ -484,6 +484,10 @@ class UserSchedule:
         Values that JSON cannot hold, such as functions, are left out.
         """
         return self._state(Tensor.item)
+
+    def has_groups_of(self, state: Mapping[str, Any]) -> bool:
+        """Return whether the optimizers have got no groups since this process's own `state`."""
+        return len(state["groups"]) == len(groups_of(self._optimizers))
 
     def snapshot(self) -> dict[str, Any]:
         """Return a `state` for this process's own `load`, without waiting to read a GPU's rates."""
