@@ -144,6 +144,22 @@ def test_the_batches_keep_to_their_memory(monkeypatch: pytest.MonkeyPatch) -> No
     assert_close(renewed(batches, model), fitted(model, range(7, 10)))
 
 
+def test_direct_calls_of_forward_count_from_the_second_recorded_step() -> None:
+    class Direct(nn.Sequential):
+        pass
+
+    model = Direct(*network())
+    batches = record(model, lambda inputs: model.forward(inputs), steps=6, last=6)  # noqa: PLW0108
+    assert_close(renewed(batches, model), fitted(model, range(3, 7)))
+    assert not batches.misses_layers
+
+
+def test_a_layer_that_the_loop_calls_itself_is_known_to_be_missed() -> None:
+    model = network()
+    batches = record(model, lambda inputs: model[3](model[1](inputs)), steps=3, last=3)
+    assert batches.misses_layers
+
+
 class Graph:
     """A batch of a class of its own, which refers to a part of the model."""
 
@@ -249,7 +265,7 @@ def test_without_batches_the_sites_and_an_export_say_what_to_do(
         model = nn.Sequential(layer(0), nn.BatchNorm1d(3))
         with join(model=model) as run:
             while not run.over:
-                model.forward(batch(worker))  # which no hook sees
+                model[1](model[0](batch(worker)))  # which is no pass of a module
                 run.step(1.0)
 
     at_two_sites(tmp_path, DILOCO, program)

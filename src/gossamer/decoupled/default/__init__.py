@@ -5,5 +5,6 @@
 - `merge_policy`: when it pulls, and when it stops waiting; `pulls` carries that out, and
   `catch_up` knows the learners that have missed updates.
 - `message_size`: the measurements that size a merge.
+- `freezing`: brings layers that are frozen in mid-run to rest.
 - `buffer_merges`, `buffer_pulls`: the merges of buffers, and their turns on the links.
 """

@@ -141,7 +141,7 @@ class Queries:
             renewed = set(statistics if all(map(is_finite, statistics)) else ())
             named = persistent_buffers(values.model).items()
             values.take_buffers([name for name, buffer in named if buffer in renewed])
-        if not renewed and self.batches.is_needed:
+        if self.batches.misses_layers or (not renewed and self.batches.is_needed):
             notify_of_site(self.setup.program.site, "stale_statistics", NOT_RENEWED)
         return bool(renewed)
 

@@ -1,9 +1,10 @@
 """Shows a module's calls to a listener, also where PyTorch's hooks would be compiled away."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, nullcontext
 from functools import cache, partial, wraps
+from types import FrameType
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -36,6 +37,24 @@ def hook_calls(module: nn.Module, begin: Begin, end: Callable[[], None], undo: E
         _hook_wrappers(compiler.OptimizedModule)
 
 
+def hook_enclosing_forward(modules: Collection[nn.Module]) -> bool:
+    """Return whether one of these modules' `forward` is under way; its direct calls show from now.
+
+    A program that calls `module.forward(x)` passes by all hooks.
+    """
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        code = frame.f_code
+        is_forward = code.co_name == "forward" and code.co_argcount > 0
+        caller = frame.f_locals.get(code.co_varnames[0]) if is_forward else None
+        if isinstance(caller, nn.Module) and caller in modules:
+            kind: Any = type(caller)
+            _hook_forward(kind)
+            return True
+        frame = frame.f_back
+    return False
+
+
 class _Hook:
     """A module's hook that compiled code and copies of the module do without."""
 
@@ -60,6 +79,18 @@ def _hook_wrappers(kind: Any) -> None:
         return _shown_call(wrapper._orig_mod, partial(call, wrapper), *given, **named)
 
     kind.__call__ = _hooked
+
+
+@cache
+def _hook_forward(kind: Any) -> None:
+    """Wrap the class's method, as an attribute of a module would end up in its copies."""
+    forward = kind.forward
+
+    @wraps(forward)
+    def _hooked(module: nn.Module, /, *given: Any, **named: Any) -> Any:
+        return _shown_call(module, partial(forward, module), *given, **named)
+
+    kind.forward = _hooked
 
 
 def _shown_call(module: nn.Module, call: Callable[..., Any], /, *given: Any, **named: Any) -> Any:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from gossamer.notices import notify
 from gossamer.program.ranks.site import Site
 from gossamer.program.state.argument_copies import ArgumentCopy, NotCopyable
-from gossamer.program.state.call_hooks import hook_calls
+from gossamer.program.state.call_hooks import hook_calls, hook_enclosing_forward
 from gossamer.program.state.observer import WeightObserver
 from gossamer.training.norm_statistics import NUM_BATCHES, norm_layers, renew_statistics
 from gossamer.utils.eager import uncompiled
@@ -61,6 +61,7 @@ class RecentBatches(WeightObserver):
 
     Attributes:
         is_needed: some layer has gathered statistics in a step.
+        misses_layers: the loop calls some layer itself, so that no pass renews it.
     """
 
     def __init__(self, model: nn.Module | None, site: Site) -> None:
@@ -68,6 +69,7 @@ class RecentBatches(WeightObserver):
         self._layers = {} if model is None else dict(_callers_of_layers(model))
         self._all_layers = [] if model is None else norm_layers(model)
         self.is_needed = False
+        self.misses_layers = False
         self._batches: deque[tuple[list[_Pass], int]] = deque(maxlen=NUM_BATCHES)  # with bytes
         self._passes: list[_Pass] = []  # of this step
         self._num_bytes = 0  # likewise
@@ -170,8 +172,12 @@ class RecentBatches(WeightObserver):
         is_own = module in self._layers and vars(module).get("forward") is self._forwards[module]
         is_outermost = is_own and not any(self._is_enclosing)
         self._is_enclosing.append(is_own)
-        if is_outermost and not _is_recomputed_or_captured():
+        if not is_outermost or _is_recomputed_or_captured():
+            return
+        # This call's arguments come from the old weights, so the enclosing one is wanted.
+        if not hook_enclosing_forward(self._layers):
             self._record(module, (given, named))
+            self.misses_layers |= module.training and not self._layers[module]
 
     def _end_pass(self) -> None:
         del self._is_enclosing[-1:]
@@ -201,10 +207,13 @@ class RecentBatches(WeightObserver):
 
 
 def _callers_of_layers(module: nn.Module) -> Iterator[tuple[nn.Module, list[Any]]]:
-    """Yield each module that has layers with running statistics below it, and these layers."""
-    layers = [layer for layer in norm_layers(module) if layer is not module]
+    """Yield each module that has layers with running statistics below it, and these layers.
+
+    Such a layer itself comes with none.
+    """
+    layers = norm_layers(module)
     if layers and not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
-        yield module, layers
+        yield module, [layer for layer in layers if layer is not module]
         if "_orig_mod" not in module._modules:  # below it, hooks would be compiled
             for child in module.children():
                 yield from _callers_of_layers(child)
