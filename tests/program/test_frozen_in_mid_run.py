@@ -33,7 +33,7 @@ def test_a_network_that_is_frozen_only_between_its_steps_counts_as_trained(is_ga
     values, replica = UserParameters(model, None, ALONE), SimpleNamespace(frozen=())
     frozen = FrozenLayers(values, replica)  # type: ignore[arg-type]
     model[1].requires_grad_(False)
-    frozen.after_merge((), trains_next=True)
+    frozen.begin_turn()
     model[1].requires_grad_(is_gan)
     torch.optim.SGD(model[1].parameters()).step()
     model[1].requires_grad_(False)

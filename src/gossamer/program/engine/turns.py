@@ -169,7 +169,8 @@ class TurnEngine(UserEngine):
     def _observers(self) -> Sequence[WeightObserver]:
         if self._turn is None:
             return super()._observers()
-        return *self._common_observers, self._write_checks, self._frozen
+        frozen = [self._frozen] if self._frozen.is_needed else []
+        return *self._common_observers, self._write_checks, *frozen
 
     @property
     def _device(self) -> torch.device:
@@ -221,6 +222,7 @@ class TurnEngine(UserEngine):
             self.values.write_buffers(asked.turn.buffers)
         self._begin_steps(Train(num_steps=1, in_parts=True), asked.on_step)
         self._after_merge(written, trains_next=self._steps.goes_on)
+        self._frozen.begin_turn()
         self._weights.note_trained()
         self._weights.note_ahead(is_ahead=True)
         turn.is_last = request.limit <= 1

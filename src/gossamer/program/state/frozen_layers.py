@@ -4,7 +4,6 @@ A GAN has one network frozen at each `run.step`, although it trains both. So a p
 if it is frozen whenever an optimizer steps, too.
 """
 
-from collections.abc import Collection
 from threading import get_ident
 
 import torch
@@ -18,7 +17,13 @@ from gossamer.training.replica import Replica
 
 
 class FrozenLayers(WeightObserver):
-    """Keeps `Replica.frozen` at the parameters that no step of the current turn has trained."""
+    """Keeps `Replica.frozen` at the parameters that no step of the current turn has trained.
+
+    Attributes:
+        is_needed: the turn's steps must be observed.
+    """
+
+    is_needed = False
 
     def __init__(self, values: UserParameters, replica: Replica) -> None:
         self._values = values
@@ -28,11 +33,13 @@ class FrozenLayers(WeightObserver):
         self._thread = get_ident()
         self._hook: RemovableHandle | None = None
 
-    def after_merge(self, slots: Collection[int], *, trains_next: bool) -> None:
+    def begin_turn(self) -> None:
+        """Note the parameters that are frozen now."""
         frozen = self._values.frozen()
         tensors = self._values.tensors() if frozen else {}
         self._untrained = {slot: tensors[slot] for slot in frozen}
         self._thread = get_ident()
+        self.is_needed = bool(frozen or self._told)
         if frozen and self._hook is None:
             self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
 
