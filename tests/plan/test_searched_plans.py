@@ -77,7 +77,7 @@ def test_decoupled_diloco_is_started_as_the_preset_with_the_planned_steps() -> N
 @pytest.mark.parametrize("sites", [2, 4, 8])
 def test_the_preset_has_the_rounds_of_a_program_that_accumulates(sites: int) -> None:
     division = BatchDivision(None, sites, by_default=True)
-    assert division.lower_accumulation(8, has_divided_epochs=True) == 8 // sites
+    assert division.lower_accumulation(8, by_epochs=True) == 8 // sites
     in_run = build_method("recommended", {}).with_batch_divisor(round(division.divisor))
     steps = 24_000
     asked = question(sites=[{"gpus": "8xH100"}] * sites, tokens=steps * 2e6, network="100Gbit/s")

@@ -31,7 +31,7 @@ from gossamer.errors import ConfigError
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.hugging_face_batch import has_offloaded_optimizer
 from gossamer.methods import RECOMMENDED, build_method
-from gossamer.program.loaders.batch_division import BatchDivision
+from gossamer.program.loaders.batch_division import BatchDivision, MicroBatchLimit
 from gossamer.program.state.offloading import is_offloaded
 from gossamer.training.optimizers import InnerOptimizer
 from harnesses.decoupled_runs import run as simulate
@@ -85,6 +85,8 @@ class Site(pl.LightningModule):
         self.wait_for_others = lambda: None
 
     def forward(self, labels):
+        if not self.run.is_inside:  # the trial of a micro-batch's parts
+            return {"loss": (self.weight * labels).mean()}
         if self.run.steps_completed == self.fails_at:
             raise MemoryError
         self.batches.append(labels.tolist())
@@ -204,6 +206,13 @@ def together(folder, fit, sites, *, method=DIVIDING, global_batch=None, rounds=N
     return [step for site in sites for step in site.steps]
 
 
+def site_sizes(fit, accumulate, sites):
+    """Return a site's sizes; only a Trainer's micro-batches shrink, as their loss is known."""
+    shrunk = {} if fit is own_loop else {(3, 2): 3, (1, 2): 2, (1, 3): 2}
+    micro = shrunk.get((accumulate, sites), MICRO)
+    return {"accumulate": math.ceil(accumulate / sites), "micro": micro}
+
+
 def check_once(steps):
     trained = Counter(example for step in steps for example in step.examples)
     assert trained == Counter(range(EXAMPLES))
@@ -237,9 +246,39 @@ def check_steps(steps, *, accumulate, program_accumulate, sites, micro=MICRO):
 )
 def test_the_accumulation_is_lowered_first_and_sizes_are_rounded_up(given, sites, sizes, expected):
     division = BatchDivision(given, sites)
-    accumulate = division.lower_accumulation(sizes[0], has_divided_epochs=True)
+    accumulate = division.lower_accumulation(sizes[0], by_epochs=True)
     assert (accumulate, division.lower_micro_batch(sizes[1])) == expected
     assert division.divisor == Fraction(math.prod(sizes), math.prod(expected))
+
+
+@pytest.mark.parametrize(
+    ("sites", "sizes", "least", "expected"),
+    [
+        (4, (1, 16), 1, (1, 4)),
+        (4, (2, 16), 1, (1, 8)),
+        (3, (1, 8), 1, (1, 3)),
+        (3, (2, 4), 1, (1, 3)),
+        (3, (4, 2), 1, (3, 1)),
+        (4, (1, 16), 8, (1, 8)),
+        (4, (2, 16), 16, (1, 16)),
+        (3, (4, 2), 2, (1, 2)),  # 6 is nearer to 8 than 12 is
+        (4, (8, 16), None, (2, 16)),
+        (3, (8, 16), None, (3, 16)),
+    ],
+)
+def test_micro_batches_shrink_where_needed_and_as_far_as_measured(sites, sizes, least, expected):
+    def measure(_):
+        assert least, "the accumulation suffices"
+        return MicroBatchLimit(least)
+
+    division = BatchDivision("auto", sites)
+    division.lower_both(*sizes, measure)
+    accumulate = division.lower_accumulation(sizes[0], by_epochs=True)
+    assert (accumulate, division.lower_micro_batch(sizes[1])) == expected
+
+
+def test_a_program_that_counts_steps_gets_no_fewer_examples_than_alone():
+    assert BatchDivision("auto", 3).lower_accumulation(4, by_epochs=False) == 2
 
 
 @pytest.mark.parametrize(
@@ -249,7 +288,7 @@ def test_the_accumulation_is_lowered_first_and_sizes_are_rounded_up(given, sites
 def test_a_step_that_is_clipped_by_its_own_norm_keeps_eight_examples(given, micro_batch, expected):
     division = BatchDivision(given, 6)
     division.keep_enough_examples(micro_batch)
-    assert division.lower_accumulation(6, has_divided_epochs=True) == expected
+    assert division.lower_accumulation(6, by_epochs=True) == expected
 
 
 def test_an_offloaded_optimizer_keeps_its_batch_unless_the_user_insists():
@@ -261,7 +300,7 @@ def test_an_offloaded_optimizer_keeps_its_batch_unless_the_user_insists():
     for given, expected in ("auto", 8), ("keep", 4):
         division = BatchDivision(given, 2)
         division.is_offloaded = is_offloaded(model, [CPUOffloadOptimizer(model.parameters())])
-        assert division.lower_accumulation(8, has_divided_epochs=True) == expected
+        assert division.lower_accumulation(8, by_epochs=True) == expected
 
 
 @pytest.mark.parametrize(
@@ -298,8 +337,9 @@ def test_a_program_alone_keeps_its_accumulation():
 def test_sites_lower_the_accumulation_and_keep_data_and_schedule(tmp_path, fit, count, accumulate):
     steps = together(tmp_path, fit, [Site(accumulate) for _ in range(count)])
     check_once(steps)
-    lowered = math.ceil(accumulate / count)
-    check_steps(steps, accumulate=lowered, program_accumulate=accumulate, sites=count)
+    check_steps(
+        steps, program_accumulate=accumulate, sites=count, **site_sizes(fit, accumulate, count)
+    )
 
 
 @pytest.mark.extended
@@ -311,13 +351,13 @@ def test_the_other_systems_presets_divide_the_batch_too(tmp_path, name):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("fit", [own_scheduler, scheduler_per_batch])
-def test_a_schedule_that_the_script_has_sized_ends_with_the_run(tmp_path, fit, notices):
+@pytest.mark.parametrize(("fit", "micro"), [(own_scheduler, 3), (scheduler_per_batch, MICRO)])
+def test_a_schedule_that_the_script_has_sized_ends_with_the_run(tmp_path, fit, micro, notices):
     steps = together(tmp_path, fit, [Site(3), Site(3)])
     for step in steps:
-        share = step.number * 2 * 2 * MICRO / EXAMPLES
+        share = step.number * 2 * 2 * micro / EXAMPLES
         assert step.rate == pytest.approx(RATE * (1 - share), abs=RATE * 3 * MICRO / EXAMPLES)
-    assert len(steps) == 2 * 18 and not notices.texts("schedule_length")
+    assert len(steps) == EXAMPLES / (2 * micro) and not notices.texts("schedule_length")
 
 
 @pytest.mark.extended
@@ -329,11 +369,10 @@ def test_a_killed_run_resumes_on_more_sites(tmp_path, fit, accumulate):
     first = together(tmp_path, fit, [Site(accumulate, fails_at=saved_steps + 1) for _ in range(2)])
     later = together(tmp_path, fit, [Site(accumulate) for _ in range(3)])
     check_once([step for step in first if step.number < saved_steps] + later)
-    lowered = math.ceil(accumulate / 3)
     # The third site joins after a round, and the epoch's last step may be short.
     numbers = sorted({step.number for step in later})
     whole = [step for step in later if step.number in numbers[3:-1]]
-    check_steps(whole, accumulate=lowered, program_accumulate=accumulate, sites=3)
+    check_steps(whole, program_accumulate=accumulate, sites=3, **site_sizes(fit, accumulate, 3))
 
 
 @pytest.mark.extended
@@ -358,7 +397,7 @@ def test_the_default_keeps_the_programs_steps_in_rounds_of_as_many_examples(tmp_
     [
         {"global_batch": "grow"},
         {"method": gm.DiLoCo(inner_steps=3)},
-        {"steps": 3},
+        {"global_batch": "grow", "steps": 3},
         {"rounds": 1},
     ],
 )
@@ -395,6 +434,84 @@ def test_keep_also_divides_micro_batches_and_programs_that_count_steps(tmp_path,
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("fit", [own_loop, hugging_face, lightning])
+def test_a_program_that_counts_steps_trains_one_machines_examples(tmp_path, fit):
+    steps = together(tmp_path, fit, [Site(4), Site(4)], steps=EXAMPLES // (4 * MICRO))
+    check_once(steps)
+    check_steps(steps, accumulate=2, program_accumulate=4, sites=2)
+
+
+@pytest.mark.extended
+def test_a_trainer_without_accumulation_keeps_its_steps_unwarned(tmp_path, notices):
+    steps = together(tmp_path, hugging_face, [Site(1), Site(1)], steps=12)
+    assert [len(step.examples) for step in steps] == [MICRO // 2] * 2 * 12
+    assert notices.texts("steps_and_batch")[0].endswith("has batches of 2 in place of 4")
+    assert {"few_examples_in_step", "whole_micro_batches"}.isdisjoint(notices.codes)
+
+
+class Contrasting(Site):
+    """A model whose loss has each example relative to the others of its batch."""
+
+    def __init__(self, accumulate):
+        super().__init__(accumulate)
+        self.table = nn.Parameter(torch.zeros(EXAMPLES))
+
+    def forward(self, labels):
+        scores = (self.table[labels] + labels / EXAMPLES).log_softmax(0)
+        return {"loss": super().forward(labels)["loss"] / EXAMPLES - scores[0]}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("fit", "steps", "cost"),
+    [
+        (hugging_face, None, "2 times the program's batch, takes 50% of its steps"),
+        (lightning, None, "2 times the program's batch, takes 50% of its steps"),
+        (hugging_face, 36, "reads 2 times its data"),
+    ],
+)
+def test_examples_that_affect_each_other_keep_whole_micro_batches(
+    tmp_path, notices, fit, steps, cost
+):
+    trained = together(tmp_path, fit, [Contrasting(1), Contrasting(1)], steps=steps)
+    check_once(trained)
+    assert {len(step.examples) for step in trained} == {MICRO}
+    told = notices.texts("whole_micro_batches")[0]
+    assert "their examples affect each other" in told and cost in told
+    assert "keep" not in told + notices.texts("steps_and_batch")[0]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("steps", [None, 24])
+def test_a_run_that_began_with_whole_batches_keeps_its_position_and_length(tmp_path, steps):
+    saved_steps = 3
+    stopping = [Site(1, fails_at=saved_steps + 1) for _ in range(2)]
+    first = together(tmp_path, hugging_face, stopping, global_batch="grow", steps=steps)
+    later = together(tmp_path, hugging_face, [Site(1), Site(1)], steps=steps)
+    assert {len(step.examples) for step in later} == {MICRO // 2}
+    saved = [step for step in first if step.number < saved_steps]
+    if steps is None:
+        check_once(saved + later)
+        return
+    assert sorted(step.number for step in saved + later) == sorted([*range(steps)] * 2)
+    assert max(Counter(each for step in saved + later for each in step.examples).values()) == 1
+
+
+@pytest.mark.extended
+def test_sites_without_loaders_agree_on_rounds_whatever_they_accumulate(tmp_path, notices):
+    def fit(site, _):
+        site.run.use(site, optimizer=site.optimizer)
+        site.run.accumulation(site.accumulate, by_epochs=False)
+        for _ in site.run.steps(12):
+            site.run.step(1.0 + site.run.worker)
+
+    sites = [Site(1), Site(4)]
+    together(tmp_path, fit, sites, method=DEFAULT)
+    assert [site.run.num_rounds for site in sites] == [12 // 3] * 2
+    assert "length_overruled" not in notices.codes
+
+
+@pytest.mark.extended
 def test_programs_and_recipes_apply_equal_rates(tmp_path, monkeypatch):
     steps = together(tmp_path, own_loop, [Site(1), Site(1)], global_batch="keep", steps=6)
     of_recipe = []
@@ -422,6 +539,14 @@ def steps_without_loader(site, out):
         site.run.step(1.0 + site.run.worker)
 
 
+def steps_of_batches(site, out):
+    site.run.use(site, optimizer=site.optimizer)
+    batches = iter(site.run.prepare(DataLoader(range(12), 2)))
+    for _ in site.run.steps(3):
+        next(batches)
+        site.run.step(1.0 + site.run.worker)
+
+
 def epoch_of_batches(site, out, *, size):
     site.run.use(site, optimizer=site.optimizer)
     loader = site.run.prepare(DataLoader(range(12), size))
@@ -435,7 +560,8 @@ def epoch_of_batches(site, out, *, size):
     ("fit", "given", "advice"),
     [
         (epoch_of_batches, {"size": 2}, "keep would keep the program's batch and steps"),
-        (hugging_face, {"steps": 3}, "keep would keep the program's batch, and take less time"),
+        (steps_of_batches, {}, "keep would keep the program's batch, and take less time"),
+        (hugging_face, {"steps": 3}, None),
         (epoch_of_batches, {"size": 1}, None),
         (epoch_of_batches, {"size": 2, "global_batch": "grow"}, None),
         (steps_without_loader, {}, None),
@@ -493,10 +619,6 @@ def test_a_loop_that_contradicts_its_answer_is_refused(tmp_path):
     with coordinator_and_syncers(tmp_path, DIVIDING, workers=2, rounds=None) as address:
         run = gm.join(address, model=nn.Linear(1, 1))
         assert run.accumulation(4) == 2
-        with pytest.raises(ConfigError, match="by_epochs=False"):
-            run.steps(5)
-        with pytest.raises(ConfigError, match="by_epochs=False"):
-            run.prepare(DataLoader(range(8)), shard=False)
         run.prepare(DataLoader(range(8)))
         with pytest.raises(ConfigError, match=r"got 4, but `run.accumulation\(4\)` has given"):
             run.epochs(1, accumulate=4)

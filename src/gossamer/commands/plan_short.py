@@ -122,7 +122,7 @@ def _launch_command(hosts: str, gpus: int) -> str:
     program = "python"
     if gpus > 1:
         program = f"torchrun --standalone --nproc-per-node {gpus}"
-    options = f"--hosts {shlex.quote(hosts)} --tunnel --set train.global_batch=keep --attach"
+    options = f"--hosts {shlex.quote(hosts)} --tunnel --attach"
     return f"gossamer launch {options} -- {program} train.py"
 
 

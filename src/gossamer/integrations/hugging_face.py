@@ -28,6 +28,7 @@ from gossamer.integrations.hugging_face_batch import (
     has_offloaded_optimizer,
     is_clipped_by_deepspeed,
     set_arguments,
+    train_on_trial,
 )
 from gossamer.integrations.hugging_face_engine import hook_engine
 from gossamer.integrations.hugging_face_steps import StepFollower
@@ -39,6 +40,7 @@ from gossamer.integrations.rollouts import (
 )
 from gossamer.integrations.trainer_files import hugging_face_files
 from gossamer.integrations.trainer_schedules import AnyEpochs, scheduler_hook
+from gossamer.program.loaders.coupling import TrainingPass
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.run import Run
 from gossamer.program.schedule.hyperparameters import values_in, warn_of_restored
@@ -153,7 +155,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             part.data.division.keep_enough_examples(args.train_batch_size * args.world_size)
         is_left_to_trainer = obstacle or part.data.is_ordered
         if has_rollouts(trainer) and not is_left_to_trainer:
-            prepared = prepare_rollouts(part, trainer, plain, by_epochs=by_epochs)
+            prepared = prepare_rollouts(part, trainer, plain)
         else:  # the run divides a stream over the ranks itself
             is_stream = isinstance(getattr(plain, "dataset", None), IterableDataset)
             given = plain if is_stream else loader
@@ -166,6 +168,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
                 args.gradient_accumulation_steps,
                 obstacle,
                 by_epochs=None if has_derived_sizes else by_epochs,
+                training=TrainingPass(trainer.model, partial(train_on_trial, trainer)),
             )
             if prepared is not None:
                 set_arguments(part, trainer, {"gradient_accumulation_steps": prepared.accumulate})

@@ -4,9 +4,15 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any
 
+import torch
+from torch import Tensor
+
+from gossamer.cluster.process.scratch import NoTrial, scratch_attributes
 from gossamer.integrations.hooks import wrapped
 from gossamer.program.state.offloading import offloads_optimizer
 from gossamer.program.trainer_run import TrainerRun
+
+_TRIAL_TOKENS = 256  # keeps gradients in the range of 16-bit floats
 
 
 def _deepspeed_config(trainer: Any) -> dict[str, Any] | None:
@@ -35,6 +41,29 @@ def is_clipped_by_deepspeed(trainer: Any) -> bool:
         return False
     default = import_module("deepspeed.runtime.constants").GRADIENT_CLIPPING_DEFAULT
     return bool(config.get("gradient_clipping", default))
+
+
+def train_on_trial(trainer: Any, batch: Any) -> None:
+    """Give a Trainer's model a batch's gradients before `train` wraps it; see `TrainingPass`."""
+    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
+        raise NoTrial("DeepSpeed and FSDP place the model only later")
+    device = trainer.args.device
+
+    def _backward(_: object, loss: Tensor, **__: Any) -> None:
+        with torch.autocast(device.type, enabled=False):
+            loss.backward()  # type: ignore[no-untyped-call]
+
+    # One count for all batches, as `count_whole_batch` gives them.
+    _, count = trainer.get_batch_samples(iter([batch]), 1, device)
+    count = None if count is None else torch.full((), _TRIAL_TOKENS, device=device)
+    with (
+        scratch_attributes(trainer, shared=("train_dataset", "eval_dataset")),
+        wrapped(trainer, "log", lambda *_, **__: None),
+        wrapped(trainer.accelerator, "backward", _backward),
+        trainer.accelerator.autocast(),
+    ):
+        trainer.current_gradient_accumulation_steps = 1
+        trainer.training_step(trainer.model, batch, count)
 
 
 def count_whole_batch(part: TrainerRun, trainer: Any) -> None:

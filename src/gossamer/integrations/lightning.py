@@ -18,6 +18,7 @@ from gossamer.errors import ConfigError
 from gossamer.integrations.best_checkpoint import share_lightning_best
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import tokens_of, wrapped
+from gossamer.integrations.lightning_batch import train_on_trial
 from gossamer.integrations.lightning_finetuning import Finetuning, finetuning_callbacks
 from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
 from gossamer.integrations.lightning_weights import (
@@ -28,6 +29,7 @@ from gossamer.integrations.lightning_weights import (
 )
 from gossamer.integrations.trainer_files import lightning_files
 from gossamer.integrations.trainer_schedules import setup_optimizers
+from gossamer.program.loaders.coupling import TrainingPass
 from gossamer.program.run import Run
 from gossamer.program.schedule.hyperparameters import values_in, warn_of_restored
 from gossamer.program.trainer_data import shuffle_anew
@@ -318,7 +320,10 @@ def _prepared_with_accumulation(
     by_epochs = trainer.max_steps < 0 and not part.first_step
     offload = getattr(trainer.strategy, "cpu_offload", None)  # of FSDP
     part.data.division.is_offloaded |= bool(getattr(offload, "offload_params", False))
-    prepared = part.data.prepare(loader, accumulate, obstacle, by_epochs=by_epochs)
+    training = TrainingPass(trainer.lightning_module, partial(train_on_trial, trainer))
+    prepared = part.data.prepare(
+        loader, accumulate, obstacle, by_epochs=by_epochs, training=training
+    )
     if prepared is None:
         return loader
     part.hooks.callback(setattr, trainer, "accumulate_grad_batches", accumulate)

@@ -54,12 +54,11 @@ def _is_of_trl(code: Any) -> bool:
     return str(code.__module__).startswith("trl.")
 
 
-def prepare_rollouts(part: TrainerRun, trainer: Any, plain: Any, *, by_epochs: bool) -> Any:
+def prepare_rollouts(part: TrainerRun, trainer: Any, plain: Any) -> Any:
     """Return a loader in the run's order of prompts; None if the Trainer has to keep its own.
 
     Args:
         plain: the Trainer's loader, before Accelerate divides it over the ranks.
-        by_epochs: epochs give the Trainer's length.
     """
     args = trainer.args
     data = getattr(plain, "dataset", plain)
@@ -88,7 +87,7 @@ def prepare_rollouts(part: TrainerRun, trainer: Any, plain: Any, *, by_epochs: b
             **{name: getattr(plain, name) for name in _OF_PROCESSES},
         )
 
-    if part.data.divides_batch(prompt_loader(), by_epochs=by_epochs):
+    if part.data.divides_batch(prompt_loader()):
         sizes = _divide_rollouts(part, trainer, sizes)
     prompts = part.data.prepare(prompt_loader(), rollouts, optimizer_steps=steps)
     part.data.division.could_shrink = sizes.prompts > 1

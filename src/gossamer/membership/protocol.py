@@ -356,6 +356,13 @@ class Length(Message):
     pace: Pace = "short_last_round"
     batch_divisor: Positive = 1  # by which `inner_steps` is multiplied; see `with_batch_divisor`
 
+    def differs_only_in_divisor(self, other: Length) -> bool:
+        """Return whether two lengths would be equal if no site divided its batch."""
+        apart = {"inner_steps", "batch_divisor"}
+        rounds = {length.inner_steps // length.batch_divisor for length in (self, other)}
+        is_rest_equal = self.model_dump(exclude=apart) == other.model_dump(exclude=apart)
+        return len(rounds) == 1 and is_rest_equal
+
     def __str__(self) -> str:
         steps = f"{self.steps} steps"
         if not self.epochs:

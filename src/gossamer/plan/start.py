@@ -144,7 +144,7 @@ def _start(
         run.append("--spread-syncers")
     elif is_spread_unasked and not method.spreads_syncers:
         run += ["--set", "method.syncers=1"]
-    if plan.batch_divisor > 1:  # "auto" would divide only an accumulation, and only for epochs
+    if plan.batch_divisor > 1:  # "auto" would divide only the accumulation of an own loop
         run += ["--set", "train.global_batch=keep"]
     if question.checkpoint_every is not None:
         run += ["--set", f"cluster.checkpoint_every={question.checkpoint_every}"]

@@ -98,9 +98,8 @@ class Preparation:
         has_own_data = self.sites.has_data_weights
         if self.inputs.loader is not None:
             has_own_data = not self.inputs.loader.site_data.is_shared
-        has_divided_epochs = by_epochs and not has_own_data
         lowered = self.sites.division.lower_accumulation(
-            count, has_divided_epochs=has_divided_epochs
+            count, by_epochs=by_epochs, has_own_data=has_own_data
         )
         if self.inputs.loader is not None:
             self.inputs.loader.accumulate = lowered
@@ -121,15 +120,6 @@ class Preparation:
         if self.inputs.loader is not None:
             self.inputs.loader.accumulate = accumulate
 
-    def check_whole_batch(self, call: str) -> None:
-        """Raise `ConfigError` if the batch is divided for epochs that the sites do not divide."""
-        if self.sites.division.needs_divided_epochs:
-            raise ConfigError(
-                f"{call}: `run.accumulation` has divided the batch for sites that divide the "
-                f"program's epochs, and would now change what it trains; give that call "
-                f"`by_epochs=False`"
-            )
-
     def loader(
         self, loader: Iterable[Any], shard: bool | None, loops: Loops, driver: LoopDriver
     ) -> PreparedLoader:
@@ -145,8 +135,6 @@ class Preparation:
             )
         self.inputs.implies_size = shard is False
         shard = not self.sites.has_data_weights if shard is None else shard
-        if shard is False:
-            self.check_whole_batch("run.prepare with `shard=False`")
         rank, ranks = self.sites.data_rank()
         run = LoaderRun(
             seed=self.sites.seed,

@@ -85,7 +85,7 @@ class Registration:
         else:
             self._declare_program()
             plan = StepPlan(sites=self.planned_sites(), batch_divisor=self._batch_divisor)
-        self._warn_of_whole_batch()
+        self._warn_of_whole_batch(plan)
         self._begin_counts(plan)
         return position, plan
 
@@ -194,7 +194,7 @@ class Registration:
             return
         has_called_mean_count = self._inputs.counts.rows is not None
         examples = loader.site_batch * loader.accumulate
-        if examples < ENOUGH_EXAMPLES and not has_called_mean_count:
+        if examples < ENOUGH_EXAMPLES and not (has_called_mean_count or self.division.is_measured):
             notify_of_site(
                 self._site,
                 "few_examples_in_step",
@@ -204,9 +204,11 @@ class Registration:
                 f"by `clip_grad_norm_`, set train.global_batch=grow",
             )
 
-    def _warn_of_whole_batch(self) -> None:
-        """Warn if "keep" has found no size to lower."""
+    def _warn_of_whole_batch(self, plan: StepPlan) -> None:
+        """Warn if micro-batches could not shrink, or "keep" has found no size to lower."""
         division = self.division
+        if cost := division.cost_of_limit(plan):
+            notify_of_site(self._site, "whole_micro_batches", cost)
         is_whole = division.divisor == 1
         if division.setting == "keep" and is_whole and self.planned_sites() > 1:
             notify_of_site(
@@ -323,7 +325,7 @@ class Registration:
             self._inputs.loader.batching()  # which declares the data
         length = None
         if self.wanted is not None:
-            self._lengthen_rounds()
+            self._lengthen_rounds(round(self._batch_divisor))
             length = declaring.length_of(*self.wanted, self.method, self.planned_sites())
         ends_within_epoch = length and length.epochs and length.epochs % 1
         if length and ends_within_epoch and self._inputs.loader is not None:
@@ -342,22 +344,19 @@ class Registration:
         answer = self._reservation.declare(declaration)
         self._reservation.adopt(answer.settings)
         self._agreed = declaring.fitting_length(answer)
+        if length and self._agreed and length.differs_only_in_divisor(self._agreed):
+            length = self._agreed  # sites without loaders do not know each other's sizes
+            self._lengthen_rounds(length.batch_divisor)
         overruled = length and declaring.overruled_warning(length, answer, self.planned_steps)
         if overruled:
             notify_of_site(self._site, "length_overruled", overruled)
         if not self.has_given_rounds and length is not None:
             check_pace(self._inputs.schedules.unprepared, self._site.size, lambda: length.steps)
 
-    def _lengthen_rounds(self) -> None:
-        """Give rounds that follow from the program's length as many examples as with whole batches.
-
-        All sites must get the same factor, and without loaders they do not know each other's sizes.
-        """
-        if self.has_given_rounds:
-            return
-        is_kept = self.division.setting == "keep" and self._inputs.loader is None
-        divisor = self.planned_sites() if is_kept else round(self._batch_divisor)
-        self.method = self.method.with_batch_divisor(divisor)
+    def _lengthen_rounds(self, divisor: int) -> None:
+        """Give rounds that follow from the program's length as many examples as whole batches."""
+        if not self.has_given_rounds:
+            self.method = self.method.with_batch_divisor(divisor)
 
     def fit_schedules(self, rates: LoopRates) -> None:
         """Set the pace at which the run advances the program's learning-rate schedulers."""

@@ -77,16 +77,16 @@ class Run(ABC):
     def accumulation(self, count: int, *, by_epochs: bool = True) -> int:
         """Return this site's gradient accumulation, for a program that accumulates `count` batches.
 
-        M sites that divide the program's epochs each get ceil(count / M), and so keep the program's
-        batch and its optimizer steps (`train.global_batch`). Without other sites it is `count`.
+        M sites each get about count / M, and so keep the program's batch and its optimizer steps
+        (`train.global_batch`). Without other sites it is `count`.
 
         Use the result wherever the program has `count`, as in dividing the loss; `epochs` and
-        `steps` know it. The run's DeepSpeed engine is set to it. Call it before `prepare`.
+        `steps` know it. The run's DeepSpeed engine is set to it. Call it before `prepare`, or
+        after one with `shard=False`: a site with data of its own then keeps `count`.
 
         Args:
-            by_epochs: False if the sites do not divide the program's epochs: it loops over `steps`,
-                or prepares its loader with `shard=False`. Then only `train.global_batch = "keep"`
-                lowers the accumulation.
+            by_epochs: False if the program loops over `steps`. The result is then rounded up, so
+                that the run trains no fewer examples than the program alone.
         """
         self._driver.check_new()
         return self._preparation.accumulation(count, by_epochs=by_epochs)
@@ -193,7 +193,6 @@ class Run(ABC):
                 the loop trains in that iteration, sites undo the step.
         """
         count = whole_count("run.steps", count)
-        self._preparation.check_whole_batch("run.steps")
         self._preparation.settle_accumulation(accumulate)
         return Loop(
             self._loops.steps(self._driver, count, inclusive=inclusive), self._loops.at_exit

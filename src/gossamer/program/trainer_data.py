@@ -8,6 +8,8 @@ dataset. Programs that shard their data by hand rely on that.
 """
 
 from collections.abc import Iterator
+from dataclasses import astuple
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -17,10 +19,12 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Declaration, Stage
 from gossamer.program.alone import AloneRun
 from gossamer.program.declaring import declare
-from gossamer.program.loaders.batch_division import BatchDivision
+from gossamer.program.loaders.batch_division import BatchDivision, MicroBatchLimit
 from gossamer.program.loaders.comparison import sample_of, sample_of_loader
+from gossamer.program.loaders.coupling import TrainingPass, micro_batch_limit
 from gossamer.program.loaders.equal_batches import batch_groups
 from gossamer.program.loaders.rank_parts import collate_differently
+from gossamer.program.loaders.sampling import has_plain_batches
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.program.loop import next_epoch
@@ -61,6 +65,7 @@ class TrainerData:
         optimizer_steps: int = 1,
         *,
         by_epochs: bool | None = None,
+        training: TrainingPass | None = None,
     ) -> Any:
         """Return a loader of this rank's part of the data; None if the Trainer must keep `loader`.
 
@@ -70,6 +75,7 @@ class TrainerData:
                 and count as one step of the run.
             by_epochs: whether epochs give the Trainer's length. If it is given, the run may lower
                 the accumulation, and the Trainer must adopt the returned loader's `accumulate`.
+            training: lets the run measure whether it may also lower the loader's batch size.
         """
         run = self._run
         if run.inputs.loader is None:  # otherwise the program has prepared it
@@ -93,11 +99,18 @@ class TrainerData:
                 return None
             is_declared = self._shard is not None or run.sites.has_data_weights
             shard = self._shard if is_declared else self._has_shared(user_loader)
-            accumulate = self._lowered(accumulate, by_epochs, is_shared=shard is not False)
+            has_own_data = shard is False or run.sites.has_data_weights
+            may_shrink = by_epochs is not None and self.division.divides(has_own_data=has_own_data)
+            is_open = self.division.accumulation is None  # the program has not asked for it
+            if may_shrink and is_open and training and has_plain_batches(user_loader):
+                measure = partial(self._micro_batch_limit, user_loader, training)
+                self.division.lower_both(accumulate, user_loader.batch, measure)
+            accumulate = self._lowered(accumulate, by_epochs, has_own_data=has_own_data)
             run.prepare(loader, shard=shard)
             run.inputs.implies_size &= is_declared or self._is_shared is False
         else:
-            accumulate = self._lowered(accumulate, by_epochs, is_shared=True)
+            has_own_data = not run.inputs.loader.site_data.is_shared
+            accumulate = self._lowered(accumulate, by_epochs, has_own_data=has_own_data)
         prepared = run.inputs.loader
         assert prepared is not None
         prepared.accumulate = accumulate
@@ -115,25 +128,34 @@ class TrainerData:
             self._has_compared = True
         return bool(self._is_shared)
 
-    def _lowered(self, accumulate: int, by_epochs: bool | None, *, is_shared: bool) -> int:
+    def _micro_batch_limit(
+        self, user_loader: UserLoader, training: TrainingPass, wanted: int
+    ) -> MicroBatchLimit:
+        """Return the strictest limit that any of the site's ranks measures."""
+        own = astuple(micro_batch_limit(user_loader, training, wanted))
+        return MicroBatchLimit(*max(self._run.sites.of_all_ranks(own)))
+
+    def _lowered(self, accumulate: int, by_epochs: bool | None, *, has_own_data: bool) -> int:
         """Return the site's accumulation, unless the Trainer cannot change its own, or has."""
         asked = self.division.accumulation
         is_lowered = asked is not None and asked.site == accumulate
         if by_epochs is None or is_lowered:
             return accumulate
-        return self._run.accumulation(accumulate, by_epochs=by_epochs and is_shared)
+        if has_own_data:  # which the run does not know before the loader is prepared
+            self.division.lower_accumulation(accumulate, has_own_data=True)
+        return self._run.accumulation(accumulate, by_epochs=by_epochs)
 
     @property
     def division(self) -> BatchDivision:
         """The sizes of the program's batch that this site lowers."""
         return self._run.sites.division
 
-    def divides_batch(self, loader: Any, *, by_epochs: bool) -> bool:
+    def divides_batch(self, loader: Any) -> bool:
         """Return whether a Trainer that lowers its own sizes should, before it calls `prepare`."""
         if self.is_per_site or self._shard is False:
-            return self.division.divides(has_divided_epochs=False)
+            return self.division.divides(has_own_data=True)
         has_shared = self._shard or self._has_shared(UserLoader(loader))
-        return self.division.divides(has_divided_epochs=by_epochs and has_shared)
+        return self.division.divides(has_own_data=not has_shared)
 
     def keep_equal_batches(self, loader: Any) -> None:
         """Make `prepare` give equal batches to ranks that get equal ones from `loader` itself.

@@ -42,16 +42,18 @@ def check_config(config: object) -> None:
             raise ConfigError(f"{path}: must be {allowed}, got {given}: {why}")
 
 
-def divide_batch(job: Release02, division: BatchDivision, world_size: int) -> None:
-    """Give a job its site's share of the batch, if `train.global_batch` asks for that."""
-    if not division.divides(has_divided_epochs=False):
+def divide_batch(
+    job: Release02, division: BatchDivision, world_size: int, *, has_own_data: bool
+) -> None:
+    """Give a job its site's share of the batch, as far as `train.global_batch` allows."""
+    if not division.divides(has_own_data=has_own_data):
         division.could_shrink = True
         return
     parallelism = job.config.parallelism
     ranks_per_batch = parallelism.tensor_parallel_degree * parallelism.context_parallel_degree
     num_ranks = world_size // ranks_per_batch
     sequences, accumulate = job.batch(num_ranks)
-    accumulate = division.lower_accumulation(accumulate, has_divided_epochs=False)
+    accumulate = division.lower_accumulation(accumulate)
     job.set_batch(division.lower_micro_batch(sequences), accumulate, num_ranks)
 
 
@@ -96,7 +98,9 @@ class SiteTrainer:
         if self._part.given_steps not in (None, training.steps):
             self._note(f"training.steps is the run's {run.num_steps}, in place of {training.steps}")
             training.steps = run.num_steps
-        divide_batch(self._job, self._part.data.division, dist.get_world_size())
+        has_own_data = self._has_own_data or self._part.data.is_per_site
+        division = self._part.data.division
+        divide_batch(self._job, division, dist.get_world_size(), has_own_data=has_own_data)
         return result
 
     def _build_loader(self, build: partial[Any]) -> Any:

@@ -71,10 +71,10 @@ class Training(Settings):
     global_batch: Annotated[GlobalBatch | None, Scope.PROGRAMS | Scope.CHANGEABLE] = Field(
         None,
         description='the batch of all workers together. "grow": each takes the whole batch of the '
-        'program or recipe; "auto": workers that divide a program\'s epochs lower its gradient '
-        'accumulation, and so keep more of its optimizer steps; "keep": they also divide '
-        "micro-batches, and the batches of a recipe or of a program that counts steps, which then "
-        'train on less data; if unset: "auto" with `method.step_factor` or frequent merges, as in '
+        'program or recipe; "auto": workers divide a program\'s batch, by its gradient '
+        "accumulation, and by a Trainer's micro-batches if their examples do not affect each "
+        'other; "keep": they divide any micro-batch, also those of a recipe; '
+        'if unset: "auto" with `method.step_factor` or frequent merges, as in '
         'the default method, and otherwise "grow"',
         examples=["keep"],
     )

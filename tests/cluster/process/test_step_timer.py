@@ -16,6 +16,7 @@ from torch.optim.optimizer import _global_optimizer_pre_hooks
 from torch.utils.checkpoint import checkpoint
 
 from gossamer.cluster.process import batch_trial, step_timer
+from gossamer.cluster.process.scratch import NoTrial
 from gossamer.cluster.process.step_timer import StepTimer, TimedTraining, WholeStep
 
 BATCH, WIDTH, OPTIMIZER_S = 4, 8, 0.5
@@ -247,7 +248,7 @@ def test_indices_that_a_model_shifts_in_place_are_not_shifted_again() -> None:
     model, ids, cpu = Shifting(6, 1), torch.zeros(BATCH, dtype=torch.int64), torch.device("cpu")
     model(ids)
     call = batch_trial.ModuleCall(model, ((ids,), {}), None)
-    with pytest.raises(batch_trial.NotTimed, match="change its state"):
+    with pytest.raises(NoTrial, match="change its state"):
         batch_trial.BatchTrial(model, [call], cpu, lambda: 10**9).times(BATCH, 2 * BATCH, 1)
 
 

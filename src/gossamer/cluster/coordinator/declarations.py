@@ -17,6 +17,7 @@ from gossamer.membership.protocol import (
     Agreement,
     DataSample,
     Declaration,
+    Length,
     Reached,
     SiteData,
     Stage,
@@ -112,8 +113,8 @@ class Declarations:
             return agreement.model_copy(update={"has_one_dataset": is_one})
         if own.stage < Stage.START:
             return agreement
-        if own.length is not None and all(other.length == own.length for other in ready.values()):
-            agreement = agreement.model_copy(update={"length": own.length})
+        if length := _common_length([other.length for other in ready.values()]):
+            agreement = agreement.model_copy(update={"length": length})
             rounds = self._rounds(agreement, membership, settings)
             agreement = agreement.model_copy(update={"rounds": rounds})
         self._answers = dict.fromkeys(ready, agreement)
@@ -216,6 +217,14 @@ def difference(ours: DataSample | None, theirs: DataSample | None) -> str | None
                 f"unseeded split also trains on other sites' test rows)"
             )
     return None
+
+
+def _common_length(lengths: list[Length | None]) -> Length | None:
+    """Return the sites' length, as the one that divides its batch least has it; None without."""
+    given = [length for length in lengths if length is not None]
+    if len(given) < len(lengths) or not all(map(given[0].differs_only_in_divisor, given)):
+        return None
+    return min(given, key=lambda length: length.batch_divisor)
 
 
 def _check_same(own: Declaration, other: Declaration, *, has_rounds: bool) -> None:

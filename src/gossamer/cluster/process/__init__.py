@@ -18,6 +18,7 @@ updates). A *program* is a user's own training loop under `gossamer.join`, as op
 - `continuing`: the settings that have changed since a checkpoint.
 - `trainer`: training in a thread, outside the event loop.
 - `step_timer`, `batch_trial`, `core_use`: the time of a step of the program alone, for the verdict.
+- `scratch`: trial passes that leave no trace in a model.
 - `global_generators`: restores them after extra calls of a user's code.
 - `rate_log`: the bandwidth measured from peers, for reports and events.
 - `wait_log`: log lines about long waits for peers.

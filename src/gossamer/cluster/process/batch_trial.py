@@ -5,47 +5,31 @@ larger size. So no data is read. Gradients go to `autograd.grad` and not to the 
 modules get copies of their buffers and attributes, the program's hooks are not called, and the
 global random generators are restored. So each pass takes the same branches.
 
-A first pass of the usual size runs under `_WriteGuard`. It ends the trial before the model can
+A first pass of the usual size runs under `WriteGuard`. It ends the trial before the model can
 change any older tensor, and finds the memory that a larger pass needs.
 """
 
-import copy
-import random
 import sys
 import threading
-import weakref
-from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from statistics import median
 from typing import Any, NamedTuple, NoReturn
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.nn.modules import module as torch_modules
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
 
 from gossamer.cluster.process.core_use import unhindered_clock
 from gossamer.cluster.process.global_generators import preserved_generators
+from gossamer.cluster.process.scratch import PLAIN_VALUES, NoTrial, WriteGuard, scratch_state
 from gossamer.training.batches import each_leaf, each_tensor, mapped
 from gossamer.utils.private import get_private
 from gossamer.utils.streams import finish_queued, mark_time, seconds_between
-from gossamer.utils.tensors import changed_arguments
 
 _MEMORY_MARGIN = 1.5  # for the backward pass's own tensors, and for fragmentation
-_COPIED_BYTES_MAX = 16 << 20  # of an attribute that is no buffer; a table may fill the memory
-_PLAIN_VALUES = (Tensor, bool, int, float, str, type(None))
-_CONTAINERS = (list, dict, set, deque)
-_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
-_SIDE_EFFECTS = "the model's passes change its state"
 _NO_ROOM = "the program's batch may not fit into the free memory"
-
-
-class NotTimed(Exception):  # an answer, and no error
-    """A trial is not possible; the text says why, and continues "not measured, as"."""
 
 
 class ModuleCall(NamedTuple):
@@ -64,16 +48,16 @@ class PassTimes(NamedTuple):
 
 
 def check_model(model: nn.Module) -> None:
-    """Raise `NotTimed` if a model's passes cannot be repeated by one process, at another size."""
+    """Raise `NoTrial` if a model's passes cannot be repeated by one process, at another size."""
     dynamo = sys.modules.get("torch._dynamo.utils")
     has_compiled = dynamo is not None and dynamo.counters["stats"]["unique_graphs"] > 0
     if has_compiled or any(isinstance(part, torch.jit.ScriptModule) for part in model.modules()):
-        raise NotTimed("the model would be compiled again for the program's batch")
+        raise NoTrial("the model would be compiled again for the program's batch")
     parameters = list(model.parameters())
     if any(hasattr(each, "to_local") or hasattr(each, "ds_id") for each in parameters):
-        raise NotTimed("a sharded model cannot try the program's batch")
+        raise NoTrial("a sharded model cannot try the program's batch")
     if any(parameter._backward_hooks for parameter in parameters):
-        raise NotTimed("hooks on the gradients would see a trial of the program's batch")
+        raise NoTrial("hooks on the gradients would see a trial of the program's batch")
 
 
 class CallRecorder:
@@ -122,7 +106,7 @@ class CallRecorder:
         self.calls.append(ModuleCall(module, mapped((positional, named), _detached), autocast))
 
     def _is_batch(self, inputs: object) -> bool:
-        if not all(isinstance(leaf, _PLAIN_VALUES) for leaf in each_leaf(inputs)):
+        if not all(isinstance(leaf, PLAIN_VALUES) for leaf in each_leaf(inputs)):
             return False
         return {len(tensor) for tensor in each_tensor(inputs) if tensor.ndim} == {self._examples}
 
@@ -152,18 +136,18 @@ class BatchTrial:
         self._trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
 
     def times(self, examples: int, more_examples: int, repeats: int) -> PassTimes:
-        """Time both sizes `repeats` times. Raises `NotTimed`."""
+        """Time both sizes `repeats` times. Raises `NoTrial`."""
         try:
             with torch.enable_grad():
                 self._check(examples, more_examples / examples)
                 pairs = [(self._time(examples), self._time(more_examples)) for _ in range(repeats)]
-        except NotTimed:
+        except NoTrial:
             raise
         except (torch.OutOfMemoryError, MemoryError) as error:
-            raise NotTimed(_NO_ROOM) from error
+            raise NoTrial(_NO_ROOM) from error
         except Exception as error:  # of the user's model, and no reason to end its training
             kind = type(error).__name__
-            raise NotTimed(f"a trial of the program's batch has raised {kind:.40}") from error
+            raise NoTrial(f"a trial of the program's batch has raised {kind:.40}") from error
         finally:
             torch.cuda.empty_cache()
         usual_s, larger_s = zip(*pairs, strict=True)
@@ -171,16 +155,16 @@ class BatchTrial:
         return PassTimes(median(usual_s), min(larger_s) / min(usual_s))
 
     def _check(self, examples: int, factor: float) -> None:
-        """Raise `NotTimed` if the passes have side effects, or `factor` times them may not fit."""
+        """Raise `NoTrial` if the passes have side effects, or `factor` times them may not fit."""
         state_bytes = sum(tensor.nbytes for tensor in (*self._trained, *self._model.buffers()))
         self._check_room(_MEMORY_MARGIN * state_bytes)
-        guard = _WriteGuard()
+        guard = WriteGuard()
         forward_bytes = 0
         with (
             preserved_generators(self._device),
             _refusing_gradients(self._trained),
             guard,
-            _scratch_state(self._model),
+            scratch_state(self._model),
         ):
             copies_bytes = guard.peak_bytes
             for call in self._calls:
@@ -198,11 +182,11 @@ class BatchTrial:
         torch.cuda.empty_cache()  # or its cached blocks would count as used
         free = self._free_bytes()
         if free is None or needed_bytes > free:
-            raise NotTimed(_NO_ROOM)
+            raise NoTrial(_NO_ROOM)
 
     def _time(self, examples: int) -> float:
         seconds = 0.0
-        with preserved_generators(self._device), _scratch_state(self._model):
+        with preserved_generators(self._device), scratch_state(self._model):
             for call in self._calls:
                 inputs = _with_examples(call, examples)
                 finish_queued(self._device)
@@ -243,146 +227,17 @@ def _with_examples(call: ModuleCall, count: int) -> Any:
 
 @contextmanager
 def _refusing_gradients(parameters: Sequence[Tensor]) -> Iterator[None]:
-    """Raise `NotTimed` before a `backward` within the block gives a parameter a gradient.
+    """Raise `NoTrial` before a `backward` within the block gives a parameter a gradient.
 
     Reversible layers and some libraries' checkpointing make such calls. The gradient would reach
     the next step, and the hooks of DDP or DeepSpeed on this rank alone.
     """
 
     def refuse(_: object) -> NoReturn:
-        raise NotTimed("the model calls `backward` itself")
+        raise NoTrial("the model calls `backward` itself")
 
     accumulators = [get_gradient_edge(parameter).node for parameter in parameters]
     with ExitStack() as stack:
         for accumulator in accumulators:
             stack.enter_context(accumulator.register_prehook(refuse))
         yield
-
-
-@contextmanager
-def _scratch_state(model: nn.Module) -> Iterator[None]:
-    """Give a model's modules and their records copies of their attributes, for the block."""
-    modules = list(model.modules())
-    records = [value for module in modules for value in vars(module).values() if _is_record(value)]
-    with ExitStack() as stack:
-        for parameter in model.parameters():
-            stack.callback(_give_back, parameter, parameter.data)
-        for owner in {id(owner): owner for owner in (*modules, *records)}.values():
-            attributes = vars(owner)
-            stack.callback(_restore, attributes, dict(attributes))
-            attributes |= {name: _scratch_copy(name, value) for name, value in attributes.items()}
-        yield
-
-
-def _restore(attributes: dict[str, Any], earlier: dict[str, Any]) -> None:
-    for name in attributes.keys() - earlier.keys():
-        del attributes[name]
-    attributes |= earlier
-
-
-def _is_record(value: object) -> bool:
-    """Return whether an object only holds data, as a running mean or a schedule of a weight does.
-
-    Any other, such as a Trainer, may be in use in another thread.
-    """
-    attributes = None if isinstance(value, Tensor) else getattr(value, "__dict__", None)
-    if type(attributes) is not dict or not attributes:
-        return False
-    data = (*_PLAIN_VALUES, *_CONTAINERS, tuple, np.ndarray, np.generic)
-    return all(isinstance(attribute, data) for attribute in attributes.values())
-
-
-def _give_back(parameter: nn.Parameter, values: Tensor) -> None:
-    """Undo an assignment to `data`, which is no operation that `_WriteGuard` sees."""
-    if parameter.untyped_storage() is not values.untyped_storage():
-        parameter.data = values
-
-
-def _scratch_copy(name: str, value: Any) -> Any:
-    if name == "_buffers":
-        return {key: _copied_buffer(buffer) for key, buffer in value.items()}
-    if name in _HOOKS:  # PyTorch's own compute weights, as for pruning
-        return OrderedDict((key, hook) for key, hook in value.items() if _is_of_torch(hook))
-    if isinstance(value, Tensor) and not value.requires_grad:
-        return value.clone() if value.numel() * value.itemsize <= _COPIED_BYTES_MAX else value
-    if type(value) is np.ndarray and value.nbytes <= _COPIED_BYTES_MAX:
-        return value.copy()
-    if isinstance(value, _CONTAINERS):
-        return _copied_containers(value)
-    if isinstance(value, random.Random | np.random.Generator | np.random.RandomState):
-        return copy.deepcopy(value)
-    return value
-
-
-def _copied_buffer(buffer: Tensor | None) -> Tensor | None:
-    return buffer if buffer is None or buffer.requires_grad else buffer.clone()
-
-
-def _copied_containers(container: Any) -> Any:
-    """Return a copy of a container and of those within it, with the same other values."""
-    copied = copy.copy(container)
-    if not isinstance(container, set):
-        for key, part in container.items() if isinstance(container, dict) else enumerate(container):
-            if isinstance(part, _CONTAINERS):
-                copied[key] = _copied_containers(part)
-    return copied
-
-
-def _is_of_torch(hook: object) -> bool:
-    return str(getattr(hook, "__module__", "")).startswith("torch.nn.utils.")
-
-
-class _WriteGuard(TorchDispatchMode):  # type: ignore[no-untyped-call]  # torch leaves it untyped
-    """Raises `NotTimed` before an operation that would have an effect beyond the block.
-
-    Attributes:
-        peak_bytes: the most that the block's own tensors have taken at a time.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self.peak_bytes = 0
-        self._live_bytes = 0
-        self._own: set[int] = set()  # ids of the storages that the block has made
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # nothing is compiled here, and PyTorch would take seconds to import Dynamo
-
-    def __torch_dispatch__(
-        self, function: Any, types: Any, positional: Any = (), named: Any = None
-    ) -> Any:
-        named = named or {}
-        given = tree_leaves((positional, named))
-        if "c10d" in function.namespace:
-            raise NotTimed("the model's passes communicate with other ranks")
-        written = _storages_in(tree_leaves(changed_arguments(function, positional, named)))
-        has_generator = any(isinstance(leaf, torch.Generator) for leaf in given)
-        if has_generator or not written.keys() <= self._own:
-            raise NotTimed(_SIDE_EFFECTS)
-        is_constant = function is torch.ops.aten.lift_fresh.default  # as from `torch.tensor`
-        older = {} if is_constant else _storages_in(given)
-        result = function(*positional, **named)
-        for key, storage in _storages_in(tree_leaves(result)).items():
-            if key not in older and key not in self._own:
-                self._add(storage)
-        return result
-
-    def protect(self, tensors: Sequence[Tensor]) -> None:
-        """Treat tensors that the block has made as older ones."""
-        self._own -= _storages_in(tensors).keys()
-
-    def _add(self, storage: torch.UntypedStorage) -> None:
-        self._own.add(id(storage))
-        self._live_bytes += storage.nbytes()
-        self.peak_bytes = max(self.peak_bytes, self._live_bytes)
-        weakref.finalize(storage, self._remove, id(storage), storage.nbytes())
-
-    def _remove(self, key: int, num_bytes: int) -> None:
-        self._own.discard(key)
-        self._live_bytes -= num_bytes
-
-
-def _storages_in(values: Sequence[object]) -> dict[int, torch.UntypedStorage]:
-    tensors = [each for each in values if isinstance(each, Tensor) and each.layout is torch.strided]
-    return {id(storage): storage for storage in map(Tensor.untyped_storage, tensors)}

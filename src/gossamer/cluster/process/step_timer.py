@@ -25,11 +25,11 @@ from gossamer.cluster.process.batch_trial import (
     BatchTrial,
     CallRecorder,
     ModuleCall,
-    NotTimed,
     PassTimes,
     check_model,
 )
 from gossamer.cluster.process.core_use import unhindered_clock
+from gossamer.cluster.process.scratch import NoTrial
 from gossamer.runtime.memory import free_bytes
 from gossamer.training.closures import with_wrapped_closure
 from gossamer.training.engine import Engine
@@ -120,7 +120,7 @@ class StepTimer(StepWatcher):
                 self._watch_step(training)
                 return
             self.result = self._measure(training)
-        except NotTimed as reason:
+        except NoTrial as reason:
             self.result = WholeStep(why_unknown=str(reason))
         self._stop()
 
@@ -218,7 +218,7 @@ class StepTimer(StepWatcher):
         other_s = batches_s - passes_s - loading_s
         if other_s > _UNEXPLAINED_MAX * step_s:
             share = other_s / step_s
-            raise NotTimed(f"{share:.0%} of a step is outside the model, loader and optimizer")
+            raise NoTrial(f"{share:.0%} of a step is outside the model, loader and optimizer")
         # Some of the other work grows like the passes, as a loss does, and some not at all.
         return growth * passes_s + enlargement * loading_s + math.sqrt(growth) * other_s
 
@@ -226,9 +226,9 @@ class StepTimer(StepWatcher):
         steps_per_repeat = 1 + training.whole_micro_batch / training.micro_batch
         repeats = min(_REPEATS_MAX, int(TRIAL_SHARE * training.num_steps / steps_per_repeat))
         if not repeats or training.num_steps * step_s < TRIAL_RUN_LEAST_S:
-            raise NotTimed("the run is too short for a trial of the program's batch")
+            raise NoTrial("the run is too short for a trial of the program's batch")
         if not self._calls:
-            raise NotTimed("no module gets plain tensors with the examples in the first dimension")
+            raise NoTrial("no module gets plain tensors with the examples in the first dimension")
         check_model(training.model)  # it may have been compiled since the recording
         trial = BatchTrial(training.model, self._calls, training.device, training.free_bytes)
         with training.announced("timing the program's whole batch", _TRIAL_AT_MOST_S):

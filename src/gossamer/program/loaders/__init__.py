@@ -10,7 +10,8 @@ in the code). A prepared loader turns these positions into the user's batches.
 - `stream_loader` reads a fixed part of a stream (`streams`).
 - `iterable_loader` reads any other iterable in full, and picks its items by number (`numbered`).
 - `user_loader` unwraps and copies the user's `DataLoader`.
-- `batch_division` lowers a site's accumulation and micro-batch.
+- `batch_division` lowers a site's accumulation and micro-batch; `coupling` measures whether the
+  latter may shrink, without the model's randomness (`fixed_noise`).
 - `rank_parts` detects data that the program has already divided over its ranks.
 - `equal_batches` detects ranks that get equal batches from a Trainer's loader.
 """
@@ -18,8 +19,6 @@ in the code). A prepared loader turns these positions into the user's batches.
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-
-from torch.utils.data import BatchSampler
 
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
@@ -31,7 +30,7 @@ from gossamer.program.loaders.iterable_loader import (
 from gossamer.program.loaders.map_loader import MapLoader
 from gossamer.program.loaders.prepared import LoaderRun, PreparedLoader
 from gossamer.program.loaders.rank_parts import with_rank_parts
-from gossamer.program.loaders.sampling import EndlessSampler, replicas_of, stock_name
+from gossamer.program.loaders.sampling import EndlessSampler, has_plain_batches, replicas_of
 from gossamer.program.loaders.shard_loader import ShardLoader, group_shards
 from gossamer.program.loaders.shard_readers import shards_in
 from gossamer.program.loaders.stream_loader import StreamLoader
@@ -52,7 +51,7 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     user = UserLoader(loader)
     if isinstance(loader, SiteLoader):  # whose maker has divided its batch too
         run = replace(run, rank=0, ranks=1)
-    elif stock_name(user.keys) == BatchSampler.__name__ and user.of_library is None:
+    elif has_plain_batches(user):
         user.batch = run.division.lower_micro_batch(user.batch)
     # A loader that divides its data over more than the site's ranks has the data of all sites.
     if max(replicas_of(user.keys), nodes_of(user.dataset)) > run.ranks:

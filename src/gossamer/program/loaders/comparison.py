@@ -115,18 +115,30 @@ def sample_of_collation(user: UserLoader) -> DataSample | None:
     The result's `order` is a checksum of the examples that went into the batch.
     """
     loader = user.loader
-    keys = None
     is_own = loader.collate_fn is not default_collate and loader.batch_sampler is not None
     if not is_own or user.of_library is not None or user.dataset is not loader.dataset:
         return None
-    collate = partial(_collated, spare_copy(loader.collate_fn))
+    return first_batch(user, partial(_collated, spare_copy(loader.collate_fn)))
+
+
+def first_batch[T](
+    user: UserLoader, collate: Callable[[list[Any]], T], rank: int | None = None
+) -> T | None:
+    """Return `collate` of the examples of a batching loader's first batch, under a fixed seed.
+
+    The loader's position does not change. Returns None if it has no batch.
+
+    Args:
+        rank: for a sampler that divides the data over ranks; None: this process's.
+    """
+    keys = None
     with preserved_generators():
         shards = shards_in(user)
         if shards and not shards.obstacle():
             return collate([*itertools.islice(seeded(shards, 0).open(0, 0), user.batch)])
         if user.is_map_style:
-            spare = spare_copy(loader.batch_sampler)
-            keys = list(next(iter(seeded(sampler_at(spare, 0, 0), 0))))
+            spare = spare_copy(user.loader.batch_sampler if rank is None else user.keys)
+            keys = list(next(iter(seeded(sampler_at(spare, 0, 0, rank), 0))))
         if keys:
             batches = _loader(user, user.dataset, keys, collate, len(keys))
         else:

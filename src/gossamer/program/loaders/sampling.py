@@ -49,6 +49,11 @@ def stock_name(sampler: object) -> str | None:
     return kind.__name__ if package in _LIBRARIES else None
 
 
+def has_plain_batches(user: UserLoader) -> bool:
+    """Return whether a loader's batches are runs of examples, so that the run can resize them."""
+    return stock_name(user.keys) == BatchSampler.__name__ and user.of_library is None
+
+
 class _SamplerCopy:
     """A copy of a sampler with freshly seeded RNGs; it shares only its data with the original.
 
