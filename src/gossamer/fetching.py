@@ -19,7 +19,7 @@ from gossamer.cluster.export import check_is_new
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.certs import COORDINATOR
 from gossamer.cluster.net.channels import cancellable
-from gossamer.cluster.storage.abandoned import ROLLBACKS
+from gossamer.cluster.storage.abandoned import ROLLBACKS, write_rollbacks
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.cluster.storage.mirror import BucketMirror, SiteMirror
 from gossamer.cluster.storage.model_files import FileRequest
@@ -29,9 +29,11 @@ from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.exporting import Exported, export_run, export_selected
 from gossamer.launch.finished_run import at_url, latest_run
 from gossamer.launch.later_runs import warn_of_later_run
-from gossamer.launch.site_file import SiteFile, explaining_refusal, read_site_file
+from gossamer.launch.site_file import STORE_FILE, SiteFile, explaining_refusal, read_site_file
+from gossamer.membership.protocol import Rollback, RollbackRequest
 from gossamer.notices import notify
 from gossamer.recipe.loading import load_recipe, recipe_tables
+from gossamer.utils.files import write_atomically
 from gossamer.utils.metrics_file import METRICS
 from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE, worker_name
 from gossamer.utils.urls import without_secrets
@@ -62,6 +64,7 @@ def export_prepared(
     """
     file = read_site_file(path, may_be_expired=True)
     (home, url), why = latest_run(path, file), "only coordinator.json can ask the sites"
+    doubt = _learn_rollbacks(file, home, url, proxy)
     with _staging(out) as folder:
         selection = None
         if file.name == COORDINATOR:
@@ -90,13 +93,73 @@ def export_prepared(
             f"{why}, and there is no model in {places}; export while the run trains, or give the "
             f"folder or URL that was the --out of its coordinator or a site"
         )
-    return _with_origin(export_run(newest, out, recipe, which), str(newest), why)
+    exported = _with_origin(export_run(newest, out, recipe, which), str(newest), why)
+    return _with_doubt(exported, doubt)
+
+
+def export_started(
+    path: Path, folder: Path, out: Path, recipe: Path | None = None, which: Which = None
+) -> Exported:
+    """Write the model in a folder that was started with the site file `path`; see `export_run`."""
+    doubt = None
+    with suppress(ConfigError):  # a damaged file, without which the folder is like any other
+        file = read_site_file(path, may_be_expired=True)
+        doubt = _learn_rollbacks(file, folder, latest_run(path, file)[1], None)
+    return _with_doubt(export_run(folder, out, recipe, which), doubt)
+
+
+def _learn_rollbacks(file: SiteFile, home: Path, url: str | None, proxy: str | None) -> str | None:
+    """Record in a site's folder the rollbacks that it may have missed; return why it cannot."""
+    if file.worker is None or not home.is_dir() or (home / STORE_FILE).is_file():
+        return None
+    record = home / f"fetched.{ROLLBACKS}"  # named like a store's, which only exports read
+    if told := asyncio.run(_ask_rollbacks(file, proxy)):
+        run_id, rollbacks = told
+        if rollbacks:
+            write_rollbacks(record, run_id, rollbacks)
+        return None
+    if url:
+        with suppress(RunFailed):
+            if ROLLBACKS in at_url(url, UrlStore.names):
+                write_atomically(record, at_url(url, lambda remote: remote.read(ROLLBACKS)))
+            return None
+    return f"no coordinator answers at {file.coordinator}"
+
+
+async def _ask_rollbacks(
+    file: SiteFile, proxy: str | None
+) -> tuple[str, Sequence[Rollback]] | None:
+    """Return the id of the coordinator's run, and its rollbacks; None without an answer."""
+    client = Client(
+        file.coordinator, credentials=file.credentials(), gives_up_s=_ASK_S, proxy=proxy
+    )
+    try:
+        if client.proxy is None and await dial(file.coordinator, _ASK_S) != "accepted":
+            return None
+        async with asyncio.timeout(_ASK_S):
+            status = await client.status()
+            reply = await client.roll_back(RollbackRequest(to_round=None))
+    except TimeoutError, ConfigError, RunFailed:  # another run may have the address by now
+        return None
+    finally:
+        await client.close()
+    return status.run_id, reply.rollbacks
+
+
+def _with_doubt(exported: Exported, doubt: str | None) -> Exported:
+    if doubt is None or exported.selection.is_final:
+        return exported
+    return _with_note(exported, f"{doubt}, so a rollback that this site has missed is not known")
 
 
 def _with_origin(exported: Exported, origin: str, why: str) -> Exported:
     note = f"this model is from {origin}"
     if not exported.selection.is_final and not exported.selection.is_named:
         note += f", as {why}; the sites may have a newer one"
+    return _with_note(exported, note)
+
+
+def _with_note(exported: Exported, note: str) -> Exported:
     return replace(exported, note="\n".join(filter(None, (note, exported.note))))
 
 

@@ -1,6 +1,7 @@
 """A site that is not there when its run ends: its `gossamer start` ends as the run did."""
 
 import json
+import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -11,11 +12,15 @@ import pytest
 
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.store import Store, peek_state
+from gossamer.cluster.storage.abandoned import write_rollbacks
+from gossamer.cluster.storage.selection import read_label
 from gossamer.launch import places, site_session, supervisor
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.site_file import read_site_file
 from gossamer.launch.site_programs import prepared_of
+from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import SPOILT
+from gossamer.utils.checkpoint_folders import complete
 from harnesses.command_line import folder, gossamer
 from harnesses.relays import closed_address
 
@@ -110,6 +115,27 @@ def test_a_site_waits_after_a_rollback_on_the_coordinators_machine(
     upload("finished")
     assert gossamer("rollback", run, to).code == 0
     assert WAITED in gossamer(*start).error_line
+
+
+def test_a_sites_export_learns_of_a_rollback_from_the_bucket(gossamer: Any, prepare: Any) -> None:
+    prepare("--workers=2")
+    upload("finished")
+    assert gossamer("start", SITE, "--out=out", "--", "true").code == 0
+    shutil.copytree(FINISHED.parents[1] / "join/worker-000", "out/worker-000", dirs_exist_ok=True)
+    first, *_, last = sorted(complete(Path("out/worker-000")))
+    before = gossamer("export", "out", "--out=a", "--json")
+    assert before.code == 0 and before.json["round"] == last, before
+    back = Rollback(
+        generation=1000,
+        from_round=last,
+        to_round=first,
+        workers=(0,),
+        skip_data=False,
+        skipped_steps=0,
+    )
+    run_id = read_label(complete(Path("out/worker-000"))[last])["run_id"]
+    write_rollbacks(Path("bucket/rollbacks.json"), run_id, [back])
+    assert gossamer("export", "out", "--out=b", "--json").json["round"] == first
 
 
 @pytest.mark.parametrize("failure", ["", "it diverged"])

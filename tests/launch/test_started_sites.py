@@ -158,6 +158,29 @@ def test_a_rollback_and_new_settings_are_one_command_each(
 
 
 @pytest.mark.extended
+def test_a_site_that_has_missed_a_rollback_exports_no_discarded_model(
+    gossamer: Any, machines: Machines
+) -> None:
+    run = "--method=diloco:inner_steps=2 --workers=1 --rounds=100000"
+    words = f"{run} --set=cluster.milestone_every=2 --out=run".split()
+    gossamer("prepare", *words, "--coordinator", machines.address)
+    Path("far").mkdir()  # no folder above the site's has the coordinator's store
+    machines.start(COORDINATOR, "--out=far/home")
+    machines.start(SITE, "--out=out", *program())
+    wait_until(lambda: 6 in complete(Path("out/worker-000")), running=[machines.processes[SITE]])
+    gossamer("stop", COORDINATOR)
+    machines.end(SITE, 130)
+    machines.end(COORDINATOR, 130)
+    assert gossamer("rollback", COORDINATOR, "--to=2").code == 0
+    assert "a rollback that this site has missed" in gossamer("export", "out", "--out=a").err
+    machines.start(COORDINATOR, "--out=far/home")
+    wait_until(lambda: gossamer("status", SITE).code == 0)
+    for index, source in enumerate(("out", SITE)):
+        Path("out/fetched.rollbacks.json").unlink(missing_ok=True)
+        assert gossamer("export", source, f"--out=b{index}", "--json").json["round"] == 2
+
+
+@pytest.mark.extended
 def test_a_spare_continues_a_killed_machines_work(gossamer: Any, machines: Machines) -> None:
     run = ("--method=diloco:inner_steps=2", "--workers=1:1", "--rounds=100000", "--out=run")
     gossamer("prepare", *run, "--coordinator", machines.address)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ from gossamer.commands.processes import ProxyOption, require_cluster_extra
 from gossamer.commands.status import through_ssh
 from gossamer.errors import ConfigError
 from gossamer.utils.files import SCHEMA_VERSION, refuse_url
-from gossamer.utils.run_files import MODEL
+from gossamer.utils.run_files import MODEL, site_file_of
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -70,7 +71,6 @@ def export(
 
         gossamer export s3://bucket/run --out model
     """
-    from gossamer.exporting import export_run
     from gossamer.launch.later_runs import RUN_NAME, warn_of_later_run
     from gossamer.report.model_folder import has_launchers_model, replacing_model
 
@@ -84,6 +84,7 @@ def export(
     if proxy is not None and not is_file:
         raise ConfigError("--proxy is for the way to a coordinator; give its file, or leave it out")
     path = Path(through_ssh(folder, with_model=True, with_best=best))
+    fetch: Callable[..., Exported]
     if is_url or is_file or path.is_file():
         require_cluster_extra()
         from gossamer.fetching import export_prepared, export_url
@@ -93,12 +94,24 @@ def export(
         )
     else:
         warn_of_later_run(str(path), (mark.parent.name for mark in path.glob(f"*/{RUN_NAME}")))
-        fetch = partial(export_run, path)
+        fetch = _export_of_folder(path)
     # Scripts may export to RUN/model, which their launch has written by now.
     replaces = out.name == MODEL and has_launchers_model(out.parent)
     with replacing_model(out.parent) if replaces else nullcontext(out) as new:
         exported = fetch(new, recipe, which=which)
     _print_export(exported, out, json=json)
+
+
+def _export_of_folder(folder: Path) -> Callable[..., Exported]:
+    """Return the export for a folder; a site's first asks for rollbacks that it has missed."""
+    from gossamer.exporting import export_run
+
+    if (site_file := site_file_of(folder)) is None:
+        return partial(export_run, folder)
+    require_cluster_extra()
+    from gossamer.fetching import export_started
+
+    return partial(export_started, site_file, folder)
 
 
 def _print_export(exported: Exported, out: Path, *, json: bool) -> None:

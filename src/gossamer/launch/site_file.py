@@ -29,6 +29,7 @@ from gossamer.recipe.overrides import apply_overrides
 from gossamer.stored.settings import open_options
 from gossamer.utils.files import write_atomically
 from gossamer.utils.fingerprint import fingerprint
+from gossamer.utils.run_files import SITE_FILE_NOTE
 
 COORDINATOR_FILE = "coordinator.json"
 SHARED_FILE = "site.json"
@@ -197,9 +198,11 @@ def explaining_refusal(path: Path, address: str) -> Iterator[None]:
 
 
 def note_start(path: Path, file: SiteFile, folder: Path) -> None:
-    """Record a run's folder beside its site file, for `started_in`, unless that is read-only."""
+    """Let a site file and its run's folder name each other, as far as they can be written."""
     with suppress(OSError):
         _folder_note(path, file).write_text(str(folder.absolute()), "utf-8")
+    with suppress(OSError):
+        (folder / SITE_FILE_NOTE).write_text(str(path.absolute()), "utf-8")
 
 
 def started_in(path: Path, file: SiteFile) -> Path:

@@ -21,6 +21,7 @@ Stored runs have these names, so a change needs a migration.
 """
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -45,6 +46,7 @@ TRAINER_BEST_PREFIX = "trainer-best-"  # see `gossamer.program.trainer_best`
 UPDATE_LOG = ".updates-1"
 NEEDS = ".needs.json"  # this and the next: see `gossamer.cluster.storage.disk_room`
 RESERVED = ".reserved"
+SITE_FILE_NOTE = ".site-file"  # has the path of the file that `gossamer start` was given
 DELIVERED = "delivered"
 FETCHED_BEST = "fetched-best"  # the best round, if a launcher has taken it from a host
 DELIVERED_RECIPE = "recipe-1.json"  # beside fetched workers' folders; the number is its version
@@ -64,6 +66,14 @@ def folders_here(run: Path) -> list[Path]:
     host = os.environ.get("GOSSAMER_HOST_RUN")
     nodes = sorted(Path(host).glob("*/run")) if host else []
     return [run, *(folder for folder in nodes if folder.resolve() != run.resolve())]
+
+
+def site_file_of(run: Path) -> Path | None:
+    """Return the site file with which a run's folder was started, if it is still there."""
+    with suppress(OSError, ValueError):
+        if (path := Path((run / SITE_FILE_NOTE).read_text("utf-8"))).is_file():
+            return path
+    return None
 
 
 def worker_name(worker: int) -> str:
