@@ -125,7 +125,7 @@ def test_routine_lines_go_to_the_logs_unless_verbose(tmp_path: Path, *, verbose:
     assert (console.count(opening), console.count(method)) == (1 + verbose, verbose)
     assert opening in (tmp_path / "run/worker-001/log.txt").read_text()
     assert "the trained model is in run/model" in console
-    assert console.count("trained: 120 of 120 planned examples") == 1
+    assert console.count("trained: 120 of 120 planned examples, ") == 1
     if not verbose:
         assert method in (tmp_path / "run/log.txt").read_text()
         lines, _, code = console.partition("load it in Python:")

@@ -109,6 +109,7 @@ def test_a_newcomers_newer_state_is_awaited_until_it_is_retired(
     rig.enter(1, (2,))
     rig.wait(RETIRE_S - 1)
     assert "worker 2 has saved round 20" in note_of(rig.members)
+    assert status_of(rig.members, rig.now).round_left is None
     if returns:
         rig.enter(2, (20,))
         assert starts(rig) == {0: "donor", 1: "donor", 2: "checkpoint"}
@@ -119,6 +120,22 @@ def test_a_newcomers_newer_state_is_awaited_until_it_is_retired(
         events = dict(rig.members.take_events())
         assert "checkpoint of round 20" in events["retired"]["reason"]
         assert re.search("from round 2, .* up to 20, .* worker 2 ", events["warning"]["message"])
+
+
+@pytest.mark.parametrize(("held", "round_left"), [((2,), 2), ((), 0)])
+def test_the_status_says_when_no_worker_can_bring_an_awaited_checkpoint(
+    held: tuple[int, ...], round_left: int
+) -> None:
+    rig = elastic(2)
+    train(rig, 20)
+    rig.report(1, kept=(Series(first=20, count=1, step=1, generation=0),))
+    assert [row.saved_round for row in status_of(rig.members, rig.now).workers] == [0, 20]
+    kill_all(rig)
+    rig.restart()
+    rig.enter(0, held)
+    assert status_of(rig.members, rig.now).round_left is None
+    rig.enter(1, ())
+    assert status_of(rig.members, rig.now).round_left == round_left
 
 
 @pytest.mark.parametrize("restart", [Rig.restart, Rig.rebuild, change_settings])

@@ -28,10 +28,10 @@ def session(
         unit="examples", planned=sites * STEPS * BATCH, step_examples=BATCH,
         planned_per_step=sites * BATCH, share_done=last / STEPS, **work,
     )  # fmt: skip
+    tally = Tally(examples=steps * BATCH, shared_examples=steps * BATCH, **times)
     effort = Effort(
         process=f"from {first}", time_s=steps, useful_s=steps, settled_s=steps, rounds=last,
-        round_s=1, tally=Tally(examples=steps * BATCH, **times), workload=workload,
-        first_step=first, step=last,
+        round_s=1, tally=tally, workload=workload, first_step=first, step=last,
     )  # fmt: skip
     for site in range(sites):
         accounts.note(site, effort, 5000.0, is_founder=site < 2)
@@ -57,6 +57,14 @@ def test_an_undivided_batch_saves_no_time() -> None:
 def test_steps_that_were_unreported_or_repeated_count_once() -> None:
     _, stored = session([], 0, 30)
     assert [session(stored, first, STEPS)[0].trained for first in (20, 40)] == [1600, 1600]
+
+
+def test_repeated_steps_are_named_at_the_end() -> None:
+    stopped, stored = session([], 0, 30)
+    verdict, _ = session(stored, 20, STEPS)
+    assert (stopped.repeated, verdict.repeated) == (0, 2 * 10 * BATCH)
+    assert "1,600 of 1,600 planned examples (and at least 160 repeated)," in verdict.lines()[0]
+    assert session(stored, 30, STEPS)[0].repeated == 0
 
 
 def test_examples_that_the_end_finds_missing_are_not_trained() -> None:

@@ -1,8 +1,10 @@
 """Both Trainers on the run's data order, with sites in threads."""
 
 import json
+import math
 import re
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
@@ -17,8 +19,11 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import gossamer as gm
+from gossamer.cluster.process import checkpointer
+from gossamer.cluster.storage.selection import read_label
 from gossamer.integrations import GossamerCallback, LightningCallback
-from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+from gossamer.utils.checkpoint_folders import complete
+from harnesses.joining import PATIENCE_S, coordinator_and_syncers, with_syncers
 
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # Lightning's advice
 
@@ -352,3 +357,48 @@ def test_an_iterable_around_a_trainers_loader_is_divided(tmp_path, monkeypatch):
     sites = [Site(), Site()]
     together(tmp_path, hugging_face, sites, steps=9)
     assert sorted(n for site in sites for *_, batch in site.notes for n in batch) == [*range(72)]
+
+
+@pytest.mark.parametrize(
+    ("fit", "rounds_done", "shortened"),
+    [
+        (hugging_face, 0, "LONG_ROUND_S"),  # as the Trainer saves
+        (lightning, 1, "LONG_ROUND_S"),  # in the last round
+        (lightning, 0, "INTERVAL_LEAST_S"),  # by the time alone
+    ],
+)
+def test_an_outage_in_a_long_round_loses_only_the_steps_since_an_interim_checkpoint(
+    tmp_path, monkeypatch, fit, rounds_done, shortened
+):
+    monkeypatch.setattr(checkpointer, "LONG_ROUND_S", math.inf)
+    monkeypatch.setattr(checkpointer, shortened, 0.0)
+    round_steps, epochs = 45, 5  # of 18 steps
+    method = gm.DecoupledDiLoCo(inner_steps=round_steps)
+    begin = rounds_done * round_steps
+
+    def saved_step():
+        saved = complete(tmp_path / "run/worker-000")
+        return read_label(saved[max(saved)])["steps_completed"] if saved else 0
+
+    def cut_power(site, *_):
+        if site.training and site.position()[0] > begin:
+            time.sleep(0.2)
+            if saved_step() > begin + 6:
+                raise MemoryError
+
+    def train(host, site):
+        (tmp_path / host).mkdir()
+        with with_syncers(tmp_path / host, method, 1, None) as (address, _):
+            fit(gm.join(address, folder=tmp_path / "run"), site, tmp_path / "out", epochs=epochs)
+
+    first, second = Site(), Site()
+    first.layer.register_forward_pre_hook(lambda *_: cut_power(first))
+    with pytest.raises(MemoryError):
+        train("first", first)
+    saved = saved_step()
+    assert begin + 6 < saved < begin + round_steps
+    train("second", second)
+    kept = [note for note in first.notes if note[0] < saved]
+    assert second.notes[0][0] == saved
+    seen = Counter(example for *_, batch in (*kept, *second.notes) for example in batch)
+    assert seen == dict.fromkeys(range(72), epochs)

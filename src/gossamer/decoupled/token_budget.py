@@ -92,7 +92,7 @@ class RoundLength:
 
     def steps_left(self) -> int:
         """Return an upper bound on the steps left in the current round; 0 if the round is over."""
-        if self._replica.cut_round == self._round:
+        if self._round in (self._replica.cut_round, self._replica.paused_round):
             return 0
         if self._shared is not None:
             return 0 if self._shared.is_over(self._round) else _ANY_STEPS

@@ -34,6 +34,7 @@ from gossamer.program.run import Run
 from gossamer.program.schedule.hyperparameters import values_in, warn_of_restored
 from gossamer.program.trainer_data import shuffle_anew
 from gossamer.program.trainer_run import MARK, TrainerRun
+from gossamer.program.trainer_site import is_site
 from gossamer.utils.versions import check_versions
 
 _LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
@@ -277,8 +278,9 @@ class LightningCallback:
     def on_save_checkpoint(self, trainer: Any, pl_module: nn.Module, checkpoint: Any) -> None:
         """Announce the Trainer's checkpoint, so that the others wait."""
         self._part.announce("saving a checkpoint")
-        if self._part.has_started and not self._run.is_alone:
+        if self._part.has_started and is_site(self._run):
             checkpoint[MARK] = self._part.mark()
+            self._run.note_trainer_save()
 
     def on_train_end(self, trainer: Any, pl_module: nn.Module) -> None:
         """Leave a run that is not over, with a warning; one that is waits for the other hooks."""

@@ -89,6 +89,8 @@ class OutputFolder:
                 shutil.rmtree(partitions)
             return True
 
+        if is_site(self._run):
+            self._run.note_trainer_save()
         with ExitStack() as own:
             (self._until_callbacks_end or own).enter_context(self._turn())
             self._has_skipped = not self._on_leader(make_room)

@@ -71,6 +71,7 @@ class Tally(BaseModel):
 
     Args:
         examples: those that it has stepped on, even in vain.
+        shared_examples: the same, counted one by one, if a prepared loader shares them; else 0.
         examples_s: the time of these steps.
         alive_s: from its first round on.
         stepping_s: in steps, including those whose examples are not counted yet.
@@ -94,6 +95,7 @@ class Tally(BaseModel):
     model_config = ConfigDict(frozen=True, allow_inf_nan=False)
 
     examples: _Amount = 0
+    shared_examples: _Amount = 0
     examples_s: _Amount = 0
     alive_s: _Amount = 0
     stepping_s: _Amount = 0
@@ -238,6 +240,12 @@ class RunCosts(NamedTuple):
         counted = sum(site.tally.examples + site.unheard for site in self.sites)
         reached = max(0.0, work.share_done * work.planned + self.replanned - work.missing)
         return reached if work.is_shared else min(reached, counted)
+
+    @property
+    def repeated(self) -> float:
+        """The least number of shared examples that a finished run has stepped on again."""
+        stepped = sum(site.tally.shared_examples for site in self.sites)
+        return max(0.0, stepped - self.trained) if self.is_finished else 0.0
 
     @property
     def timed_share(self) -> float:

@@ -21,6 +21,7 @@ class Verdict(BaseModel):
 
     Args:
         trained: of the planned examples; those that were trained again count once.
+        repeated: those that were trained again, or in vain; see `RunCosts`.
         machine_hours: the sum of the sites' times.
         alone_s: an estimate for the fastest site alone, at its speed in this run.
         alone_least_s, alone_most_s: the range of that time; see `measure.alone`.
@@ -40,6 +41,7 @@ class Verdict(BaseModel):
     unit: str
     trained: int
     planned: int
+    repeated: int = 0
     sites: int
     time_s: float
     machine_hours: float
@@ -122,6 +124,8 @@ class Verdict(BaseModel):
     def _work_line(self) -> str:
         amount = f"{self.trained:,} of {self.planned:,} planned {self.unit}"
         line = f"trained: {amount}" if self.is_finished else f"trained so far: about {amount}"
+        if self.repeated:
+            line += f" (and at least {self.repeated:,} repeated)"
         if self.goodput is not None:
             line += f", with a goodput of {self.goodput:.0%}"
         sent = "sent since the move" if self.is_extrapolated else "sent"
@@ -189,6 +193,7 @@ def verdict_of(run: RunCosts) -> Verdict | None:
         unit=work.unit,
         trained=round(run.trained),
         planned=round(work.planned + run.replanned),
+        repeated=round(run.repeated),
         sites=span.sites,
         time_s=span.time_s,
         machine_hours=span.machine_s / 3600,

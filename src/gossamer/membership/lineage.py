@@ -11,6 +11,7 @@ from gossamer.membership.protocol import SERIES_REPORTED, Rollback, Series
 from gossamer.membership.records import MemberRecord
 
 ALL_SITES = "all_sites"  # in a checkpoint's document
+INTERIM = "interim"  # likewise: it is from the middle of its round, and only for a resume
 Labels = Mapping[int, Mapping[str, Any]]
 """The documents of checkpoints, by their rounds."""
 
@@ -29,7 +30,8 @@ class Retention(NamedTuple):
 
     def kept(self, labels: Labels) -> set[int]:
         """Return the checkpoints to keep. Milestones are marked, so they outlast another rule."""
-        newest = sorted(labels)[-(self.newest or len(labels)) :]
+        whole = [number for number in sorted(labels) if not labels[number].get(INTERIM)]
+        newest = [*whole[-(self.newest or len(labels)) :], *sorted(labels)[-1:]]
         marked = (number for number, label in labels.items() if label.get("milestone"))
         named = {*self.older, *self.best, whole_round(labels)}
         return {*newest, *marked, *(labels.keys() & named)}

@@ -993,6 +993,7 @@ class WorkerStatus(Figures):
     unreached: tuple[Index, ...] = ()
     goodput: float | None = None  # over all its processes; None: it has not trained
     retired: bool = False  # see `membership.retirement`
+    saved_round: Counter = 0  # the newest that it has reported since the run last began
 
 
 class Event(Message):
@@ -1074,6 +1075,8 @@ class Status(Message):
     owners: tuple[Index, ...] = ()  # as in `View`
     troubles: tuple[Trouble, ...] = ()
     is_too_late_to_join: bool = False  # a new site would get no round
+    # Set if the run waits for a checkpoint although its holder is here: the newest round left.
+    round_left: Counter | None = None
     spares: Counter = 0  # machines that wait for a free place
     events: tuple[Event, ...] = ()  # the newest few, oldest first
     incidents: tuple[Event, ...] = ()  # the same, of the whole history

@@ -130,6 +130,17 @@ def _is_too_late_to_join(membership: Membership) -> bool:
     return membership.phase == "running" and first_round >= membership.plan.num_rounds
 
 
+def _round_left(membership: Membership) -> int | None:
+    """Return the round that a resume has, if it waits for a newer one and no worker is missing."""
+    here = {s.worker for s in membership.seats if s.phase == "waiting" and s.attached}
+    has_all = here.issuperset(record.worker for record in workers_of(membership.awaited))
+    if membership.phase != "gathering" or not has_all:
+        return None
+    if membership.setback is not None:
+        return membership.setback.to_round if membership.setback.holder in here else None
+    return 0 if membership.lacks_state else None
+
+
 def _why_gathering(membership: Membership) -> str:
     """Return why the run has not begun, or begun again."""
     plan = membership.plan
@@ -278,6 +289,7 @@ def status_of(
                 now_s,
                 goodput=membership.accounts.of(record.worker).goodput,
                 trouble=trouble_of.get(record.worker),
+                saved_round=membership.saved.by_worker.get(record.worker, 0),
             )
             for record in membership.seats
             if record.incarnation
@@ -286,6 +298,7 @@ def status_of(
         events=tuple(events),
         troubles=tuple(troubles),
         is_too_late_to_join=_is_too_late_to_join(membership),
+        round_left=_round_left(membership),
         failure=membership.failure,
         pairs=shown,
         pairs_left_out=unreported + len(pairs) - len(shown),
@@ -344,6 +357,7 @@ def _worker_status(
     *,
     goodput: float | None,
     trouble: Trouble | None,
+    saved_round: int,
 ) -> WorkerStatus:
     did_all = record.phase == "finished" and not record.came_late
     has_succeeded = did_all and not record.failure
@@ -371,5 +385,6 @@ def _worker_status(
         waits_for=waits_for,
         goodput=goodput,
         retired=record.retired,
+        saved_round=saved_round,
         unreached=tuple(sorted(record.unreached)) if record.alive else (),
     )

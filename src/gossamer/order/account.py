@@ -73,9 +73,16 @@ class Account:
         self._lane: Iterator[Grant] | None = None  # remaining grants without the coordinator
         self._unspread = NONE  # the last round's positions, if only some sites have its update
 
-    def state(self) -> dict[str, Any]:
-        """Return the data's division and trained positions as JSON, for a checkpoint or joiner."""
+    def state(self, *, with_merged: bool = False) -> dict[str, Any]:
+        """Return the data's division and trained positions as JSON, for a checkpoint or joiner.
+
+        Args:
+            with_merged: the state is from the middle of a round, and has that round's merges.
+        """
         done = Ranges(self.claim.done) | self._unspread
+        if with_merged:
+            self._enter_steps()
+            done |= Ranges(self.claim.merged)
         state: dict[str, Any] = {"division": asdict(self.claim.division), "done": done.spans}
         if self.claim.unmerged:
             state["unmerged"] = self.claim.unmerged

@@ -24,7 +24,7 @@ from gossamer.cluster.export import (
 )
 from gossamer.cluster.job import user_configuration
 from gossamer.cluster.process.program_hooks import ProgramHooks
-from gossamer.cluster.process.workload import program_workload
+from gossamer.cluster.process.workload import program_workload, shared_examples
 from gossamer.cluster.program_model import added_parameters, save_program_model, save_weights
 from gossamer.cluster.storage.loading import OTHER_WEIGHTS
 from gossamer.measure.costs import Tally, Workload
@@ -214,7 +214,8 @@ class UserJob:
             return tally
         # Without a token budget, `num_samples` may count anything.
         examples = self.engine.steps_here * workload.step_examples
-        return tally.model_copy(update={"examples": examples, "examples_s": tally.stepping_s})
+        counts = {"examples": examples, "shared_examples": shared_examples(self.program)}
+        return tally.model_copy(update=counts | {"examples_s": tally.stepping_s})
 
     def whole_step(self, engine: EngineProxy) -> WholeStep:
         return self.program.whole_step()

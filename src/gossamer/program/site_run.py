@@ -428,6 +428,11 @@ class SiteRun(Run):
             self.held_out_copy.renew()
             self._raise_failure()
 
+    def note_trainer_save(self) -> None:
+        """Note that a Trainer saves at this step, so that an outage loses no more than alone."""
+        if self._process is not None:
+            self._process.note_trainer_save()
+
     def writing_for_trainer(self) -> contextlib.AbstractContextManager[Attempt]:
         """Return the context in which a Trainer saves a checkpoint, for which it makes room."""
         if self._process is None:

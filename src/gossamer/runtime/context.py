@@ -147,6 +147,7 @@ class WorkerContext(Outlet, Mail):
         modelled_work: takes the time of `spend`; None: the work takes its own time, or none.
         is_replayable: false for a user's loop, whose tape needs no checksums.
         hands_on: returns whether the state at this boundary is saved, donated or the result.
+        save_paused: saves the state in the middle of a round; see `Replica.paused_round`.
         leaves_at: returns whether the worker shuts down gracefully at a boundary.
         failure: why the method has called its result spoilt; None if it has not.
     """
@@ -167,6 +168,7 @@ class WorkerContext(Outlet, Mail):
     is_replayable = True
     continues = False
     hands_on: Callable[[MethodState], bool] | None = None
+    save_paused: Callable[[WorkerContext, MethodState], Awaitable[None]] | None = None
     leaves_at: Callable[[int], bool] | None = None
     round_steps = 0  # of the same time as `round_loss`
     round_samples = 0  # likewise
@@ -865,6 +867,16 @@ class WorkerContext(Outlet, Mail):
             await self.complete_boundary()
         self._report()
 
+    async def pause(self, state: MethodState) -> bool:
+        """Save the state if the round has only paused for that; return whether it goes on."""
+        if self.save_paused is None or self.replica.paused_round != state.rounds_completed:
+            return False
+        await self._end_training(state)
+        await self.save_paused(self._untaped(), state)
+        keep_private(state)
+        self.replica.paused_round = None
+        return True
+
     async def _end_training(self, state: MethodState) -> None:
         """Take the round's result from the model, and check it.
 
@@ -925,6 +937,8 @@ class _Rounds:
         return self
 
     async def __anext__(self) -> Round:
+        if self._inside and await self._ctx.pause(self._state):
+            return self._ctx.planned_round(self._state.rounds_completed)
         if self._inside:
             self._state.rounds_completed += 1
         self._inside = True

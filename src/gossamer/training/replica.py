@@ -58,6 +58,7 @@ class Replica:
         rounds_passed: the rounds whose data all sites together have trained, if an asynchronous
             method's rounds go by a program's data order (`gossamer.order`); else None.
         cut_round: the index of such a round that ends after the current step, as the worker leaves.
+        paused_round: likewise, of one that goes on after a checkpoint.
         on_settled: called between steps with a count of a learner's steps since its method began,
             whether those not named before are lost instead of merged, and its fragments' versions.
         model: the description that processes compare (`gossamer.runtime.identity`); empty in a
@@ -119,6 +120,7 @@ class Replica:
     update_scale: float = 1.0
     rounds_passed: int | None = None
     cut_round: int | None = field(default=None, kw_only=True)
+    paused_round: int | None = field(default=None, kw_only=True)
     on_settled: Callable[[int, bool, list[int]], None] = lambda steps, are_lost, versions: None
 
     @property

@@ -4,6 +4,8 @@
 """
 
 import asyncio
+import copy
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import (
     AsyncExitStack,
@@ -20,6 +22,7 @@ from gossamer.cluster.process.folder import ProcessFolder
 from gossamer.cluster.process.last_checkpoint import LACKS_LAST, LastCheckpoint
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.save_schedule import SaveSchedule
+from gossamer.cluster.process.save_turns import may_replace
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.shutdown import Leaving, Shutdown
 from gossamer.cluster.process.state_copies import (
@@ -33,7 +36,9 @@ from gossamer.cluster.storage.checkpoint import (
 )
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS
 from gossamer.comm.context import MethodState
-from gossamer.membership.lineage import ALL_SITES, whole_round
+from gossamer.membership.checkpoint_plan import INTERVAL_LEAST_S, SAVING_SHARE
+from gossamer.membership.drain import LONG_ROUND_S
+from gossamer.membership.lineage import ALL_SITES, INTERIM, whole_round
 from gossamer.membership.protocol import (
     CheckpointPlan,
     Rollback,
@@ -68,6 +73,10 @@ class Checkpointer:
     rollbacks: Sequence[Rollback] = ()  # of the run, until the worker's last entry
     _folder: ProcessFolder = field(default_factory=ProcessFolder)
     _has_template: bool = False  # the template for exports of checkpoints is in the folder
+    _follows_trainer: bool = False  # see `note_trainer_save`
+    _trainer_step: int = 0  # of a Trainer's last checkpoint
+    _taken_s: float = field(default_factory=time.monotonic)  # when the last checkpoint was taken
+    _boundary_s: float = field(default_factory=time.monotonic)  # when the last round ended
 
     def use(self, folder: ProcessFolder, saver: Saver) -> None:
         """Save to this folder from now on."""
@@ -94,6 +103,38 @@ class Checkpointer:
         is_first = any(index == last.to_round for last in self.rollbacks[-1:])
         return is_first or self.schedule.is_due(self.member().view(), index, is_end=is_end)
 
+    def note_trainer_save(self, first_step: int) -> None:
+        """Ask for an interim checkpoint if a Trainer saves more often than the run.
+
+        Nobody can resume the run from a Trainer's files, yet its user counts on their interval.
+
+        Args:
+            first_step: at which this process has begun to train.
+        """
+        member = self.member()
+        step = member.replica().steps_completed
+        steps_between = step - max(self._trainer_step, first_step)
+        self._trainer_step = step
+        is_rarer = self.every * member.job.method.inner_steps > steps_between
+        self._follows_trainer = is_rarer and time.monotonic() >= self._taken_s + LONG_ROUND_S
+
+    def wants_interim(self) -> bool:
+        """Return whether an *interim* checkpoint is due: one in the middle of a round.
+
+        It follows a Trainer's own, or a part of a round that is longer than the usual interval.
+        """
+        if self.saver is None or not self.schedule.is_automatic(self.member().view().checkpoints):
+            return False
+        interval_s = max(INTERVAL_LEAST_S, self.saver.cost_s / SAVING_SHARE)
+        is_long = time.monotonic() > max(self._taken_s, self._boundary_s) + interval_s
+        return self._follows_trainer or is_long
+
+    async def save_interim(self, ctx: WorkerContext, state: MethodState) -> None:
+        """Save a paused round as if it were complete; after a resume the next one has the rest."""
+        completed = copy.copy(state)
+        completed.rounds_completed += 1
+        await self.save(ctx, completed, overlaps=self.may_overlap)
+
     async def pass_boundary(
         self, ctx: WorkerContext, state: MethodState, *, leaves: Callable[[], bool], is_first: bool
     ) -> bool:
@@ -104,6 +145,9 @@ class Checkpointer:
             is_first: the worker has entered the run at this boundary.
         """
         index = state.rounds_completed
+        self._boundary_s = time.monotonic()
+        if is_first:
+            self._taken_s = self._boundary_s
         is_last = leaves()
         # The full checkpoint of a stop may hold room that a Trainer is about to need.
         shrinks = is_first and bool(self.every) and not self._has_full_place
@@ -134,13 +178,15 @@ class Checkpointer:
         Args:
             is_last, is_end: the worker stops after this round; the run ends with it.
         """
+        self._follows_trainer = False
+        self._taken_s = time.monotonic()
         await self._save_template()
         await ctx.complete_boundary()  # also for a program that ends here without a folder
         if self.saver is None:
             return
         is_full = is_last or await self._has_place()
         take = partial(self._snapshot, ctx.replica, state, tuple(ctx.left_out), is_full=is_full)
-        has_turn = is_full or self._has_turn(state.rounds_completed)
+        has_turn = await self._has_turn(state.rounds_completed)
         if is_full and is_end:
             await self._save_end(self.saver, take, state.rounds_completed)
         elif has_turn and is_end:
@@ -162,6 +208,8 @@ class Checkpointer:
     def upload(self) -> None:
         """Upload the new checkpoint to remote storage if that is due, or if it may be the last."""
         if self._folder.copies is not None and self.saver is not None:
+            if self.saver.saved_round > self.member().progress.rounds_completed:  # an interim one
+                return
             is_planned = self.shutdown.leaving is Leaving.NO and self.schedule.own_rounds is None
             every = self.member().view().checkpoints.upload_every if is_planned else 1
             self._folder.copies.note_saved(self.saver.saved_round, every)
@@ -241,15 +289,13 @@ class Checkpointer:
     def _has_full_place(self) -> bool:
         return self._folder.disk is None or self._folder.disk.allowed > 0
 
-    def _has_turn(self, index: int) -> bool:
-        """Return whether to save a round's weights; never all sites replace their only ones."""
-        assert self._folder.disk is not None and self.saver is not None
-        if not (self._folder.disk.room.budget.saves_in_turns and self.saver.saved_round):
+    async def _has_turn(self, index: int) -> bool:
+        """Return whether to save a round; never all sites replace their only checkpoints."""
+        disk = self._folder.disk
+        assert self.saver is not None
+        if disk is None or not (disk.room.budget.saves_in_turns and self.saver.saved_round):
             return True
-        member = self.member()
-        workers = sorted({member.worker, *member.view().running_workers()})
-        turn = index // max(1, self.every) + workers.index(member.worker)
-        return len(workers) == 1 or turn % 2 == 0
+        return await may_replace(self.member(), self.saver.saved_round, index, self.every)
 
     async def _has_place(self) -> bool:
         """Fit the host's budget anew, and return whether it has a place for a full checkpoint."""
@@ -290,6 +336,8 @@ class Checkpointer:
             snapshot.tensors.update(anchored.tensors())
             snapshot.document[ANCHORED] = True
         snapshot.document.update(self.schedule.label(view.checkpoints))
+        if snapshot.number > member.progress.rounds_completed:
+            snapshot.document[INTERIM] = True
         if view.data_weights is not None:
             log = view.log.member_log
             last = max(0, snapshot.number - 1)

@@ -14,6 +14,7 @@ from typing import Any
 from gossamer.cluster.process.position import DataPlan
 from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.decoupled.token_budget import ROUND_UNITS
+from gossamer.membership.lineage import INTERIM
 from gossamer.membership.protocol import View
 from gossamer.membership.records import Offer
 from gossamer.methods.base import Method
@@ -43,6 +44,8 @@ def reopening_offer(
 
 def _may_lack_data(label: Mapping[str, Any], training: Training) -> bool:
     """Return whether a last checkpoint fails to show that all planned data are in the model."""
+    if label.get(INTERIM):
+        return True
     counted = label["state"].get("trained", 0)  # by the syncers; see `token_budget`
     if training.tokens is not None and "trained" in label["state"]:
         return bool(counted < training.tokens)

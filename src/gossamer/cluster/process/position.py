@@ -102,10 +102,12 @@ class Position:
         queue: the site's next steps. It is replaced whenever the worker joins the run, and is None
             before the first time.
         missing: the positions that `check_coverage` has found untrained.
+        num_stepped: the positions in this process's steps, repeated ones included.
     """
 
     claims: DataClaims
     missing = 0
+    num_stepped = 0
     _done_at_entry: Ranges
 
     def __init__(
@@ -396,6 +398,10 @@ class Position:
             await claims.send()  # or the ledger would expect this site to train what is missing
         replica.schedule[ORDER] = claims.account.state()
 
+    def note_pause(self, replica: Replica) -> None:
+        """Store an asynchronous site's data position in the replica, in the middle of a round."""
+        replica.schedule[ORDER] = self.claims.account.state(with_merged=True)
+
     def lose_unmerged(self) -> None:
         """Mark the data of this site's unmerged steps as untrained: the final model lacks them."""
         self.claims.account.settle(self.claims.account.num_steps, are_lost=True)
@@ -539,6 +545,8 @@ class Position:
         """
         queue = self.queue
         assert queue is not None
+        if (head := queue.peek(0)) is not None:
+            self.num_stepped += len(head.places)
         if isinstance(queue, AsynchronousQueue):
             self._advance_learner(queue)
             return False

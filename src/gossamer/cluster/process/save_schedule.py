@@ -12,7 +12,7 @@ from typing import Any
 
 from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES
 from gossamer.membership.protocol import CheckpointPlan, Saving, View
-from gossamer.membership.settings import Interval
+from gossamer.membership.settings import AUTO, Interval
 from gossamer.notices import notify_once
 
 _LABEL = "saving"  # the key in a checkpoint's metadata
@@ -34,6 +34,10 @@ class SaveSchedule:
     def every(self, plan: CheckpointPlan) -> int:
         """Return the current number of rounds between checkpoints; 0 means no checkpoints."""
         return plan.every if self.own_rounds is None else self.own_rounds
+
+    def is_automatic(self, plan: CheckpointPlan) -> bool:
+        """Return whether the user has left the interval to the run."""
+        return {self._fixed.given, plan.given} <= {None, AUTO}
 
     def is_due(self, view: View, completed: int, *, is_end: bool) -> bool:
         """Return whether a checkpoint is due after `completed` rounds."""

@@ -125,6 +125,7 @@ class WorkerProcess(Process, Worker):
     _evaluated_round: int | None = None
     _saved: SavedStates | None = None  # if it has a folder
     _source: StateFetcher  # loads the state for its latest join
+    _entry_step = 0  # at which it has last begun to train
     _has_reopened = False  # it has resumed from its last checkpoint, as of the round before
     _result: dict[str, Any]  # the summary, before the coordinator knows of the end
 
@@ -202,6 +203,11 @@ class WorkerProcess(Process, Worker):
     def disk(self) -> DiskKeeper | None:
         """The keeper of this worker's part of the host's budget; None without a folder."""
         return self._folder.disk
+
+    def note_trainer_save(self) -> None:
+        """Note that a Trainer has reached a step at which it saves; for the training's thread."""
+        if self._in_method:
+            self._checkpointer.note_trainer_save(self._entry_step)
 
     def writing_for_trainer(self) -> AbstractContextManager[Attempt]:
         """Return the context in which a Trainer saves a checkpoint; see `DiskKeeper`."""
@@ -507,6 +513,7 @@ class WorkerProcess(Process, Worker):
             progress.report_now.clear()
             self._warn_of_cut_off()
             self._hurry_if_leaving()
+            self._pause_for_interim()
             if self.shutdown.leaving is Leaving.AFTER_SAVING and not self.shutdown.is_unsaved:
                 self.stop()
                 raise Interrupted(
@@ -539,6 +546,30 @@ class WorkerProcess(Process, Worker):
             steps_done = self._replica.steps_completed - self._reporter.boundary_step
             rounds_left = (last or ctx.num_rounds) - completed
             self.shutdown.hurry(self._replica, rounds_left, steps_done, self._method.inner_steps)
+
+    def _pause_for_interim(self) -> None:
+        """Let a round pause for an interim checkpoint, if one is due and a resume could use it."""
+        progress = self.progress
+        completed = progress.rounds_completed
+        is_within_round = self._in_method and progress.round_started >= completed
+        if not is_within_round or progress.starting or not self._can_pause:
+            return
+        # Only the planned last round can be reopened, and only after another; see `last_round`.
+        last = self.member.last_round
+        is_usable = completed + 1 < last or 1 < last == self.job.training.rounds
+        if is_usable and not self._leaves_at(completed + 1) and self._checkpointer.wants_interim():
+            self._replica.paused_round = completed
+
+    @property
+    def _can_pause(self) -> bool:
+        """True if the data order counts the run's steps, so that a resume trains a round's rest."""
+        has_default_rule = self._method.starts_from_syncers(self.job.training.workers)
+        return has_default_rule and self._replica.rounds_passed is not None
+
+    async def _save_paused(self, ctx: WorkerContext, state: MethodState) -> None:
+        assert self._order is not None
+        self._order.position.note_pause(self._replica)
+        await self._checkpointer.save_interim(ctx, state)
 
     def _new_report(self, busy: Busy | None = None) -> ProgressReport:
         return self._reporter.report(busy, self._effort(), self._rates, self._folder.journal)
@@ -652,8 +683,8 @@ class WorkerProcess(Process, Worker):
         self.progress.start_clock()
         self.progress.starting = True
         self.shutdown.start_training()
-        self._replica.cut_round = None
-        step = self._replica.steps_completed
+        self._replica.cut_round = self._replica.paused_round = None
+        step = self._entry_step = self._replica.steps_completed
         offset = step_offset(self.job.configuration, state.rounds_completed, step)
         self._reporter.start_training(step, offset)
         self.job.set_step_offset(self._engine, offset)
@@ -724,6 +755,7 @@ class WorkerProcess(Process, Worker):
         ctx.patience = patience
         ctx.advice = MethodAdvice(self._method, notify, self._seems_sound, knows_faults=False)
         ctx.hands_on = self._hands_on
+        ctx.save_paused = self._save_paused
         return ctx
 
     def _hands_on(self, state: MethodState) -> bool:
@@ -736,7 +768,7 @@ class WorkerProcess(Process, Worker):
         may_end = self._is_last(state) or self.early_end.is_possible
         assert self._ctx is not None
         is_saved = self._checkpointer.is_due(self._ctx, index) or self._checkpointer.holds_copies
-        is_kept = is_saved or index >= self.member.last_round
+        is_kept = is_saved or index >= self.member.last_round or index == self._replica.paused_round
         return bool(may_end or is_kept or view.joining_workers())
 
     def _norm_board(self) -> StatusNormBoard:

@@ -67,6 +67,14 @@ def program_workload(
     )
 
 
+def shared_examples(program: ProgramHooks) -> int:
+    """Return the examples of a shared dataset that this process has stepped on."""
+    position = program.position
+    if position is None or not position.data_plan.shares_data:
+        return 0
+    return position.num_stepped * _place_size(position.data_plan)
+
+
 def _relative_batch(training: Training, site: int) -> float:
     """Return a site's batch as a multiple of the mean one, for a program without a loader."""
     sizes = training.batch_sizes

@@ -1,0 +1,58 @@
+"""Sites with room for one checkpoint never all replace theirs at once."""
+
+import asyncio
+from itertools import product
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from gossamer.cluster.process.save_turns import may_replace
+
+
+def member(worker: int, saved: dict[int, int], *, stops: bool = False, hears: bool = True) -> Any:
+    async def status() -> Any:
+        rows = [SimpleNamespace(worker=w, saved_round=number) for w, number in saved.items()]
+        return SimpleNamespace(workers=rows)
+
+    return SimpleNamespace(
+        worker=worker,
+        view=lambda: SimpleNamespace(running_workers=saved.keys, leaving=[*saved] * stops),
+        client=SimpleNamespace(connected=hears, status=status),
+        progress=SimpleNamespace(count=lambda: None),
+        report_every_s=0,
+    )
+
+
+@pytest.mark.parametrize("sites", [2, 3])
+def test_only_the_site_with_the_newest_checkpoint_keeps_it_whatever_their_pace(sites: int) -> None:
+    for rounds in product((3, 4, 5), repeat=sites):
+        saved = dict(enumerate(rounds))
+        keeping = [
+            worker
+            for worker, number in saved.items()
+            if not asyncio.run(may_replace(member(worker, saved), number, number + 1, 1))
+        ]
+        assert [saved[worker] for worker in keeping] == [max(rounds)]
+
+
+def test_at_a_stop_it_saves_after_another_site() -> None:
+    saved = {0: 4, 1: 5}
+
+    async def stop() -> bool:
+        waiting = asyncio.create_task(may_replace(member(1, saved, stops=True), 5, 6, 1))
+        assert await may_replace(member(0, saved, stops=True), 4, 6, 1)
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert not waiting.done()
+        saved[0] = 6
+        return await waiting
+
+    assert asyncio.run(stop())
+
+
+@pytest.mark.parametrize("hears", [False, True])
+def test_a_site_does_not_keep_an_old_checkpoint_for_ever(*, hears: bool) -> None:
+    site = member(0, {0: 20, 1: 10}, hears=hears)
+    found = [asyncio.run(may_replace(site, 20, index, 10)) for index in (30, 60, 70)]
+    assert found == [False, False, True]
