@@ -89,6 +89,7 @@ jobs:
           - model_plans.py marks --seeds 0-199 --method gasloc
           - model_plans.py marks --seeds 0-199 --method local_mixvr
           - model_plans.py hosts --seeds 0-999
+          - model_plans.py pauses --seeds 0-299
           - model_plans.py losses --seeds 0-29
           - model_plans.py ends
           - decoupled_soak.py plans --seeds 300

@@ -180,6 +180,33 @@ def lost_host_plan(system: str, seed: int) -> Plan:
     return replace(plan, faults=Faults(crashes=crashes, coordinator_restarts=restarts))
 
 
+def paused_holder_plan(system: str, seed: int) -> Plan:
+    """Return a plan in which a syncer is killed while the only site with its last merges pauses.
+
+    That site wakes before, during or after the new syncer's first merges, or is killed in its
+    sleep. In half of the plans the coordinator restarts too.
+    """
+    plan = random_plan(system, seed, rounds=10)
+    draw = Draw("paused holder", seed)
+    workers = len(plan.speeds)
+    holder = draw.randint(0, workers - 1)
+    cut_s = draw.uniform(0.5, 5)
+    killed_s = cut_s + draw.uniform(0.3, 3)
+    away_s = draw.uniform(0.1, 1)
+    paused_s = away_s + draw.uniform(0, draw.choice([3, 6, 30]))
+    outage = {"start": cut_s, "duration": killed_s - cut_s + draw.uniform(0, away_s)}
+    crashes = [{"worker": workers, "start": killed_s, "return_after": away_s, "loses_disk": True}]
+    if draw.random() < 0.2:
+        crashes.append({"worker": holder, "start": killed_s + paused_s * draw.random()})
+    faults = Faults(
+        outages=[outage | {"worker": worker} for worker in range(workers) if worker != holder],
+        hangs=[{"worker": holder, "start": killed_s - draw.uniform(0, 0.2), "duration": paused_s}],
+        crashes=crashes,
+        coordinator_restarts=[{"start": killed_s, "duration": away_s}] * draw.randint(0, 1),
+    )
+    return replace(plan, faults=faults)
+
+
 @dataclass
 class Findings:
     """What a plan that keeps the rules has shown: counts to add up, and ratios."""
@@ -339,14 +366,14 @@ def check_marks(plan: Plan, *, limits_repeats: bool = True) -> Findings:
                 raise
             return Findings(Counter(["fails, as no site has a state left"]))
     weights = torch.stack([*result.averaged.values()])
-    if any(kill.worker in trial.programs.run.syncers for kill in plan.faults.crashes):
-        # These were merged. A killed syncer loses its rounding error, as the manual says.
-        weights.view(-1)[sorted(trial.rounded_away)] -= _MARK
     missing = missing_marks(weights)
     says_so = "examples_skipped" in notices.codes
     unsaid = [] if says_so else sorted({*missing} - trial.left_out_places(result))
-    check(not unsaid, f"{len(unsaid)} marks are lost without a word: {unsaid[:6]}")
+    rounded = {index % places for index in trial.rounded_away}.intersection(unsaid)
+    cause = f"; {len(rounded)} of them in a syncer's rounding error" if rounded else ""
+    check(not unsaid, f"{len(unsaid)} marks are lost without a word: {unsaid[:6]}{cause}")
     lost = {*missing} - trial.left_out_places(result)
+    found.counts["says so of too few"] += len(lost) > trial.programs.num_missing
     is_tolerated = len(lost) <= trial.programs.data_plan.round_examples
     has_failed = trial.programs.is_spoilt or bool(trial.failure)
     check(is_tolerated or has_failed, f"exit code 0 without {len(lost)} examples")

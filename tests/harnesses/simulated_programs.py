@@ -56,6 +56,7 @@ class Programs:
         trained: by worker, its parameters after its newest step.
         ended: the workers that have completed the last round.
         is_spoilt: a site has called its result so.
+        num_missing: the most examples that a site has reported as missing.
     """
 
     data_plan: DataPlan
@@ -65,6 +66,7 @@ class Programs:
     ledgers: dict[object, DataLedger] = field(default_factory=dict)  # one a coordinator's process
     ended: set[int] = field(default_factory=set)
     is_spoilt: bool = False
+    num_missing: int = 0
     run: RunState = field(init=False)
 
     @contextmanager
@@ -273,6 +275,7 @@ class _Site(SimWorker):
             await super()._run_method(state)
             failure = await self._order.check_end(self._reopening_offer)
             self.training_failure = self.training_failure or failure
+            self.programs.num_missing = max(self.programs.num_missing, self.in_data.missing)
             self.programs.is_spoilt |= bool(self.training_failure)
         finally:
             self.in_data.claims.is_closed = True

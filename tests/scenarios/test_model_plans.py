@@ -26,6 +26,7 @@ from harnesses.model_plans import (
     lost_host_plan,
     marking,
     missing_marks,
+    paused_holder_plan,
     random_plan,
 )
 
@@ -117,6 +118,12 @@ def test_a_lost_merge_is_trained_again_if_only_a_paused_site_has_it(
     assert not check_marks(replace(plan, rounds=10)).counts[SAYS_SO]
 
 
+@pytest.mark.parametrize("seed", [15, 28, 45])
+def test_a_new_syncer_merges_only_once_it_knows_what_a_paused_site_has(seed: int) -> None:
+    plan = paused_holder_plan(RECOMMENDED, seed)
+    assert check_marks(plan, limits_repeats=False).counts["has all examples"]
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "target"), FAULTS)
 def test_a_fault_in_the_last_rounds_leaves_a_good_model_and_a_true_exit_code(
@@ -158,10 +165,6 @@ def test_the_examples_of_a_site_that_dies_after_ending_without_a_merge_are_train
 def test_slow_sites_tell_a_new_coordinator_what_a_killed_fast_one_had_merged() -> None:
     (repeated,) = check_marks(random_plan(RECOMMENDED, 174)).ratios["merge intervals repeated"]
     assert 0 < repeated <= 1.5
-
-
-def test_a_mark_in_a_killed_syncers_rounding_error_is_no_skipped_example() -> None:
-    assert not check_marks(random_plan(RECOMMENDED, 98)).counts[SAYS_SO]
 
 
 def test_a_grant_that_never_arrives_is_trained_without_the_coordinator() -> None:

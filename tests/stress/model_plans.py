@@ -3,6 +3,7 @@
 python tests/stress/model_plans.py marks --seeds 0-999
 python tests/stress/model_plans.py marks --seeds 0-199 --method gasloc
 python tests/stress/model_plans.py hosts --seeds 0-999   # the first host is lost with its disk
+python tests/stress/model_plans.py pauses --seeds 0-299  # a syncer's last merges sleep at one site
 python tests/stress/model_plans.py losses --seeds 0-29
 python tests/stress/model_plans.py marks --seeds 17    # with its plan and its traceback
 
@@ -34,12 +35,14 @@ from harnesses.model_plans import (
     check_losses,
     check_marks,
     lost_host_plan,
+    paused_holder_plan,
     random_plan,
 )
 
 RULES = {
     "marks": (check_marks, random_plan),
     "hosts": (partial(check_marks, limits_repeats=False), lost_host_plan),
+    "pauses": (partial(check_marks, limits_repeats=False), paused_holder_plan),
     "losses": (check_losses, partial(random_plan, rounds=14, inner_steps=30)),
 }
 

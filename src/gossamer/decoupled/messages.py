@@ -425,6 +425,20 @@ class RestoredWeights(Message):
     replay: tuple[int, ...] = ()  # see `GlobalWeights.reply`
 
 
+class VersionRequest(Message):
+    """A syncer's question for a learner's version of a fragment; `step` is its time in ns."""
+
+    kind = "version_request"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Version(Message):
+    """A learner's reply to the `VersionRequest` of `step`."""
+
+    kind = "held_version"
+    version: int
+
+
 class LogRequest(RestoreRequest):
     """A syncer's request for the newest updates of a fragment in a learner's log."""
 

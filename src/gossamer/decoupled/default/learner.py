@@ -59,10 +59,13 @@ from gossamer.decoupled.messages import (
     Capacity,
     ExactUpdate,
     LastMergeRequest,
+    Message,
     Pull,
     Report,
     StepUpdate,
     Update,
+    Version,
+    VersionRequest,
     WeightsReceipt,
     read,
     send,
@@ -234,7 +237,7 @@ class DefaultLearner:
         """
         ctx = self.ctx
         state = self.state
-        if not ctx.ends_at(boundary):
+        if ctx.replica.paused_round == boundary - 1 or not ctx.ends_at(boundary):
             return
         step_s = self._step_s
         idle_steps = math.ceil(_REPORT_S / step_s)
@@ -517,29 +520,42 @@ class DefaultLearner:
             await self._read_updates(is_training=is_training)
         for syncer in self.ctx.syncers:
             await self._lender.serve(syncer)
+        self._tell_versions()
         self._take_pulls()
+
+    def _tell_versions(self) -> None:
+        """Answer the `RollCall` of fragments' new owners."""
+        for request in self._from_owners(VersionRequest):
+            p = request.part
+            if p >= len(self.fragments):
+                continue
+            if self.rule.moves_fragments:  # a later update of the former owner would undo this
+                self.state.last_syncers[str(p)] = request.sender
+            reply = Version(step=request.step, part=p, version=self.state.anchor_version(p))
+            send(self.ctx, request.sender, reply)
 
     # ---------------------------------------------------------------------------------------- pulls
 
-    def _owners_pulls(self) -> Iterator[Pull]:
-        """Take the new pulls of the fragments' owners.
+    def _from_owners[M: Message](self, expected: type[M]) -> Iterator[M]:
+        """Take the new requests of one kind from the fragments' owners.
 
         A new owner's stay unread until the coordinator has named it, and the former owner's last
         update is in. An answer before that would repeat work which the update has.
         """
         for syncer, kind, p in self.ctx.arrived():
-            if kind != Pull.kind or self._routes.is_from_non_owner(syncer, p):
+            if kind != expected.kind or self._routes.is_from_non_owner(syncer, p):
                 continue
             last_syncer = self.state.last_syncers.get(str(p), syncer)
             update = last_syncer, StepUpdate.kind, p
             if last_syncer != syncer and update in (*self.ctx.arriving(), *self.ctx.arrived()):
                 continue
-            pull = read(self.ctx, Pull, syncer, p)
-            if pull and accept(self.ctx, self.state, pull):
-                yield pull
+            if request := read(self.ctx, expected, syncer, p):
+                yield request
 
     def _take_pulls(self) -> None:
-        for pull in self._owners_pulls():
+        for pull in self._from_owners(Pull):
+            if not accept(self.ctx, self.state, pull):
+                continue
             record = self.records[pull.part]
             record.pull = pull
             self._note_format(pull)

@@ -13,6 +13,7 @@ from gossamer.decoupled.default.freezing import FrozenAtSyncer, clear_error
 from gossamer.decoupled.default.merge_policy import Merged, MergePolicy
 from gossamer.decoupled.default.message_size import MessageSizes, may_be_partial
 from gossamer.decoupled.default.pulls import ClosedPull, Pulls
+from gossamer.decoupled.default.roll_call import RollCall
 from gossamer.decoupled.letters import LOST, LetterContext
 from gossamer.decoupled.mean import Averaging, DenseMean
 from gossamer.decoupled.merging.last_merge import share_of_sites
@@ -65,6 +66,9 @@ class DefaultSyncer:
         self._restorer = Restorer(
             ctx, self._model, self._reports, self._tally, moves_fragments=rule.moves_fragments
         )
+        has_all_merges = ctx.continues or not state.step
+        current = {p for p, is_held in enumerate(state.held()) if is_held and has_all_merges}
+        self._roll_call = RollCall(ctx, self._reports, current, rule.schedule.period)
         self._buffer_pulls = BufferPulls(ctx, saved)
         self._frozen = FrozenAtSyncer(ctx)
         self._sizes = None
@@ -102,10 +106,13 @@ class DefaultSyncer:
             return
 
         # After a crash or a takeover, first take the newest weights back from a learner.
-        is_outdated = self._shards.is_outdated(part, answers)
-        if is_outdated and not await self._restorer.restore(part, answers):
+        absent = [] if self._rule.beside else await self._roll_call.of_absent(part.index, answers)
+        is_outdated = self._shards.is_outdated(part, [*answers, *absent])
+        if is_outdated and not await self._restorer.restore(part, [*answers, *absent]):
             state.step = pull.step
             return
+        if answers:
+            self._roll_call.note_current(part.index)
         is_lacked = any(answer.version < int(state.versions[part.index]) for answer in answers)
         if is_outdated and is_lacked:
             # The merge waits for that learner, or its steps of the outage would be too old.
@@ -322,6 +329,7 @@ class DefaultSyncer:
         owners = self._ctx.owners()
         if owners != self._shards.owners:
             self._shards.owners = owners
+            self._roll_call.note_takeover()
             await self._release_others()
 
     async def _release_others(self) -> None:
@@ -331,6 +339,7 @@ class DefaultSyncer:
             is_own = self._shards.merges(part)
             if not is_own:
                 self._policy.release(part.index)
+                self._roll_call.release(part.index)
             # A replay begins with all fragments.
             if not (is_own and ctx.recorded("held", is_held)):
                 await ctx.compute(self._release, part)
