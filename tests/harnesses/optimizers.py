@@ -112,7 +112,8 @@ class Projector:
 
     def project(self, gradient: torch.Tensor) -> torch.Tensor:
         if self.directions is None:
-            self.directions = torch.linalg.svd(gradient).Vh[: self.rank].clone()
+            # A stored tensor is contiguous, and some CPUs round a product by its layout.
+            self.directions = torch.linalg.svd(gradient).Vh[: self.rank].contiguous()
         return gradient @ self.directions.T
 
 
