@@ -358,7 +358,7 @@ def side_by_side(hosts: SshHosts) -> None:
 def rented(hosts: SshHosts) -> None:
     """`--setup` works on hosts that have only SSH, Python and PyTorch, without root."""
     own = installed_for(["pip", "torch"])
-    needed = installed_for(["transformers", "accelerate", *own_wheel._requirements()])
+    needed = installed_for(["transformers", "accelerate", *own_wheel.requirements(["cluster"])])
     pins = [f"{name}=={needed[name].version}" for name in needed.keys() - own.keys()]
     download = [sys.executable, "-m", "pip", "download", "-qq", "--no-deps", *pins]
     subprocess.run([*download, "-d", hosts.root / "index"], check=True)

@@ -34,8 +34,11 @@ def _give_set_up(node: Node, *, is_first: bool) -> None:
         return
     notify("setup", f"{node.host}: making the environment; {_log_of(node)}", severity="info")
     if not node.about["has_torch"]:
-        problem = f"{node.host}: its Python has no PyTorch, so pip installs one"
-        notify("no_torch", f"{problem}; if another Python there has it, {ACTIVATE_ADVICE}")
+        notify(
+            "no_torch",
+            f"{node.host}: its Python has no PyTorch, so pip installs one, which may not fit the "
+            f"driver; leave out --setup, or if another Python there has it, {ACTIVATE_ADVICE}",
+        )
     if "uv" in setup["command"].split() and not node.call_host(shutil.which, "uv"):
         tools.give_uv(node)
     node.call(environment.make, setup, _wheels())
