@@ -1,8 +1,10 @@
 """The measurement of whether a micro-batch's examples affect each other."""
 
 import copy
+import json
 import random
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -14,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from gossamer.program.loaders.batch_division import ENOUGH_EXAMPLES
 from gossamer.program.loaders.coupling import TrainingPass, micro_batch_limit
 from gossamer.program.loaders.user_loader import UserLoader
+from gossamer.program.trainer_data import TrainerData
 
 BATCH = 16
 WIDTH = 8
@@ -177,3 +180,15 @@ def test_an_optimizer_within_the_backward_pass_sees_no_trial():
     steps = []
     model[0].weight.register_post_accumulate_grad_hook(steps.append)
     assert not limit_of(model).is_measured and not steps
+
+
+def test_a_sites_ranks_take_the_strictest_of_their_limits():
+    def of_all_ranks(own):
+        other = json.loads(json.dumps(own)) | {"least": BATCH}
+        return [own, other]
+
+    model = network()
+    data = TrainerData(SimpleNamespace(sites=SimpleNamespace(of_all_ranks=of_all_ranks)), None)
+    training = TrainingPass(model, lambda batch: classifying(model, batch).backward())
+    limit = data._micro_batch_limit(UserLoader(DataLoader(rows(), BATCH)), training, 4)
+    assert limit.least == BATCH

@@ -8,7 +8,7 @@ dataset. Programs that shard their data by hand rely on that.
 """
 
 from collections.abc import Iterator
-from dataclasses import astuple
+from dataclasses import asdict
 from functools import partial
 from typing import Any, cast
 
@@ -132,8 +132,9 @@ class TrainerData:
         self, user_loader: UserLoader, training: TrainingPass, wanted: int
     ) -> MicroBatchLimit:
         """Return the strictest limit that any of the site's ranks measures."""
-        own = astuple(micro_batch_limit(user_loader, training, wanted))
-        return MicroBatchLimit(*max(self._run.sites.of_all_ranks(own)))
+        own = asdict(micro_batch_limit(user_loader, training, wanted))
+        limits = (MicroBatchLimit(**each) for each in self._run.sites.of_all_ranks(own))
+        return max(limits, key=lambda limit: limit.least)
 
     def _lowered(self, accumulate: int, by_epochs: bool | None, *, has_own_data: bool) -> int:
         """Return the site's accumulation, unless the Trainer cannot change its own, or has."""
