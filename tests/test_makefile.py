@@ -83,5 +83,5 @@ def test_all_checks_of_sites_run_and_are_reported_if_one_fails(tmp_path: Path) -
     clone(tmp_path)
     done = make(tmp_path, "check-sites")
     assert done.returncode != 0
-    assert "site_files: passed\nover_ssh: FAILED\nlost_hosts: passed\n" in done.stdout
+    assert "site_files: passed\nover_ssh: FAILED\nfirst_command: passed\n" in done.stdout
     assert "torchtitan_sites: passed" in done.stdout

@@ -192,7 +192,7 @@ async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path:
     for is_full in (True, False):
         process = WorkerProcess(job, ProcessLink("127.0.0.1:1"))
         view = Mock(running_syncers=tuple, data_weights=None, checkpoints=CheckpointPlan())
-        process.member = Mock(job=job, view=Mock(return_value=view))
+        process.member = Mock(job=job, view=Mock(return_value=view), progress=process.progress)
         process._checkpointer.use(ProcessFolder(), saver_in(tmp_path))
         process._in_method = True
         state.rounds_completed = process.progress.rounds_completed = 1
