@@ -20,7 +20,8 @@ from gossamer.cluster.storage.revised_model import adopt_revised
 from gossamer.cluster.storage.selection import select_newest
 from gossamer.launch.ssh import parallel_fetch, transfer
 from gossamer.launch.ssh.download import Download, billed
-from gossamer.launch.ssh.host import code_copy
+from gossamer.launch.ssh.host import code_copy, user_files
+from gossamer.launch.ssh.host.folders import CODE
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.login import ConnectionLost
 from gossamer.launch.ssh.models import fetch_model
@@ -344,3 +345,13 @@ def test_a_download_is_billed_only_from_the_nodes_end(run: Run, has_ended: bool)
     bill.enter(run.root, "ended", 0)
     assert bill.read(run.root).download_bytes == 3
     assert (bill.read(run.root).download_s > 0) == has_ended
+
+
+def test_only_a_trainers_checkpoints_are_not_worth_saving_from_a_host(tmp_path: Path) -> None:
+    names = "model.pt", "checkpoint-3/weights", "checkpoint-5/a", "checkpoint-5/trainer_state.json"
+    for name in names:
+        (path := tmp_path / CODE / "out" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    assert code_copy.outputs(tmp_path) == ["out/model.pt"]  # a run's end waits for these
+    saved = {f"{CODE}/out/model.pt", f"{CODE}/out/checkpoint-3/weights"}
+    assert user_files.digests(tmp_path).keys() == saved

@@ -24,7 +24,8 @@ _SET_UP = "set-up.json"  # by the command of --setup
 # Folders that are no outputs: by a file in them, or by their names. Those with `--` are the hub's.
 _MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 _CACHES = re.compile(r"__pycache__|\.cache|\.locks|.*\.egg-info|(models|datasets)--.+")
-TRAINER_CHECKPOINT = re.compile(r".*checkpoint-\d+")
+TRAINER_STATE = "trainer_state.json"
+_CHECKPOINT = re.compile(r".*checkpoint-\d+")
 
 
 def is_environment_or_cache(folder: Path) -> bool:
@@ -86,8 +87,17 @@ def note_set_up(folder: Path, outputs_before: list[str]) -> None:
     write_private(folder / _SET_UP, json.dumps(sorted(made)))
 
 
-def outputs(folder: Path) -> list[str]:
-    """Return the files that the program has written, without checkpoints, caches or data."""
+def is_trainers_checkpoint(path: Path) -> bool:
+    """Return whether a Trainer has written this folder, which the run's model supersedes."""
+    return bool(_CHECKPOINT.fullmatch(path.name)) and (path / TRAINER_STATE).exists()
+
+
+def outputs(folder: Path, with_checkpoints: bool = False) -> list[str]:
+    """Return the files that the program has written, without caches, data or checkpoints.
+
+    Args:
+        with_checkpoints: only a Trainer's checkpoints are left out.
+    """
     listed_at_s: dict[str, float] = {}
     for listing in (folder / COPIED, folder / _SET_UP):
         with suppress(FileNotFoundError):
@@ -95,7 +105,7 @@ def outputs(folder: Path) -> list[str]:
             for name in json.loads(listing.read_bytes()):
                 listed_at_s[name] = max(at_s, listed_at_s.get(name, 0))
     written = []
-    for path in _files_in(folder / CODE):
+    for path in _files_in(folder / CODE, with_checkpoints):
         name = str(path.relative_to(folder / CODE))
         if name in listed_at_s and path.is_symlink():  # such as that to a file of --data
             continue
@@ -104,12 +114,13 @@ def outputs(folder: Path) -> list[str]:
     return written
 
 
-def _files_in(folder: Path) -> Iterator[Path]:
+def _files_in(folder: Path, with_checkpoints: bool) -> Iterator[Path]:
     """Yield the files that may be outputs; links to folders, as to the data, are not followed."""
     for path in folder.iterdir():
         if path.is_file():
             yield path
         elif path.is_dir() and not path.is_symlink():
-            is_checkpoint = TRAINER_CHECKPOINT.fullmatch(path.name)
-            if not is_checkpoint and not is_environment_or_cache(path):
-                yield from _files_in(path)
+            is_checkpoint = _CHECKPOINT.fullmatch(path.name)
+            stays = is_trainers_checkpoint(path) if with_checkpoints else is_checkpoint
+            if not stays and not is_environment_or_cache(path):
+                yield from _files_in(path, with_checkpoints)

@@ -11,9 +11,10 @@ from typing import BinaryIO, TypedDict
 
 from gossamer.launch.ssh.host.code_copy import (
     COPIED,
-    TRAINER_CHECKPOINT,
+    TRAINER_STATE,
     copied,
     is_environment_or_cache,
+    is_trainers_checkpoint,
 )
 from gossamer.launch.ssh.host.folders import CODE
 
@@ -22,7 +23,6 @@ _PART_BYTES_MIN = 1 << 12
 _SAMPLE_BYTES = 1 << 12
 _HEADER_BYTES_MAX = 100_000_000  # of a safetensors file, by its format
 _ZIP_ENTRY = struct.Struct("<26xHH")  # ends with the lengths of the name and of the extra field
-_TRAINER_STATE = "trainer_state.json"
 _TRAINER_OPTIMIZERS = ("optimizer.pt", "optimizer.bin")
 
 
@@ -101,7 +101,7 @@ def _tree(folder: Path, code: Path, with_sent_files: set[Path]) -> Iterator[Path
         elif path in with_sent_files or not folder.is_relative_to(code):
             yield path
             yield from _tree(path, code, with_sent_files)
-        elif TRAINER_CHECKPOINT.fullmatch(path.name) and (path / _TRAINER_STATE).exists():
+        elif is_trainers_checkpoint(path):
             if path.name == _best_checkpoint_in(folder):
                 yield from (own for own in path.rglob("*") if own.name not in _TRAINER_OPTIMIZERS)
         elif not is_environment_or_cache(path):
@@ -112,7 +112,7 @@ def _tree(folder: Path, code: Path, with_sent_files: set[Path]) -> Iterator[Path
 def _best_checkpoint_in(output: Path) -> str | None:
     """Return the name of the checkpoint that a Trainer's newest one calls the best, if any."""
     states = {}
-    for path in output.glob(f"*/{_TRAINER_STATE}"):
+    for path in output.glob(f"*/{TRAINER_STATE}"):
         with suppress(ValueError, KeyError, TypeError):
             state = json.loads(path.read_bytes())
             states[state["global_step"]] = state["best_model_checkpoint"]

@@ -45,7 +45,7 @@ def new_events(folder: Path, known_bytes: dict[str, int]) -> dict[str, str]:
 
 
 def _names_in(folder: Path) -> list[str]:
-    outputs = code_copy.outputs(folder) if (folder / CODE).is_dir() else []
+    outputs = code_copy.outputs(folder, with_checkpoints=True) if (folder / CODE).is_dir() else []
     names = [f"{CODE}/{name}" for name in outputs]
     for tracker in TRACKER_FOLDERS:
         source = f"run/{tracker}"
