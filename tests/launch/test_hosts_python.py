@@ -211,6 +211,22 @@ def test_a_projects_lists_are_joined_without_gossamer(work: Path) -> None:
     assert needs["extras"] == ["hf", "plot", "s3"]
 
 
+@pytest.mark.parametrize(
+    ("more", "is_for_uv"),
+    [
+        ('[tool.uv.sources]\ntrl = { path = "fork" }', True),
+        ('[[tool.uv.index]]\nurl = "wheels"', True),
+        ("[tool.uv]\npackage = false", False),
+    ],
+)
+def test_pip_does_not_install_a_package_whose_source_only_uv_knows(
+    more: str, is_for_uv: bool, work: Path
+) -> None:
+    """It would take the package of that name from the usual index."""
+    put(work, pyproject("trl", more=more))
+    assert project.needs_of(work)["is_for_uv"] == is_for_uv
+
+
 @pytest.mark.extended
 @pytest.mark.processes
 @needs_rsync

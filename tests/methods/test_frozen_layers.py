@@ -68,3 +68,33 @@ def test_a_frozen_layer_keeps_its_earlier_steps_and_then_stays(link: str, settin
     trained = (task.seen[0][0] + task.seen[1][0]) / 2
     assert (final - trained).norm() < 0.25 * trained.norm()
     assert result.averaged["1"].norm() > 2 * final.norm()
+
+
+class UnusedAtOneSite(Freezing):
+    """The first site's loss leaves the first layer out, which that site may also freeze."""
+
+    def __init__(self, *, freezes: bool) -> None:
+        super().__init__()
+        self._freezes = freezes
+
+    def loss(self, model: Any, batch: Tensor) -> Tensor:
+        worker, step = batch.tolist()
+        if step >= 0:
+            model[0].requires_grad_(not (self._freezes and worker == 0 and step > 0))
+        used = model[1] if worker == 0 else model[0] + model[1]
+        return (used * (1 + self._slopes[worker])).sum()
+
+
+def test_a_layer_that_one_site_still_trains_keeps_its_momentum() -> None:
+    def layer_of(task: Freezing) -> Tensor:
+        return simulate(
+            method=gm.DecoupledDiLoCo(inner_steps=4, fragments=2, outer_momentum=0.7),
+            task=task,
+            workers=2,
+            rounds=8,
+            training=gm.Training(learning_rate=0.003, weight_decay=0, clip_norm=0),
+            measure=QUIET,
+        ).averaged["0"]
+
+    frozen, unused = (layer_of(UnusedAtOneSite(freezes=each)) for each in (True, False))
+    assert (frozen - unused).norm() < 0.05 * unused.norm()

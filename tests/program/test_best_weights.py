@@ -7,11 +7,16 @@ import sys
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import peft
 import pytest
+import torch
+from safetensors.torch import save_file
 from transformers import Trainer, TrainingArguments
 
 import gossamer as gm
@@ -143,3 +148,26 @@ def test_a_checkpoint_without_an_index_is_loaded_whole_or_left_alone(
     assert not list(tmp_path.rglob(INDEX))
     assert checkpoint == pytest.approx(min(losses.values()), rel=5e-3)
     assert model == pytest.approx(checkpoint if loads else losses[8], rel=5e-3)
+
+
+def test_tensors_that_differ_in_one_value_are_not_confused(tmp_path: Path) -> None:
+    """As are experts that began as copies, or tables of which few rows have been trained."""
+    best = {name: torch.zeros(64, 64) for name in ("first", "second", "unsaved")}
+    for number, tensor in enumerate(best.values()):
+        tensor[0, 1] = number
+    model = torch.nn.ParameterDict({name: tensor.clone() for name, tensor in best.items()})
+    renamed = {"b": best["first"], "a": best["second"]}
+    trainer = Mock(
+        model=model,
+        optimizer=torch.optim.SGD(model.parameters()),
+        is_deepspeed_enabled=False,
+        state=Mock(best_model_checkpoint=str(tmp_path), best_metric=0.5),
+        save_model=lambda folder: save_file(renamed, folder / "model.safetensors"),
+    )
+    with ExitStack() as hooks:
+        weights = BestWeights(SimpleNamespace(hooks=hooks), trainer)  # type: ignore[arg-type]
+        trainer.save_model(tmp_path)
+    for parameter in model.parameters():
+        parameter.data += 1
+    assert weights.load() == (0.5, [])
+    torch.testing.assert_close(dict(model.state_dict()), best, rtol=0, atol=0)

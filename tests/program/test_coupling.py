@@ -111,6 +111,13 @@ def test_examples_that_affect_each_other_keep_the_micro_batch_whole(middle, loss
     assert (limit.least, limit.is_measured) == (size, True)
 
 
+def test_a_small_contrastive_term_is_not_taken_for_rounding():
+    def loss(model, batch):
+        return classifying(model, batch) + 0.02 * contrastive(model, batch)
+
+    assert limit_of(network(), loss).least > 1
+
+
 def test_a_collator_that_mixes_examples_keeps_it_whole_too():
     def mixing(examples):
         inputs, labels = torch.utils.data.default_collate(examples)
@@ -149,6 +156,18 @@ def test_the_measurement_leaves_no_trace():
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
     assert not model.losses and all(parameter.grad is None for parameter in model.parameters())
     assert torch.equal(torch.get_rng_state(), generators[0]) and random.getstate() == generators[1]
+
+
+def test_a_collator_that_changes_its_examples_leaves_the_dataset_alone():
+    def shifting(examples):
+        for example in examples:
+            example["label"] = (example["label"] + 1) % WIDTH
+        return torch.utils.data.default_collate([tuple(each.values()) for each in examples])
+
+    dataset = [{"input": inputs, "label": label} for inputs, label in rows()]
+    limit = limit_of(network(), loader=DataLoader(dataset, BATCH, collate_fn=shifting))
+    assert [example["label"] for example in dataset] == [label for _, label in rows()]
+    assert (limit.least, limit.is_measured) == (1, True)
 
 
 def of_fixed_size(model, batch):

@@ -4,10 +4,13 @@ import asyncio
 from itertools import product
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from gossamer.cluster.process.checkpointer import Checkpointer
 from gossamer.cluster.process.save_turns import may_replace
+from gossamer.cluster.process.saving import Saver
 
 
 def member(worker: int, saved: dict[int, int], *, stops: bool = False, hears: bool = True) -> Any:
@@ -56,3 +59,25 @@ def test_a_site_does_not_keep_an_old_checkpoint_for_ever(*, hears: bool) -> None
     site = member(0, {0: 20, 1: 10}, hears=hears)
     found = [asyncio.run(may_replace(site, 20, index, 10)) for index in (30, 60, 70)]
     assert found == [False, False, True]
+
+
+@pytest.mark.parametrize("how", [{}, {"overlaps": True}, {"is_last": True}, {"is_end": True}])
+@pytest.mark.parametrize(("of_other", "writes"), [(4, 0), (6, 1)])
+def test_every_way_of_saving_waits_for_its_turn(how: Any, of_other: int, writes: int) -> None:
+    site = member(0, {0: 5, 1: of_other})
+    site.in_thread = AsyncMock(return_value=False)  # no place for a full checkpoint
+    site.view = Mock(return_value=Mock(running_workers=lambda: [0, 1], leaving=[], peers=[]))
+    site.view().joining_workers = list
+    checkpointer = Checkpointer(
+        schedule=Mock(every=lambda _: 1),
+        shutdown=Mock(),
+        member=lambda: site,
+        may_overlap=True,
+        state_copies=None,
+        write_template=None,
+    )
+    folder, saver = Mock(), AsyncMock(Saver, saved_round=5)
+    folder.disk.room.budget = SimpleNamespace(saves_in_turns=True, copies_in_memory=True)
+    checkpointer.use(folder, saver)
+    asyncio.run(checkpointer.save(AsyncMock(left_out=()), Mock(rounds_completed=6), **how))
+    assert len(saver.method_calls) == writes
