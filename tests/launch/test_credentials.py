@@ -25,10 +25,14 @@ SECRETS = {
     "notes.md": f"log in with hf_{'x' * 34}",
     "wandb_api_key.txt": "a",
     "login": "private by its mode",
+    "secrets/wandb.txt": "a",
+    "conf/Credentials/prod/db": "a",
 }
 PROJECT = {
     "train.py": "token = os.environ['HF_TOKEN']",
     "secrets.py": "import os",
+    "secrets/__init__.py": "import os",
+    "token/vocab.txt": "a",
     "check.py": "assert not text.startswith('-----BEGIN PRIVATE KEY-----')",
     "model/special_tokens_map.json": "{}",
     "model/tiny.safetensors": "\0private by its mode",

@@ -24,6 +24,7 @@ _TELLING_NAME = re.compile(
     r"(\.(txt|json|ya?ml|toml|ini|cfg|conf|csv|sh))?",
     re.IGNORECASE,
 )
+_TELLING_FOLDER = re.compile(r"secrets?|credentials?|creds", re.IGNORECASE)
 # A key; a token of Hugging Face, GitHub, GitLab, OpenAI or Anthropic; an access key of AWS.
 _SECRET = re.compile(
     _KEY + rb"|\b(hf_[A-Za-z0-9]{30}|gh[opsu]_\w{30}|github_pat_\w{30}|glpat-[\w-]{20}"
@@ -45,7 +46,9 @@ def may_be_credential(path: Path, root: Path) -> bool:
         return False
     # Under a strict umask all files are private, which then tells nothing.
     is_private = root.stat().st_mode & _OF_OTHERS and not path.stat().st_mode & _OF_OTHERS
-    return bool(is_private or _TELLING_NAME.fullmatch(path.name))
+    folders = () if path.suffix == ".py" else path.relative_to(root).parent.parts
+    is_among_secrets = any(map(_TELLING_FOLDER.fullmatch, folders))
+    return bool(is_private or is_among_secrets or _TELLING_NAME.fullmatch(path.name))
 
 
 def _small_content(path: Path) -> bytes:
