@@ -6,9 +6,10 @@ import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from importlib.metadata import distribution
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -163,6 +164,7 @@ def output_of(site: Node, *words: str) -> str:
         (pyproject(python="3.12"), 'give versions, as in ">=3.14"'),
         (pyproject("Torch~=2.4.0"), "pyproject.toml asks for Torch~=2.4.0, but"),
         ({"requirements.txt": "-r a/b.txt", "a/b.txt": "numpy<2 # old"}, "asks for numpy<2, but"),
+        ({"requirements.txt": "-c pins.txt", "pins.txt": "numpy<2"}, "asks for numpy<2, but"),
         ({"requirements.txt": "datasets==4.0.*"}, "Python 3.14 needs datasets>=4.4; allow"),
         (pyproject("torch") | lock("torch 2.8.0+cu126"), "run `uv lock --upgrade`"),
         ({"pyproject.toml": "[project"}, "pyproject.toml is no valid TOML"),
@@ -225,6 +227,39 @@ def test_pip_does_not_install_a_package_whose_source_only_uv_knows(
     """It would take the package of that name from the usual index."""
     put(work, pyproject("trl", more=more))
     assert project.needs_of(work)["is_for_uv"] == is_for_uv
+
+
+PINS = {"requirements.txt": "trl\n-c pins.txt"}
+
+
+@pytest.mark.parametrize(
+    ("files", "lack"),
+    [
+        (pyproject("trl @ file:///fork"), "may lack trl @ file:///fork"),
+        (pyproject("trl @ file:///fork ; sys_platform == 'win32'"), None),
+        (pyproject("trl", more='[tool.uv.sources]\ntrl = { path = "fork" }'), "may lack trl"),
+        (pyproject("trl", more='[tool.uv.sources]\ntrl = [{ index = "own" }]'), None),
+        (pyproject("gossamer", more='[tool.uv.sources]\ngossamer = { path = "g" }'), None),
+        (pyproject("trl", more='[tool.uv.sources]\nlinter = { path = "for-dev" }'), None),
+        ({"requirements.txt": "--editable ./fork"}, "may lack --editable ./fork"),
+        ({"requirements.txt": "--requirement file:///a"}, "may lack --requirement file:///a"),
+        ({"requirements.txt": "--pre\n--find-links wheels\ntrl"}, None),
+        (PINS | {"pins.txt": "absent==1\ntrl==2"}, "has trl 1, not ==2"),
+        (PINS | {"pins.txt": "-c a/b.txt", "a/b.txt": "trl>1"}, "has trl 1, not >1"),
+        (PINS | {"pins.txt": "absent==1\ntrl==1\n-c pins.txt"}, None),
+    ],
+)
+def test_a_hosts_package_stands_for_no_fork_and_no_other_version(
+    files: dict[str, str], lack: str | None, work: Path
+) -> None:
+    def call_host(function: object, names: Sequence[str] = ()) -> object:
+        if function is environment.release:
+            return __version__
+        return {name: {"version": "1", "requires": []} for name in names if name == "trl"}
+
+    put(work, files)
+    host = Mock(about={"python_version": "3.14.0", "machine": "x86_64"}, call_host=call_host)
+    assert requirements.lack_of(host, project.needs_of(work)) == lack
 
 
 @pytest.mark.extended

@@ -1,5 +1,6 @@
 """Whether a project can run beside Gossamer, and whether a host's Python has what it needs."""
 
+import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from gossamer.launch.ssh.python_search import OLDEST, VERSIONS
 from gossamer.launch.ssh.record import HostsRecord
 
 _UPPER_BOUNDS = ("<", "<=", "==", "~=")
+_OPTION_WITHOUT_PACKAGES = re.compile(r"-[ifc]|--(?!editable|requirement)")
 
 
 def check_project(record: HostsRecord) -> Needs:
@@ -31,7 +33,8 @@ def check_project(record: HostsRecord) -> Needs:
         return needs
     extras = ["cluster", *needs["extras"], *["hf"] * record.attach]
     ours = {each.name: each for each in map(Requirement, own_wheel.requirements(extras))}
-    theirs = list(_requirements_in(needs["lines"], _markers(python, "x86_64")))
+    lines = [*needs["lines"], *needs["constraints"]]
+    theirs = list(_requirements_in(lines, _markers(python, "x86_64")))
     theirs += [Requirement(f"{name}=={each[-1]}") for name, each in needs["locked"].items()]
     conflicts = {
         name: (their, ours[name])
@@ -84,13 +87,23 @@ def lack_of(node: Node, needs: Needs) -> str | None:
     release = node.call_host(environment.release)
     if release != __version__:
         return "lacks Gossamer" if release is None else f"has Gossamer {release}"
-    lines = [line for line in needs["lines"] if not line.startswith(("--", "-i", "-f", "-c"))]
+    lines = [line for line in needs["lines"] if not _OPTION_WITHOUT_PACKAGES.match(line)]
     unnamed = [line for line in lines if _parsed(line) is None]
     if unnamed:  # a path or an address, of which only its build tells the package
         return f"may lack {unnamed[0]}"
+    markers = _markers(node.about["python_version"], node.about["machine"])
+    forks = set(map(canonicalize_name, needs["forks"]))
+    for each in _requirements_in(lines, markers):
+        if each.url or canonicalize_name(each.name) in forks:  # whose version may be a release's
+            return f"may lack {each}"
     if needs["extras"]:
         lines += own_wheel.requirements(needs["extras"])
-    return _first_unmet(node, lines) or _first_unlocked(node, needs["locked"])
+    constraints = list(_requirements_in(needs["constraints"], markers))
+    return (
+        _first_unmet(node, lines)
+        or _first_excluded(node, constraints)
+        or _first_unlocked(node, needs["locked"])
+    )
 
 
 def can_keep_pytorch(node: Node, needs: Needs, ours: list[str]) -> bool:
@@ -134,6 +147,16 @@ def _first_unmet(node: Node, lines: list[str]) -> str | None:
                     *_requirements_in(found["requires"], markers | {"extra": extra})
                 } - usual
         wanted = further - seen
+    return None
+
+
+def _first_excluded(node: Node, constraints: list[Requirement]) -> str | None:
+    names = [each.name for each in constraints]
+    installed = node.call_host(host_packages.describe, names) if names else {}
+    for each in constraints:
+        found = installed.get(each.name)
+        if found and not each.specifier.contains(found["version"], prereleases=True):
+            return f"has {each.name} {found['version']}, not {each.specifier}"
     return None
 
 

@@ -31,6 +31,8 @@ class Needs(TypedDict):
     Args:
         files: those that name packages.
         lines: what they name, as in a file of requirements; of a lock only the project's own.
+        constraints: the lines of the files that they name with `-c`.
+        forks: the packages that uv takes from a path or an address, not from an index.
         extras: those of Gossamer that they name.
         locked: the versions in uv.lock, by package.
         python: the versions of Python that it allows, such as ">=3.12".
@@ -40,6 +42,8 @@ class Needs(TypedDict):
 
     files: list[str]
     lines: list[str]
+    constraints: list[str]
+    forks: list[str]
     extras: list[str]
     locked: dict[str, list[str]]
     python: str
@@ -75,6 +79,8 @@ def needs_of(code: Path) -> Needs:
     return Needs(
         files=files,
         lines=[line for line in lines if not _GOSSAMER.match(line)],
+        constraints=list(_constraints_in(lines, [])),
+        forks=[name for name, source in uv_settings.get("sources", {}).items() if _is_fork(source)],
         extras=sorted(set(" ".join(extras).replace(",", " ").split())),
         locked=locked,
         python=str(project.get("requires-python", "")),
@@ -111,6 +117,22 @@ def exported(code: Path, target: Path) -> list[str]:
 def build_requirements(code: Path) -> list[str]:
     """Return the packages that the project's own installation needs."""
     return list(_table_in(code / PYPROJECT).get("build-system", {}).get("requires", ["setuptools"]))
+
+
+def _constraints_in(lines: list[str], including: list[Path]) -> Iterator[str]:
+    """Yield the lines of the local files of constraints that these lines name."""
+    for option, _, address in (line.partition(" ") for line in lines):
+        if option in ("-c", "--constraint") and address.startswith("file:///"):
+            path = Path.from_uri(address).resolve()
+            if path.is_file() and path not in including:  # the installer tells of a missing one
+                own = list(_lines_in(path, []))
+                yield from own
+                yield from _constraints_in(own, [*including, path])
+
+
+def _is_fork(source: Any) -> bool:
+    by_platform = source if isinstance(source, list) else [source]
+    return any(isinstance(each, dict) and "index" not in each for each in by_platform)
 
 
 def _locked_packages(code: Path) -> list[dict[str, Any]]:
