@@ -23,6 +23,7 @@ SECRETS = {
     "deploy/laptop": KEY,
     "account.json": '{"type": "service_account", "private_key": "' + KEY.replace("\n", r"\n"),
     "notes.md": f"log in with hf_{'x' * 34}",
+    "explore.ipynb": f"{'A' * 2**16} login('hf_{'x' * 34}')",
     "wandb_api_key.txt": "a",
     "login": "private by its mode",
     "secrets/wandb.txt": "a",
@@ -30,6 +31,7 @@ SECRETS = {
 }
 PROJECT = {
     "train.py": "token = os.environ['HF_TOKEN']",
+    "plots.ipynb": "A" * 2**16,
     "secrets.py": "import os",
     "secrets/__init__.py": "import os",
     "token/vocab.txt": "a",

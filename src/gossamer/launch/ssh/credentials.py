@@ -11,6 +11,7 @@ import stat
 from pathlib import Path
 
 _BYTES_MAX = 2**15  # of a file that is read; keys and tokens are small, and models are not
+_NOTEBOOK_BYTES_MAX = 2**26  # its pictures make it large, and its cells often log in
 _OF_OTHERS = stat.S_IRGRP | stat.S_IROTH
 _LOGINS = re.compile(
     r"\.env(\..*)?|.*\.env|\.envrc|[._]netrc|\.git-credentials|\.(npm|pypi)rc|\.pgpass|\.s3cfg"
@@ -42,6 +43,8 @@ def may_be_credential(path: Path, root: Path) -> bool:
     content = _small_content(path)
     if _LOGINS.fullmatch(path.name) or _SECRET.search(content):
         return True
+    if path.suffix == ".ipynb" and _SECRET.search(_small_content(path, _NOTEBOOK_BYTES_MAX)):
+        return True
     if not content:
         return False
     # Under a strict umask all files are private, which then tells nothing.
@@ -51,8 +54,8 @@ def may_be_credential(path: Path, root: Path) -> bool:
     return bool(is_private or is_among_secrets or _TELLING_NAME.fullmatch(path.name))
 
 
-def _small_content(path: Path) -> bytes:
+def _small_content(path: Path, bytes_max: int = _BYTES_MAX) -> bytes:
     """Return the content of a small text file; empty for anything else."""
-    is_small = path.is_file() and path.stat().st_size <= _BYTES_MAX
+    is_small = path.is_file() and path.stat().st_size <= bytes_max
     content = path.read_bytes() if is_small and os.access(path, os.R_OK) else b""
     return b"" if b"\0" in content else content
