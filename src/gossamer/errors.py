@@ -33,6 +33,7 @@ GossamerError
 │   ├── OtherRun                  the coordinator holds another run (cluster.coordinator.client)
 │   ├── UpdatesRejected           a worker leaves, as its updates are outliers again and again
 │   ├── DiskFull                  a site's disk has no room for the result; it resumes when it has
+│   ├── NoState                   it has trained before, and no site has a checkpoint of it
 │   ├── Spoilt                    it has ended, but its model is not to be trusted
 │   ├── Undelivered               it has finished, but its sound model has stayed at the sites
 │   └── TooLate                   it has ended without this process, which holds no result
@@ -210,6 +211,10 @@ class UpdatesRejected(RunFailed):
 
 class DiskFull(RunFailed):
     """A site's disk has no room for the run's result, or for a Trainer's checkpoint."""
+
+
+class NoState(RunFailed):
+    """A run cannot resume, as none of its sites has a checkpoint of it."""
 
 
 class Spoilt(RunFailed):

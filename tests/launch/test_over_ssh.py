@@ -326,27 +326,6 @@ def test_a_failed_host_stops_the_others_only_if_they_wait_for_it(
 
 
 @pytest.mark.usefixtures("no_pauses")
-@pytest.mark.parametrize("round_left", [0, 4])
-def test_a_resume_does_not_wait_for_a_checkpoint_that_no_host_has(
-    round_left: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(monitor, "GATHERING_S", 0)
-    first = ScriptedNode(None, "running", {"phase": "gathering", "round_left": round_left})
-    site = ScriptedNode(0, "running")
-    request = first._request
-
-    def finish_after_rollback(function: Any, *words: object) -> Any:
-        if "rollback" in str(words) and "--to=4" in str(words):
-            first.now = site.now = "finished"
-        return request(function, *words)
-
-    monkeypatch.setattr(first, "_request", finish_after_rollback)
-    with nullcontext() if round_left else pytest.raises(RunFailed, match="has a checkpoint"):
-        Monitor([first, site]).run()
-    assert site.now == ("finished" if round_left else "stopped")
-
-
-@pytest.mark.usefixtures("no_pauses")
 @pytest.mark.parametrize("has_stepped", [False, True])
 def test_a_host_that_is_refused_before_its_first_step_stops_the_others(
     has_stepped: bool, monkeypatch: pytest.MonkeyPatch

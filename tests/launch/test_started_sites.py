@@ -1,9 +1,10 @@
 """`gossamer start` between real processes: restarts, stops, resumes and exit codes."""
 
 import re
+import shutil
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -334,3 +335,39 @@ def test_sites_come_and_go_with_the_syncers_that_they_have_by_default(
     assert gossamer("export", "out", "--out=model").code == 0
     for tensor in load_file("model/model.safetensors").values():  # each step has added 1 or more
         assert tensor.min() > 0.8 * 30 * (rounds - 1)  # the other site may lack the last one
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("method", ["diloco", "recommended"])
+def test_a_resume_does_not_wait_for_a_checkpoint_that_no_site_has(
+    gossamer: Any, machines: Machines, method: str
+) -> None:
+    run = f"--method={method}:inner_steps=2 --workers=1 --rounds=100000 --out=run"
+    kept = "--set=cluster.milestone_every=2 --set=cluster.retire_after=2s"
+    gossamer("prepare", *f"{run} {kept}".split(), "--coordinator", machines.address)
+    own = Path("out/worker-000")
+
+    def start_without(is_lost: Callable[[int], bool]) -> None:
+        for syncer in Path("home").glob("syncer-*"):
+            shutil.rmtree(syncer)
+        for number, path in complete(own).items():
+            if is_lost(number):
+                shutil.rmtree(path)
+        machines.start(COORDINATOR, "--out=home")
+        machines.start(SITE, "--out=out", *program())
+
+    def stop_after(rounds: int) -> str:
+        wait_until(lambda: rounds in complete(own), running=[machines.processes[SITE]])
+        gossamer("stop", COORDINATOR)
+        return machines.end(SITE, 130) + machines.end(COORDINATOR, 130)
+
+    start_without(lambda _: False)
+    stop_after(12)
+    start_without(lambda number: number > 2)
+    log = stop_after(4)
+    assert "resumes after round 2," in log and "goes on from round 2" in log
+    start_without(lambda _: True)
+    for file in SITE, COORDINATOR:
+        log = machines.end(file, 3)
+        assert "none of its sites has a checkpoint" in log.splitlines()[-1], log
+        assert "has died" not in log and "Traceback" not in log

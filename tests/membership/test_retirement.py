@@ -11,6 +11,7 @@ from test_membership import RUN, Rig
 from gossamer.cluster.coordinator.admission import check_growth
 from gossamer.errors import ConfigError
 from gossamer.membership.drain import drain
+from gossamer.membership.futile_wait import FutileWait, is_futile, patience_s
 from gossamer.membership.persistence import begun, dump, take_lineage
 from gossamer.membership.protocol import Effort, Series, encode
 from gossamer.membership.spec import EventRefused
@@ -109,7 +110,7 @@ def test_a_newcomers_newer_state_is_awaited_until_it_is_retired(
     rig.enter(1, (2,))
     rig.wait(RETIRE_S - 1)
     assert "worker 2 has saved round 20" in note_of(rig.members)
-    assert status_of(rig.members, rig.now).round_left is None
+    assert not is_futile(rig.members)
     if returns:
         rig.enter(2, (20,))
         assert starts(rig) == {0: "donor", 1: "donor", 2: "checkpoint"}
@@ -122,9 +123,9 @@ def test_a_newcomers_newer_state_is_awaited_until_it_is_retired(
         assert re.search("from round 2, .* up to 20, .* worker 2 ", events["warning"]["message"])
 
 
-@pytest.mark.parametrize(("held", "round_left"), [((2,), 2), ((), 0)])
-def test_the_status_says_when_no_worker_can_bring_an_awaited_checkpoint(
-    held: tuple[int, ...], round_left: int
+@pytest.mark.parametrize(("held", "then"), [((2,), "gives them up"), ((), "fails")])
+def test_a_wait_ends_some_time_after_all_have_come_without_the_checkpoint(
+    held: tuple[int, ...], then: str
 ) -> None:
     rig = elastic(2)
     train(rig, 20)
@@ -133,9 +134,13 @@ def test_the_status_says_when_no_worker_can_bring_an_awaited_checkpoint(
     kill_all(rig)
     rig.restart()
     rig.enter(0, held)
-    assert status_of(rig.members, rig.now).round_left is None
+    wait = FutileWait()
+    assert not any(wait.is_over(rig.members, at_s) for at_s in (0, 1000))
     rig.enter(1, ())
-    assert status_of(rig.members, rig.now).round_left == round_left
+    limit_s = patience_s(rig.members.plan)
+    assert note_of(rig.members).endswith(f"the run {then} after {limit_s:g} s")
+    found = [wait.is_over(rig.members, 1000 + later_s) for later_s in (0, limit_s - 1, limit_s)]
+    assert found == [False, False, True]
 
 
 @pytest.mark.parametrize("restart", [Rig.restart, Rig.rebuild, change_settings])

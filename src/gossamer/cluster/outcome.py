@@ -20,6 +20,7 @@ from gossamer.errors import (
     DiskFull,
     GossamerError,
     Interrupted,
+    NoState,
     ProgramChanged,
     Restarting,
     RunFailed,
@@ -42,6 +43,7 @@ Ending = Literal[
     "stopped",
     "stranded",  # it has given up on a run whose coordinator is away, so a restart would not help
     "full",  # its disk has no room for the result or the program's files
+    "no_state",  # no site has a checkpoint from which the run could resume
     "refused",  # for a mistake of the user
 ]
 Reason = Literal[
@@ -59,6 +61,7 @@ _ERRORS: dict[tuple[Ending, Reason | None], type[GossamerError]] = {  # subclass
     ("stopped", "restart"): Restarting,
     ("stopped", None): Interrupted,
     ("full", None): DiskFull,
+    ("no_state", None): NoState,
     ("late", None): TooLate,
     ("undelivered", None): Undelivered,
 }

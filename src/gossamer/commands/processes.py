@@ -37,6 +37,7 @@ from gossamer.errors import (
     ConfigError,
     CoordinatorReplaced,
     Interrupted,
+    NoState,
     Restarting,
     RunFailed,
     TooLate,
@@ -322,7 +323,7 @@ async def _until_signal(serving: Callable[..., Awaitable[Status]]) -> Status:
     with signals_call(stop.set, aborts=not is_supervised(), terminate=stop.set):
         try:
             status = await serving(stop=stop, awaits_leaving=True)
-        except CoordinatorReplaced as error:  # the exit code tells of any other refusal
+        except (CoordinatorReplaced, NoState) as error:  # the exit code tells of any other refusal
             report_outcome(*Outcome.of(error))
             raise
     if status.prepared is not None and status.prepared.stop == "restart":

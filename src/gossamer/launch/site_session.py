@@ -466,7 +466,7 @@ class SiteSession:
         match outcome:
             case Outcome("refused", message):
                 failure = outcome._replace(message=f"{name}: {message}").error()
-            case Outcome("spoilt" | "undelivered" | "stranded" | "full"):
+            case Outcome("spoilt" | "undelivered" | "stranded" | "full" | "no_state"):
                 failure = outcome.error()
             case Outcome("finished") if code and not was_asked:
                 failure = RunFailed(

@@ -533,6 +533,7 @@ class View(Message):
     early_end: EarlyEnd | None = None
     lost_data: Text = ""  # spoils the result unless a site returns; see `missing_sites`
     failure: Text = ""  # of the run, as in `Status`
+    no_state: Text = ""  # why this resume has failed; see `futile_wait`
     rollbacks: tuple[Rollback, ...] = ()
     keep_checkpoints: Counter = CHECKPOINTS_KEPT
     milestone_every: Counter = 0
@@ -1075,8 +1076,6 @@ class Status(Message):
     owners: tuple[Index, ...] = ()  # as in `View`
     troubles: tuple[Trouble, ...] = ()
     is_too_late_to_join: bool = False  # a new site would get no round
-    # Set if the run waits for a checkpoint although its holder is here: the newest round left.
-    round_left: Counter | None = None
     spares: Counter = 0  # machines that wait for a free place
     events: tuple[Event, ...] = ()  # the newest few, oldest first
     incidents: tuple[Event, ...] = ()  # the same, of the whole history

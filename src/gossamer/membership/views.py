@@ -7,6 +7,7 @@ from gossamer.measure.costs import Bill, RunCosts
 from gossamer.measure.verdict import Verdict, verdict_of
 from gossamer.membership.checkpoint_plan import newest_kept
 from gossamer.membership.eviction import cut_from, link_advice
+from gossamer.membership.futile_wait import is_futile, patience_s
 from gossamer.membership.lineage import last_generation
 from gossamer.membership.pair_selection import most_telling
 from gossamer.membership.protocol import (
@@ -82,7 +83,7 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
         note = f"the run {why}; all processes end after their current round"
         return note if any(record.alive for record in records) else ""
     if membership.phase == "gathering":
-        return _why_gathering(membership)
+        return _why_gathering(membership) + _end_of_wait(membership)
     waiting = [s for s in records if s.phase == "waiting" and s.attached]
     running = [s for s in records if s.phase == "running"]
     starting = [s.worker for s in running if s.starting and not s.waiting_for_peer]
@@ -130,15 +131,12 @@ def _is_too_late_to_join(membership: Membership) -> bool:
     return membership.phase == "running" and first_round >= membership.plan.num_rounds
 
 
-def _round_left(membership: Membership) -> int | None:
-    """Return the round that a resume has, if it waits for a newer one and no worker is missing."""
-    here = {s.worker for s in membership.seats if s.phase == "waiting" and s.attached}
-    has_all = here.issuperset(record.worker for record in workers_of(membership.awaited))
-    if membership.phase != "gathering" or not has_all:
-        return None
-    if membership.setback is not None:
-        return membership.setback.to_round if membership.setback.holder in here else None
-    return 0 if membership.lacks_state else None
+def _end_of_wait(membership: Membership) -> str:
+    """Return a clause on how a futile wait will end; empty for any other."""
+    if not is_futile(membership):
+        return ""
+    then = "fails" if membership.setback is None else "gives them up"
+    return f"; otherwise the run {then} after {patience_s(membership.plan):g} s"
 
 
 def _why_gathering(membership: Membership) -> str:
@@ -298,7 +296,6 @@ def status_of(
         events=tuple(events),
         troubles=tuple(troubles),
         is_too_late_to_join=_is_too_late_to_join(membership),
-        round_left=_round_left(membership),
         failure=membership.failure,
         pairs=shown,
         pairs_left_out=unreported + len(pairs) - len(shown),

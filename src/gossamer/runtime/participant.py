@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from typing import Any, ClassVar
 
 from gossamer.comm.context import MethodState
-from gossamer.errors import Interrupted, NonFiniteError, OutOfSync
+from gossamer.errors import Interrupted, NonFiniteError, NoState, OutOfSync
 from gossamer.events import Rejoining
 from gossamer.membership.eviction import check_sound
 from gossamer.membership.member_log import MemberLog
@@ -115,13 +115,15 @@ class Participant(ABC):
     async def _entry(self) -> Entry:
         """Wait until the coordinator has decided how this process gets its state.
 
-        Raises `Interrupted` if it is told to leave before it has a state.
+        Raises `Interrupted` if it is told to leave before it has a state, and `NoState`.
         """
         while True:
             self._changed.clear()
             if self._out_of_sync is not None:
                 raise self._out_of_sync
             view = self._newest_view()
+            if view.no_state:
+                raise NoState(view.no_state)
             entry = view.entry(self.peer_id)
             if self.peer_id in view.leaving and (entry is None or entry.start != "over"):
                 raise Interrupted("shut down gracefully, before it had anything to do")
@@ -158,6 +160,8 @@ class Participant(ABC):
         """Return the cause that the coordinator is told if `take_part` ends with this error."""
         if isinstance(error, Interrupted):  # it was drained
             return "drained" if self._in_method else "stopped"
+        if isinstance(error, NoState):
+            return "stopped"
         return "non_finite" if isinstance(error, NonFiniteError) else "error"
 
     async def take_part(self) -> MethodState | None:

@@ -41,11 +41,13 @@ from gossamer.cluster.net.certs import (
     protected_address,
 )
 from gossamer.cluster.net.keepalive import Keepalive
+from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.owner import Claim
-from gossamer.errors import CheckpointError, ConfigError
+from gossamer.errors import CheckpointError, ConfigError, NoState
 from gossamer.membership import persistence as stored
+from gossamer.membership.futile_wait import FutileWait
 from gossamer.membership.protocol import (
     Trouble,
     View,
@@ -63,6 +65,11 @@ from gossamer.utils.urls import without_secrets
 KEPT_EVENTS = 10  # in the status
 REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts
 _NO_LENGTH = "waiting for the programs to start and say how long they train"
+_NO_STATE = (
+    "the run has trained before, but none of its sites has a checkpoint to resume from. A site "
+    "that has done the last round may have the model, in its folder worker-NNN. Otherwise resume "
+    "with a machine that has a checkpoint, or begin a new run"
+)
 _log = logging.getLogger(__name__)
 
 Listener = Callable[[str, dict[str, Any]], None]
@@ -78,6 +85,7 @@ class HostedRun:
     places: PlaceLeases | None = None  # from the start on
     models: ModelCollector | None = None
     best_score = ""  # see `Status`
+    no_state = ""  # see `View`
     _takes_over = False  # may adopt the workers' run, unless its own has begun
     is_closing = False
     is_closed = False
@@ -133,6 +141,7 @@ class HostedRun:
         self.platforms: dict[int, str] = {}
         self._time_left = TimeLeft()
         self.notes = Notes(self.plan.deadline_s)
+        self._futile_wait = FutileWait()
         self.watchers: dict[int, asyncio.Event] = {}  # by worker: set on a new view
         self.tasks: set[asyncio.Task[None]] = set()
         self.ended = asyncio.Event()  # the run is over, or stopped gracefully
@@ -355,6 +364,24 @@ class HostedRun:
         if costs is not None and not self.data_weights:  # no one machine has the sites' own data
             self.adviser.forecast(self.membership.seats, costs, self.left_s)
 
+    def end_futile_wait(self) -> None:
+        """Stop waiting for a checkpoint that no site has: go on from an older one, or fail."""
+        membership = self.membership
+        if self.no_state or not self._futile_wait.is_over(membership, self.clock.now()):
+            return
+        if (setback := membership.setback) is not None:
+            membership.accept_setback(membership.rollbacks, self.clock.now())
+            self.notices.notify(
+                "rounds_given_up",
+                f"worker {setback.holder} no longer has its checkpoint of round "
+                f"{setback.from_round}, so the run goes on from round {setback.to_round}",
+            )
+        else:
+            is_by_hand = self.settings.prepared is not None and not is_launched()
+            self.no_state = _NO_STATE + " with --new-run" * is_by_hand
+            membership.revision += 1
+            self._fail(NoState(self.no_state))
+
     def start_task(self, work: Any) -> None:
         """Run a coroutine until the coordinator closes; its exception fails the coordinator."""
         with self.notices.entered():
@@ -440,6 +467,7 @@ class HostedRun:
         has_one_start = len(starts) == 1 and all(starts)
         view = view.model_copy(update={"restarting": tuple(sorted(self.restart.peers))})
         view = view.model_copy(update={"data_weights": self.data_weights})
+        view = view.model_copy(update={"no_state": self.no_state})
         view = view.model_copy(update={"agreement": self.declarations.agreed})
         view = view.model_copy(update={"evaluated_every": self.settings.evaluated_every})
         return view.model_copy(update={"editions": editions, "has_one_start": has_one_start})

@@ -167,6 +167,7 @@ class Coordinator(HostedRun):
             self.keepalive.note_delay(Keepalive.longest_delay_s, self.clock.now())
             self.membership.declaring = set(self.declarations.present)
             self.membership.tick(self.clock.now())
+            self.end_futile_wait()
             self.commit()
             self.predict()
             self.history.note_ages(self.status, self.membership.generation)
@@ -232,7 +233,7 @@ async def serve(
         show_progress: takes the progress lines.
         models: serves exports, and fetches the model at the end.
 
-    Returns the last status. Raises `ConfigError` or `CheckpointError`.
+    Returns the last status. Raises `ConfigError`, `CheckpointError` or `NoState`.
     """
     coordinator = Coordinator(settings, credentials=credentials, listener=listener)
     stop = stop or asyncio.Event()
@@ -251,6 +252,8 @@ async def serve(
                     coordinator.shown_troubles,
                 ):
                     await asyncio.wait([*waits, coordinator.failed], return_when="FIRST_COMPLETED")
+                if coordinator.no_state:  # the sites are to hear of it
+                    await _await_leaving(coordinator, _SAVING_S)
                 if coordinator.failed.done():
                     coordinator.failed.result()
                 if coordinator.ended.is_set():

@@ -61,6 +61,7 @@ from gossamer.errors import (
     ConfigError,
     DiskFull,
     Interrupted,
+    NoState,
     OutOfSync,
     RunFailed,
     TooLate,
@@ -261,7 +262,7 @@ class Process(Participant):
         """Tell the supervisor (`gossamer start`) of an exit that a restart would not fix."""
         try:
             yield
-        except (TooLate, ConfigError, DiskFull) as error:
+        except (TooLate, ConfigError, DiskFull, NoState) as error:
             report_outcome(*Outcome.of(error))
             raise
         except Interrupted as error:

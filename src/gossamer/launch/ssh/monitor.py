@@ -20,7 +20,6 @@ from gossamer.notices import notify
 
 POLL_S = 0.25
 RECONNECT_S = 3.0
-GATHERING_S = 20.0  # between two questions whether the run has begun
 LINGER_S = 20.0  # in which the sites end by themselves after the coordinator, or it after them
 
 
@@ -61,8 +60,6 @@ class Monitor:
         self._reported: set[Node] = set()  # sites whose failure the user was told
         self._refused_at_start: list[Node] = []  # fails the launch, even if the run finishes
         self._lingers_until_s = math.inf
-        self._asks_at_s = time.monotonic() + GATHERING_S  # infinite while the run trains
-        self._lacks_state = False
         self._signal: _Signal | None = None  # for all nodes
         self._is_interrupted = False  # the user has asked for a stop
         self._is_stopping = False  # the nodes have been told to, for that or for a failure
@@ -80,11 +77,6 @@ class Monitor:
         if self._change:
             return self._change
         self.raise_failure(self._refused_at_start)
-        if self._lacks_state:
-            raise RunFailed(
-                "the run has trained before, but none of its hosts has a checkpoint of it; launch "
-                "a new run, or resume with --hosts that have one"
-            )
         if self.states[self._first] == "finished":
             return None
         has_given_up = self._is_stopping and not self._is_interrupted
@@ -169,26 +161,11 @@ class Monitor:
             self._drain_vacant_sites()
             if not self._is_stopping:
                 must_stop = self._report_failed_sites(states)
-                self._end_futile_wait()
-                if must_stop or self._lacks_state or self._is_interrupted:
+                if must_stop or self._is_interrupted:
                     self._stop()
             self._end_lingering_nodes(states)
             is_any_running = "running" in states.values()
             self._is_done = self._is_ending() and not is_any_running
-
-    def _end_futile_wait(self) -> None:
-        """End a wait for a checkpoint that no host has: go on from an older one, or else stop."""
-        if time.monotonic() < self._asks_at_s:
-            return
-        status = self._ask("status")
-        has_begun = status.get("phase") == "running"
-        self._asks_at_s = math.inf if has_begun else time.monotonic() + GATHERING_S
-        round_left = status.get("round_left")
-        if round_left:
-            text = f"the newest checkpoint is gone, so the run goes on from round {round_left}"
-            notify("rounds_given_up", text)
-            self._ask("rollback", f"--to={round_left}")
-        self._lacks_state = round_left == 0
 
     def _call_after_loop(self) -> None:
         if self._after_loop is None or self._is_interrupted:
@@ -315,7 +292,6 @@ class Monitor:
         then = "starting again. It takes part once it has loaded"
         notify("host_back", f"{node.label}: {cause}; {then}")
         node.start()
-        self._asks_at_s = time.monotonic() + GATHERING_S
         self.states[node] = "running"
         tunnels.introduce(self._sites)
         time.sleep(RECONNECT_S)
