@@ -5,8 +5,8 @@
 A site's time runs from the run's first round to its end, even while the site is dead, rejoins, or
 has finished early. It includes a wait for the first weights. A site that joins later counts from
 then on, and a retired one does not count while it is away. Methods record what they discard. A
-crash or an eviction loses the training since the last boundary, and a run that goes back to a
-checkpoint loses the rounds since.
+crash or an eviction loses the training since the last boundary or interim checkpoint, and a run
+that goes back to a checkpoint loses the rounds since.
 """
 
 from collections import defaultdict

@@ -873,6 +873,7 @@ class WorkerContext(Outlet, Mail):
             return False
         await self._end_training(state)
         await self.save_paused(self._untaped(), state)
+        self.progress.settle()
         keep_private(state)
         self.replica.paused_round = None
         return True

@@ -224,7 +224,7 @@ class Progress(Activity):
         return self.train_s() - self.discarded_s() - self.lost_s - self.aside_s
 
     def settle(self) -> None:
-        """Note a boundary: the work before it outlives this process."""
+        """Note a boundary or an interim checkpoint: the work before it outlives this process."""
         useful_s = self.useful_s()
         if self.rounds_completed != self.settled_rounds:
             self.round_useful_s = useful_s - self.settled_s

@@ -554,9 +554,9 @@ class WorkerProcess(Process, Worker):
         is_within_round = self._in_method and progress.round_started >= completed
         if not is_within_round or progress.starting or not self._can_pause:
             return
-        # Only the planned last round can be reopened, and only after another; see `last_round`.
+        # Only the planned last round can be reopened; see `last_round`.
         last = self.member.last_round
-        is_usable = completed + 1 < last or 1 < last == self.job.training.rounds
+        is_usable = completed + 1 < last or last == self.job.training.rounds
         if is_usable and not self._leaves_at(completed + 1) and self._checkpointer.wants_interim():
             self._replica.paused_round = completed
 
@@ -720,9 +720,11 @@ class WorkerProcess(Process, Worker):
         self._checkpointer.schedule.warn_of_conflict(self._newest_view().checkpoints)
         if self._checkpointer.saver is not None and self._checkpointer.every:
             self._expect_checkpoints()
-        if state.rounds_completed:
+        if state.rounds_completed or self._has_reopened:
             source = self._source.describe(self._ctx.syncers if self._ctx else ())
-            where = f"round {state.rounds_completed}, step {self._replica.steps_completed}"
+            where = f"step {self._replica.steps_completed}"
+            if state.rounds_completed:
+                where = f"round {state.rounds_completed}, {where}"
             text = f"worker {self.worker} resumes after {where}, from {source}"
             notify("resumed", text, severity="info")
 
