@@ -6,6 +6,8 @@
 small    An unedited Trainer on three hosts, each with 32 bytes of disk for each parameter. One
          reboots. All end with the same trained model, which is also the laptop's.
 tiny     The same with 3 bytes: the launch exits with 2 before any step.
+turns    A loop on two hosts with 7 bytes, so that one checkpoint or the model fits. From the first
+         checkpoint on, some host always has one or the model. Ctrl-C and a resume lose nothing.
 filled   Two sites and their coordinator share a disk, which is filled at a random moment; with odd
          seeds again and again. The run ends with its model, or does so when it is resumed with
          room. No program sees an exception of a checkpoint, and nothing is restarted.
@@ -24,6 +26,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -108,6 +111,7 @@ for step in run.steps({LOOP_STEPS}):
     time.sleep(0.05)
     run.step(model["weight"].grad[0, 0].square())
 """
+TURNS_ROWS = 8 * WIDTH
 LOOP_DISK_BYTES = 400 * WIDTH * WIDTH
 
 
@@ -187,6 +191,52 @@ def tiny(root: Path) -> None:
     assert not list(root.glob("steps-*")), "a step was trained"
     assert "needs at least" in output and "restarting" not in output, output
     print(f"tiny: {output.splitlines()[-1]}")
+
+
+def turns(root: Path) -> None:
+    names = NAMES[:2]
+    with ExitStack() as stack:
+        size = 7 * TURNS_ROWS * WIDTH
+        disks = [stack.enter_context(mounted(root / "disks" / name, size)) for name in names]
+        hosts = stack.enter_context(ssh_hosts(root))
+        for name, disk in zip(names, disks, strict=True):
+            (root / name / "gossamer-runs").symlink_to(disk)
+        check_namespace(hosts)
+        program = LOOP.replace(f"zeros({WIDTH},", f"zeros({TURNS_ROWS},")
+        put(hosts.work, {"train.py": program})
+        looks: list[int] = []  # how many hosts have a checkpoint or the model
+
+        def watch(launcher: Command, is_over: Callable[[], bool]) -> None:
+            while launcher.process.poll() is None and not is_over():
+                # Twice, as one host may have saved and the other removed between two glances.
+                looks.append(max(sum(map(_has_weights, disks)) for _ in range(2)))
+                time.sleep(0.002)
+
+        addresses = ",".join(address_of(hosts, name) for name in names)
+        words = ["launch", f"--hosts={addresses}", "--out=run", *ACTIVATE]
+        words += ["--method=recommended:inner_steps=10", "--", "python", "train.py", str(root)]
+        launcher = hosts.gossamer(*words)
+        watch(launcher, lambda: len([*root.glob("step-*")]) > LOOP_STEPS // 2)
+        launcher.process.send_signal(signal.SIGINT)
+        watch(launcher, lambda: False)
+        assert "weights-only checkpoints of the worker" in launcher.output(130)
+        for step in root.glob("step-*"):
+            step.unlink()
+        launcher = hosts.gossamer("launch", "--resume=run")
+        watch(launcher, lambda: False)
+        launcher.output()
+        first = min(int(path.name.removeprefix("step-")) for path in root.glob("step-*"))
+        assert first >= LOOP_STEPS // 2, f"the run has gone back to step {first}"
+        weight = load_file(hosts.work / "run/model/model.safetensors")["weight"]
+        assert torch.allclose(weight, torch.ones_like(weight), atol=0.2), weight
+    counts = Counter(looks[looks.index(len(names)) :])
+    assert counts[1] and not counts[0], counts
+    print(f"turns: in {counts.total()} looks, {counts[1]} found one host with weights, 0 none")
+
+
+def _has_weights(disk: Path) -> bool:
+    whole = ("round-??????/worker.safetensors", "model/model.safetensors")
+    return any(any(disk.glob(f"*/*/site-?/run/worker-00?/{name}")) for name in whole)
 
 
 # ------------------------------------------------------------------------------------ filled disks
@@ -288,7 +338,7 @@ def killed(root: Path) -> None:
 
 
 def main() -> None:
-    whole = {"small": small, "tiny": tiny, "stopped": stopped, "killed": killed}
+    whole = {"small": small, "tiny": tiny, "turns": turns, "stopped": stopped, "killed": killed}
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("scenarios", nargs="*", default=[*whole, "filled"])
     parser.add_argument("--seeds", default="0-9", help="of `filled`, as FIRST-LAST")

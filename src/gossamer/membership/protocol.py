@@ -179,6 +179,7 @@ class Saving(Message):
     stored_kept: Annotated[tuple[Counter, ...], Field(max_length=16)] = ()  # likewise
     verdict: BestVerdict | None = None  # the newest that it knows
     whole_round: Counter = 0  # with own data: of its newest checkpoint that had all sites
+    has_model: bool = False  # this process has written the run's final model
     round_s: Annotated[float, Field(ge=0, lt=1e9)] = 0.0
     save_s: Annotated[float, Field(ge=0, lt=1e7)] = 0.0  # to copy and write one
     upload_s: Annotated[float, Field(ge=0, lt=1e7)] = 0.0
@@ -995,6 +996,7 @@ class WorkerStatus(Figures):
     goodput: float | None = None  # over all its processes; None: it has not trained
     retired: bool = False  # see `membership.retirement`
     saved_round: Counter = 0  # the newest that it has reported since the run last began
+    has_model: bool = False  # see `Saving`
 
 
 class Event(Message):

@@ -383,5 +383,6 @@ def _worker_status(
         goodput=goodput,
         retired=record.retired,
         saved_round=saved_round,
+        has_model=record.saving.has_model,
         unreached=tuple(sorted(record.unreached)) if record.alive else (),
     )

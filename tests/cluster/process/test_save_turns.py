@@ -1,6 +1,7 @@
 """Sites with room for one checkpoint never all replace theirs at once."""
 
 import asyncio
+from collections.abc import Container
 from itertools import product
 from types import SimpleNamespace
 from typing import Any
@@ -9,18 +10,30 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from gossamer.cluster.process.checkpointer import Checkpointer
-from gossamer.cluster.process.save_turns import may_replace
+from gossamer.cluster.process.save_turns import await_turn_for_model, may_replace
 from gossamer.cluster.process.saving import Saver
 
 
-def member(worker: int, saved: dict[int, int], *, stops: bool = False, hears: bool = True) -> Any:
+def member(
+    worker: int,
+    saved: dict[int, int],
+    *,
+    stops: bool = False,
+    hears: bool = True,
+    with_model: Container[int] = (),
+) -> Any:
     async def status() -> Any:
-        rows = [SimpleNamespace(worker=w, saved_round=number) for w, number in saved.items()]
+        rows = [
+            SimpleNamespace(worker=w, saved_round=number, has_model=w in with_model)
+            for w, number in saved.items()
+        ]
         return SimpleNamespace(workers=rows)
 
     return SimpleNamespace(
         worker=worker,
-        view=lambda: SimpleNamespace(running_workers=saved.keys, leaving=[*saved] * stops),
+        view=lambda: SimpleNamespace(
+            running_workers=saved.keys, leaving=[*saved] * stops, peers=(), entries=()
+        ),
         client=SimpleNamespace(connected=hears, status=status),
         progress=SimpleNamespace(count=lambda: None),
         report_every_s=0,
@@ -81,3 +94,25 @@ def test_every_way_of_saving_waits_for_its_turn(how: Any, of_other: int, writes:
     checkpointer.use(folder, saver)
     asyncio.run(checkpointer.save(AsyncMock(left_out=()), Mock(rounds_completed=6), **how))
     assert len(saver.method_calls) == writes
+
+
+@pytest.mark.parametrize(("hears", "keeping"), [(True, [1]), (False, [1, 2])])
+def test_a_checkpoint_stays_until_another_site_has_the_model(
+    *, hears: bool, keeping: list[int]
+) -> None:
+    saved = {0: 4, 1: 5, 2: 4}
+    with_model: set[int] = set()
+
+    async def end() -> None:
+        sites = [member(worker, saved, hears=hears, with_model=with_model) for worker in saved]
+        waits = [await_turn_for_model(site, saved[site.worker], 0.0) for site in sites]
+        tasks = [*map(asyncio.create_task, waits)]
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert [worker for worker in saved if not tasks[worker].done()] == keeping
+        with_model.add(2)
+        for site in sites:
+            site.client.connected = True
+        await asyncio.gather(*tasks)
+
+    asyncio.run(end())

@@ -223,6 +223,7 @@ class Checkpointer:
             upload_s = None if folder.copies is None else folder.copies.upload_s
             whole = whole_round(folder.checkpoints.labels()) or 0
             kept = {"verdict": folder.keeper.best.verdict, "whole_round": whole}
+            kept["has_model"] = folder.disk is not None and folder.disk.has_result
             saving = self.schedule.report(plan, self.saver.cost_s, upload_s)
             client.saving = saving.model_copy(update=kept)
         if job.method.starts_from_syncers(job.training.workers):

@@ -67,6 +67,8 @@ class DiskKeeper:
         self._lock = threading.Lock()  # a Trainer makes room in its own thread
         self._told: Budget | None = None
         self._has_told_need = False
+        self.has_result = False
+        """True once this process has written the run's model."""
 
     @property
     def allowed(self) -> int:
@@ -263,6 +265,11 @@ class DiskKeeper:
         self._make_room(size)
         return write()
 
+    def result_may_displace_checkpoint(self) -> bool:
+        """Return whether `writing_result` may have to remove the worker's newest checkpoint."""
+        self.refit()
+        return not (self.allowed or self.has_result or self.room.has_reserve)
+
     @contextmanager
     def writing_result(self) -> Iterator[Attempt]:
         """Give a block the result's room. Raises `DiskFull` if it fails for the disk."""
@@ -273,6 +280,7 @@ class DiskKeeper:
                 self.room.look_for_quota(self.room.owed_bytes() + needs.worker_checkpoint)
                 self._make_room(needs.result)
                 yield partial(self._attempt, needs.result)
+            self.has_result = True
             if not self.allowed:  # weights-only checkpoints may hold this room
                 self._make_room(needs.final_save)
         except OSError as error:

@@ -30,6 +30,7 @@ from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.offers import CheckpointOffers
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.run_end import Results
+from gossamer.cluster.process.save_turns import await_turn_for_model
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.stranding import unless_stranded
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
@@ -285,6 +286,10 @@ class Ending:
             with self.disk.writing_result() as attempt:
                 return attempt(write)
 
+        if self.disk is not None and self.saver is not None and self.saver.saved_round:
+            may_displace = self.disk.result_may_displace_checkpoint
+            if await self.member.in_thread("measuring its disk", may_displace):
+                await await_turn_for_model(self.member, self.saver.saved_round, self.saver.cost_s)
         return await self.member.in_thread(_WRITING, in_room)
 
     def _exchanges(self) -> FinalExchanges:
