@@ -203,7 +203,8 @@ def turns(root: Path) -> None:
             (root / name / "gossamer-runs").symlink_to(disk)
         check_namespace(hosts)
         program = LOOP.replace(f"zeros({WIDTH},", f"zeros({TURNS_ROWS},")
-        put(hosts.work, {"train.py": program})
+        slow_write = "model.register_state_dict_pre_hook(lambda *_: time.sleep(1))"
+        put(hosts.work, {"train.py": program.replace("run = ", f"{slow_write}\nrun = ")})
         looks: list[int] = []  # how many hosts have a checkpoint or the model
 
         def watch(launcher: Command, is_over: Callable[[], bool]) -> None:
@@ -224,7 +225,7 @@ def turns(root: Path) -> None:
             step.unlink()
         launcher = hosts.gossamer("launch", "--resume=run")
         watch(launcher, lambda: False)
-        launcher.output()
+        assert "goes on without it" not in launcher.output()
         first = min(int(path.name.removeprefix("step-")) for path in root.glob("step-*"))
         assert first >= LOOP_STEPS // 2, f"the run has gone back to step {first}"
         weight = load_file(hosts.work / "run/model/model.safetensors")["weight"]

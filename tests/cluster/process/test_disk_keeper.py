@@ -321,3 +321,12 @@ def test_weights_in_the_results_room_give_it_back_at_the_end(disk: Disk) -> None
     assert checkpoints.numbers() == (2,) and keeper.room.budget.saves_in_turns
     with keeper.writing_result():
         assert keeper.room.free_bytes() >= UNIT
+
+
+def test_the_room_of_a_process_that_has_ended_goes_to_no_other(disk: Disk) -> None:
+    disk.units = 2 * (1 + 4)
+    (checkpoints, first), (_, second) = map(disk.worker, range(2))
+    checkpoints.write(snapshot(1))
+    first.room.close()
+    second.refit()
+    assert second.allowed == 1

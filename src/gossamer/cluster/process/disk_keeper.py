@@ -242,16 +242,20 @@ class DiskKeeper:
     def _make_room(self, size: int) -> None:
         """Remove obsolete files until `size` bytes are free, for something that is worth more."""
         with self._lock, suppress(OSError):  # the write then says what is wrong
+            wanted = size
             if self.room.has_quota:  # the files so far were admitted without knowing of it
-                size = max(size, self.room.owed_bytes())
-            if self.room.free_bytes() >= size:
+                wanted = max(size, self.room.owed_bytes())
+            if self.room.free_bytes() >= wanted:
                 return
             saved = [old for old in self._saved() if not old.is_milestone]
             removals = [old.remove for old in saved if old.is_obsolete]
             removals.append(partial(shutil.rmtree, self.room.root / UPDATE_LOG, ignore_errors=True))
-            if not self.allowed:
-                removals += [old.remove for old in saved if not old.is_obsolete]
             for remove in removals:
+                if self.room.free_bytes() < wanted:
+                    remove()
+            # The other sites are here too at this step, so the newest goes only if it must.
+            needed = [old.remove for old in saved if not old.is_obsolete]
+            for remove in () if self.allowed else (self.room.lend_reserve, *needed):
                 if self.room.free_bytes() < size:
                     remove()
 

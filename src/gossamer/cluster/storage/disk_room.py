@@ -64,6 +64,7 @@ class DiskRoom:
         self.budget = fit(Needs(), 0)
         self._claim = RoomClaim(run_id=run_id)
         self._host = Needs()
+        self._known_claims: dict[Path, RoomClaim] = {}
         self._disk = 0
         self._limit: int | None = None
         self._program_folders: set[Path] = set()
@@ -138,7 +139,7 @@ class DiskRoom:
         return self._host.disk
 
     def _add_up(self) -> None:
-        claims = self._claims()
+        claims = self._claims(with_ended=True)  # their files stay, and they may return
         self._host = total(claim.needs for claim in claims.values())
         self._program_folders |= {c.program_folder for c in claims.values() if c.program_folder}
         limits = [claim.limit for claim in claims.values() if claim.limit is not None]
@@ -154,7 +155,7 @@ class DiskRoom:
             free = min(free, self.free_bytes())  # files may have come or gone meanwhile
             self._disk = max(self._disk, free + held)
 
-    def _claims(self) -> dict[Path, RoomClaim]:
+    def _claims(self, *, with_ended: bool = False) -> dict[Path, RoomClaim]:
         """Return the claims of the run's processes on this disk, by their folders.
 
         Needs that several have in common count once, and memory only where it is this machine's.
@@ -168,6 +169,8 @@ class DiskRoom:
                 is_own = path.parent.resolve() == self.root.resolve()
                 if claim.run_id == self._claim.run_id and _device(path) == device and not is_own:
                     found[path.parent.resolve()] = claim
+        if with_ended:
+            found = self._known_claims = self._known_claims | found
         claims = {self.root: self._claim}
         for root, claim in found.items():
             needs = replace(claim.needs, memory=0)  # its state is allocated, or about to be
