@@ -291,18 +291,6 @@ class Trial(NullListener):
         ratio = loss / self.best_loss(result.workers)
         found.hold("final loss to the best replica's", ratio, FINAL_RATIO_MAX)
 
-    def left_out_places(self, result: SimulationResult) -> set[int]:
-        """Return the last round's places of gossip sites that ended, but missed the final average.
-
-        A real run names such sites (`final_average_incomplete`), and does not count their examples.
-        """
-        method, steps = self.plan.method, self.programs.steps
-        if method.num_syncers or method.workers_agree:
-            return set()
-        left_out = self.programs.ended - {*result.workers}
-        own = ([step for step in steps if step.worker == worker] for worker in left_out)
-        return {n for each in own for step in each[-method.inner_steps :] for n in step.places}
-
     def resumes_s(self) -> list[float]:
         return [own["time_s"] for own in self.programs.run.history if own["kind"] == "resumed"]
 
@@ -368,18 +356,17 @@ def check_marks(plan: Plan, *, limits_repeats: bool = True) -> Findings:
     weights = torch.stack([*result.averaged.values()])
     missing = missing_marks(weights)
     says_so = "examples_skipped" in notices.codes
-    unsaid = [] if says_so else sorted({*missing} - trial.left_out_places(result))
+    unsaid = [] if says_so else sorted({*missing})
     rounded = {index % places for index in trial.rounded_away}.intersection(unsaid)
     cause = f"; {len(rounded)} of them in a syncer's rounding error" if rounded else ""
     check(not unsaid, f"{len(unsaid)} marks are lost without a word: {unsaid[:6]}{cause}")
-    lost = {*missing} - trial.left_out_places(result)
+    lost = {*missing}
     found.counts["says so of too few"] += len(lost) > trial.programs.num_missing
     is_tolerated = len(lost) <= trial.programs.data_plan.round_examples
     has_failed = trial.programs.is_spoilt or bool(trial.failure)
     check(is_tolerated or has_failed, f"exit code 0 without {len(lost)} examples")
     found.counts["exits with 3"] += has_failed
     found.counts["has all examples"] += not missing
-    found.counts["a last round misses the final average"] += bool(missing) and not says_so
     found.counts["says that examples are missing"] += says_so
     found.counts["says so, and none is"] += says_so and not missing
     found.counts["spoilt, and none is missing"] += trial.programs.is_spoilt and not missing

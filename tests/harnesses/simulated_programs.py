@@ -54,7 +54,6 @@ class Programs:
     Args:
         drawn: by worker, the places of its step under way, of which the task makes a batch.
         trained: by worker, its parameters after its newest step.
-        ended: the workers that have completed the last round.
         is_spoilt: a site has called its result so.
         num_missing: the most examples that a site has reported as missing.
     """
@@ -64,7 +63,6 @@ class Programs:
     steps: list[Step] = field(default_factory=list)
     trained: dict[int, Tensor] = field(default_factory=dict)
     ledgers: dict[object, DataLedger] = field(default_factory=dict)  # one a coordinator's process
-    ended: set[int] = field(default_factory=set)
     is_spoilt: bool = False
     num_missing: int = 0
     run: RunState = field(init=False)
@@ -252,7 +250,6 @@ class _Site(SimWorker):
     async def _resume(self, round_index: int) -> MethodState:
         reopens = self.in_data.data_plan.is_asynchronous and self._reopening_offer()
         saved_round = self._run.num_rounds if reopens else round_index
-        self.programs.ended.discard(self.peer_id)
         state = await super()._resume(saved_round)
         state.rounds_completed = round_index
         self._replica.schedule = dict(self._disk._saved[saved_round].progress["schedule"])
@@ -284,12 +281,9 @@ class _Site(SimWorker):
 
     async def _agree_on_model(self, ctx: WorkerContext, state: MethodState) -> tuple[int, ...]:
         workers = await super()._agree_on_model(ctx, state)
-        if self.peer_id not in workers:
-            self.in_data.lose_unmerged()
+        self.in_data.note_final_average(has_own_work=self.peer_id in workers)
         return workers
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
-        if state.rounds_completed >= ctx.num_rounds:
-            self.programs.ended.add(self.peer_id)
         await self._order.pass_boundary(ctx, state, leaves=self._is_last(state))
         await super()._boundary(ctx, state)

@@ -177,6 +177,12 @@ def test_a_drained_site_takes_no_examples_with_it_in_gossip(worker: int) -> None
     assert not check_marks(plan).counts[SAYS_SO]
 
 
+def test_the_last_round_of_a_gossip_site_that_misses_the_final_average_is_not_trained() -> None:
+    crash = {"worker": 1, "start": 18.2}  # just after its last round, in which it has no partner
+    counts = check_marks(written_plan("factored_gossip", (1, 1 / 3, 1), crashes=[crash])).counts
+    assert counts[SAYS_SO] and not counts["has all examples"] and not counts["says so of too few"]
+
+
 def test_gasloc_shares_a_stragglers_examples_so_that_no_site_waits() -> None:
     speeds = (1, 0.5, 0.5)
     plan = Plan(0, GASLoC(inner_steps=8, local_steps="by_speed"), 12, speeds, Faults(), 0.001, 60)

@@ -192,7 +192,8 @@ class Account:
         Args:
             index, step: the completed rounds and the global step at that point.
             is_spread: all sites have the round's update. Otherwise its positions stay assigned to
-                this site for one more round, as it may fail together with its gossip partners.
+                this site for one more round, or until the final average, as it may fail together
+                with its gossip partners.
         """
         done = Ranges.of(self.claim.done + self.claim.merged) | self._unspread
         done |= trained if is_spread else NONE
@@ -208,6 +209,13 @@ class Account:
             held=held.spans,
             speed=num_trained / (num_trained + len(skipped)),
         )
+
+    def settle_last_round(self, *, is_lost: bool) -> None:
+        """Record whether the final average has spread the last round's update to all sites."""
+        places, self._unspread = self._unspread, NONE
+        done = Ranges(self.claim.done) | (NONE if is_lost else places)
+        held = Ranges(self.claim.held) - places
+        self.claim = replace(self.claim, done=done.spans, held=held.spans)
 
     def grant_alone(self, request: DataRequest) -> Grant:
         """Choose the site's next data positions locally, while the coordinator is unreachable.

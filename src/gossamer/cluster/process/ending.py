@@ -157,8 +157,8 @@ class Ending:
                 still_training=exchanges.still_training,
                 is_spoilt=bool(self._training_failure),
             )
-        if self.program.position is not None and self.member.worker not in workers:
-            self.program.position.lose_unmerged()
+        if self.program.position is not None:
+            self.program.position.note_final_average(has_own_work=self.member.worker in workers)
         exchanges.warn_of_missing(workers)
 
     async def _check_data(self) -> None:

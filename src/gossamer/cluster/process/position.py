@@ -383,8 +383,7 @@ class Position:
             places = NONE, NONE
             if not self.data_plan.is_asynchronous:
                 places = self._take_places(queue)
-            is_kept = is_last and (all_leave or queue.is_over)  # by a resume or the final average
-            is_spread = is_kept or not self._num_members or reaches_all(self._num_members)
+            is_spread = not self._num_members or reaches_all(self._num_members)
             step = queue.step
             # Before its last boundary a learner has not ended, as it may yet merge and train.
             if self.data_plan.is_asynchronous and queue.is_over and not is_last:
@@ -402,9 +401,13 @@ class Position:
         """Store an asynchronous site's data position in the replica, in the middle of a round."""
         replica.schedule[ORDER] = self.claims.account.state(with_merged=True)
 
-    def lose_unmerged(self) -> None:
-        """Mark the data of this site's unmerged steps as untrained: the final model lacks them."""
-        self.claims.account.settle(self.claims.account.num_steps, are_lost=True)
+    def note_final_average(self, *, has_own_work: bool) -> None:
+        """Mark the data whose steps only this site had as trained, or else as untrained."""
+        account = self.claims.account
+        if not has_own_work:
+            account.settle(account.num_steps, are_lost=True)
+        account.settle_last_round(is_lost=not has_own_work)
+        self.claims.has_news.set()
 
     async def lacks_more_than(self, examples: int) -> bool:
         """At the run's end, return whether the coordinator misses more than so many examples."""
@@ -440,11 +443,11 @@ class Position:
         self.missing = count
         if not count:
             return None
-        # Only a site confirms its merges, so the model may have a lost site's last update.
-        fate = "may be missing from the model" if plan.is_asynchronous else "were not trained on"
+        # A merge or a gossip partner may have a lost site's last update, unconfirmed or in part.
         text = (
-            f"{count} examples {fate}: their site was lost or cut off in the last round, or while "
-            f"the coordinator was away. A run that resumes with more epochs trains them"
+            f"{count} examples may be missing from the model: their site was lost or cut off in "
+            f"the last round, or while the coordinator was away. A run that resumes with more "
+            f"epochs trains them"
         )
         notify("examples_skipped", text)
         return text if count > plan.round_examples else None
