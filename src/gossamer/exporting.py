@@ -31,6 +31,7 @@ from gossamer.cluster.export import (
 )
 from gossamer.cluster.storage.best_record import NO_BEST
 from gossamer.cluster.storage.folder_settings import settings_in
+from gossamer.cluster.storage.loading import EXTRA_STATE
 from gossamer.cluster.storage.pretrained import complete_from
 from gossamer.cluster.storage.selection import (
     Selection,
@@ -72,6 +73,7 @@ from gossamer.utils.run_files import (
     DELIVERED,
     DELIVERED_RECIPE,
     FETCHED_BEST,
+    KEPT_BYTES,
     PROGRAM_MODEL,
     TEMPLATE,
     UNREVISED_MODEL,
@@ -256,7 +258,8 @@ def _write_by_name(selection: Selection, parameters: Shapes, buffers: Shapes, ou
             left.pop(0)
         state[name] = left[0][:size].view(tuple(shape))
         left[0] = left[0][size:]
-    state |= below("kept.", StoredTensors(paths[0]))  # each worker has its own
+    kept = below("kept.", StoredTensors(paths[0]))  # each worker has its own
+    state |= {name: own for name, own in kept.items() if not name.startswith(KEPT_BYTES)}
     settings = (read_label(paths[0].parent).get("model") or {}).get(SETTINGS, {})
     models = re.findall(r'"([\w-]*)"', settings.get(FOLDERS, '[""]'))  # none leads out of `out`
 
@@ -286,7 +289,7 @@ def _merge_folders(folders: Sequence[Path], out: Path, *, may_link: bool) -> Non
         shutil.copytree(first, temporary, copy_function=copy, dirs_exist_ok=True)
         for file in sorted(path for path in first.rglob("*") if path.is_file()):
             copies = [folder / file.relative_to(first) for folder in folders]
-            if file.suffix not in _WEIGHT_FILES:
+            if file.suffix not in _WEIGHT_FILES or file.name == EXTRA_STATE:  # each site's own
                 continue
             if all(_are_equal(file, other) for other in copies[1:]):
                 continue

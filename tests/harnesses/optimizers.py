@@ -134,7 +134,8 @@ class Quantised(torch.Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, operation: Any, _: Any, given: Any, named: Any = None) -> Any:
-        assert operation in (torch.ops.aten.detach.default, torch.ops.aten.clone.default)
+        aten = torch.ops.aten
+        assert operation in (aten.detach.default, aten.clone.default, aten.view.default)
         return cls(given[0].codes.clone(), given[0].scale.clone(), given[0].dtype)
 
 

@@ -41,6 +41,7 @@ from gossamer.program.state.optimizer import UserOptimizer, forms_of
 from gossamer.program.state.parameters import UserParameters
 from gossamer.runtime.identity.description import check_model
 from gossamer.utils.checkpoint_folders import read_sealed
+from harnesses import optimizers
 from harnesses.joining import PATIENCE_S
 from harnesses.notices import noticed
 from harnesses.optimizers import Lookahead
@@ -147,7 +148,7 @@ def sharded_points_move_with_the_weights_at_another_site(address: str) -> None:
     site.close()
 
 
-def a_state_that_is_divided_otherwise_is_refused_or_named(address: str) -> None:
+def a_state_that_is_divided_otherwise_is_refused_or_kept_by_rank(address: str) -> None:
     """The second optimizer has each parameter's moments on one process, as distributed Muon."""
     with warnings.catch_warnings(action="ignore"):  # of its own use of `torch.jit`
         from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -156,19 +157,43 @@ def a_state_that_is_divided_otherwise_is_refused_or_named(address: str) -> None:
     zero = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD)
     with pytest.raises(ConfigError, match=r"^ZeroRedundancyOptimizer divides .*fully_shard"):
         join(address, model, optimizer=zero)
-    site, optimizer = GroupSite(dist.group.WORLD), torch.optim.SGD(model.parameters())
+    site = GroupSite(dist.group.WORLD)
+    donor, joiner = (torch.optim.SGD(model.parameters()) for _ in range(2))
     for parameter in (model.weight, [model.weight, model.bias][dist.get_rank()]):
-        optimizer.state.clear()
-        optimizer.state[parameter]["part"] = torch.full((2,), 1.0 + dist.get_rank())
-        # A new channel, as one only counts a notice that it has had before.
-        with (
-            Channel().entered(),
-            noticed(
-                "optimizer_state_not_kept",
-                match="SGD has a different state on each process of this site",
-            ),
-        ):
-            assert UserOptimizer(optimizer, site=site).state_tensors() == {}
+        donor.state.clear()
+        donor.state[parameter]["part"] = torch.full((2,), 1.0 + dist.get_rank())
+        state = _hand_over(site, donor, joiner)
+        assert list(joiner.state) == [parameter]
+        assert joiner.state[parameter]["part"].tolist() == [1 + dist.get_rank()] * 2
+    if site.is_leader:
+        with Channel().entered(), noticed("optimizer_state_not_kept", "over 2 ranks"):
+            UserOptimizer(joiner).load_state_tensors(state)
+        assert not joiner.state
+    site.close()
+
+
+def _hand_over(site: GroupSite, donor: Any, joiner: Any) -> dict[str, torch.Tensor]:
+    state = UserOptimizer(donor, site=site).state_tensors()
+    forms = site.broadcast(lambda: {"forms": forms_of(state)})["forms"]
+    UserOptimizer(joiner, site=site).load_state_tensors(state, forms=forms)
+    return state
+
+
+def quantised_shards_move_to_another_site(address: str) -> None:
+    """Each rank has quantised its own shard, as with torchao."""
+    site, models = GroupSite(dist.group.WORLD), (sharded(), sharded())
+    donor, joiner = (optimizers.LowRank(model.parameters(), 0.1) for model in models)
+    first, second = (next(model.parameters()) for model in models)
+    codes = torch.full(first.to_local().shape, 3 + dist.get_rank(), dtype=torch.int8)
+    local = optimizers.Quantised(codes, torch.tensor(0.5 + dist.get_rank()), first.dtype)
+    form = {"shape": first.shape, "stride": first.stride()}
+    donor.state[first]["momentum"] = type(first.data).from_local(
+        local, first.device_mesh, first.placements, **form
+    )
+    _hand_over(site, donor, joiner)
+    moved = joiner.state[second]["momentum"]
+    assert (moved.shape, moved.placements) == (first.shape, first.placements)
+    assert moved.to_local().codes.equal(codes) and moved.to_local().scale == 0.5 + dist.get_rank()
     site.close()
 
 
@@ -487,7 +512,8 @@ CHECKS = (
     split_tensors_are_written_and_read_as_whole_ones,
     moments_move_to_another_site,
     sharded_points_move_with_the_weights_at_another_site,
-    a_state_that_is_divided_otherwise_is_refused_or_named,
+    a_state_that_is_divided_otherwise_is_refused_or_kept_by_rank,
+    quantised_shards_move_to_another_site,
     values_reach_a_model_after_an_evaluation,
     values_reach_layers_that_are_cut_in_any_direction,
     data_parallel_processes_train_to_the_end,

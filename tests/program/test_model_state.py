@@ -4,23 +4,31 @@ import threading
 import warnings
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import reduce
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
 from safetensors.torch import load_file
+from test_several_models import at_two_sites
 from torch import Tensor, nn
+from torch.optim.swa_utils import AveragedModel
 from torch.testing._internal.two_tensor import TwoTensor
 
 import gossamer as gm
 from gossamer.cluster.process import worker as worker_module
+from gossamer.cluster.storage.loading import loading_code
+from gossamer.cluster.storage.state_dicts import encode_state
 from gossamer.errors import ConfigError
 from gossamer.exporting import export_run
+from gossamer.program.given import GivenProgram
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.kept_state import KeptState
 from gossamer.program.state.optimizer import UserOptimizer
+from gossamer.training.watch import trainable_averages
 from harnesses.engines import engine_of
 from harnesses.joining import coordinator
 from harnesses.notices import Notices
@@ -160,16 +168,121 @@ def test_a_joiner_gets_the_moving_average_though_its_donor_fails_once(
     assert torch.equal(joiner.teacher[0].weight, averages[steps])
 
 
-@pytest.mark.parametrize("is_frozen", [False, True])
-def test_an_averaged_model_that_would_get_outer_steps_is_named(
-    notices: Notices, is_frozen: bool
-) -> None:
-    average = torch.optim.swa_utils.AveragedModel(network()).requires_grad_(not is_frozen)
-    own = engine_of(nn.ModuleDict({"student": network(), "ema": average}))
-    own.begin()
-    told = notices.problems
-    own.close()
-    assert ["'ema' is an AveragedModel" in each for each in told] == [True] * (not is_frozen)
+class Averaged(nn.Module):
+    """A student with PyTorch's moving average of it, which is trainable."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.student = network()
+        self.ema = AveragedModel(self.student, avg_fn=lambda old, new, _: 0.9 * old + 0.1 * new)
+
+    def forward(self, inputs: Tensor) -> Any:
+        return self.student(inputs)
+
+
+def test_an_averaged_model_stays_the_average_under_outer_steps_and_a_restart(tmp_path) -> None:
+    method = gm.DiLoCo(inner_steps=2, outer="fixed")
+    seen: list[Tensor] = []
+
+    def follow(_: object) -> None:
+        model.ema.update_parameters(model.student)
+        seen.append(model.student[0].weight.detach().clone())
+
+    with coordinator(tmp_path, method, workers=1, rounds=4, linger_s=0.0) as address:
+        for last in (4, None):
+            model = Averaged()
+            ends = {"until": lambda run, last=last: run.steps_completed == last}
+            train(address, method, model, after=follow, folder=tmp_path, **ends)
+    assert len(seen) == 8
+    expected = reduce(lambda old, new: 0.9 * old + 0.1 * new, seen)
+    torch.testing.assert_close(model.ema.module[0].weight, expected)
+    saved = load_file(tmp_path / "worker-000/model/model.safetensors")
+    torch.testing.assert_close(saved["ema.module.0.weight"], expected)
+
+
+def test_a_run_that_began_by_exchanging_an_averaged_model_resumes(tmp_path: Path) -> None:
+    with coordinator(tmp_path, LOCAL_SGD, workers=1, rounds=4, linger_s=0.0) as address:
+        with patch.object(GivenProgram, "settle_averages"):
+            ends = {"until": lambda run: run.steps_completed == 4}
+            train(address, LOCAL_SGD, Averaged(), folder=tmp_path, **ends)
+        steps: list[int] = []
+        note = {"before": lambda run: steps.append(run.steps_completed)}
+        train(address, LOCAL_SGD, Averaged(), folder=tmp_path, **note)
+    assert steps == [4, 5, 6, 7]
+
+
+def test_an_averaged_model_without_its_original_is_trained() -> None:
+    assert not trainable_averages(nn.Sequential(AveragedModel(network()), nn.Linear(4, 2)))
+
+
+class Annealed(nn.Linear):
+    """A layer whose output depends on all its earlier calls."""
+
+    def __init__(self) -> None:
+        super().__init__(4, 4)
+        nn.init.eye_(self.weight)
+        nn.init.zeros_(self.bias)
+        self.history: dict[str, Any] = {"calls": 0, "means": torch.zeros(0)}
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        means = torch.cat([self.history["means"], inputs.detach().mean()[None]])
+        self.history = {"calls": self.history["calls"] + 1, "means": means}
+        return super().forward(inputs - means.sum()) / self.history["calls"]
+
+    def get_extra_state(self) -> dict[str, Any]:
+        return self.history
+
+    def set_extra_state(self, state: dict[str, Any]) -> None:
+        self.history = state
+
+
+def test_extra_state_continues_after_a_restart_and_is_in_the_saved_model(tmp_path: Path) -> None:
+    plain, first, second, model = (Annealed() for _ in range(4))
+    optimizer = torch.optim.SGD(plain.parameters(), lr=0.1)
+    for step in range(8):
+        take_step(plain, optimizer, 0, step)
+    with coordinator(tmp_path, LOCAL_SGD, workers=1, rounds=4, linger_s=0.0) as address:
+        ends = {"until": lambda run: run.steps_completed == 6}
+        assert not train(address, LOCAL_SGD, first, folder=tmp_path, **ends)
+        export_run(tmp_path, tmp_path / "early")
+        train(address, LOCAL_SGD, second, folder=tmp_path)
+    assert set(load_file(tmp_path / "early/model.safetensors")) == {"weight", "bias"}
+    exec("\n".join(loading_code(tmp_path / "worker-000/model")), {"model": model})
+    for own in (second, model):
+        torch.testing.assert_close(own.state_dict(), plain.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.extended
+def test_two_sites_export_one_model_with_its_average_and_extra_state(tmp_path: Path) -> None:
+    def program(join: Any, worker: int) -> Averaged:
+        model = Averaged()
+        model.student.append(Annealed())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with join(model=model, optimizer=optimizer) as run:
+            while not run.over:
+                take_step(model, optimizer, worker, run.steps_completed)
+                model.ema.update_parameters(model.student[:3])
+                run.step(1.0)
+        return model
+
+    method = gm.build_method("recommended", {"inner_steps": 4})
+    first, second = at_two_sites(tmp_path, method, program)
+    torch.testing.assert_close(first.ema.state_dict(), second.ema.state_dict(), rtol=0, atol=0)
+    export_run(tmp_path, tmp_path / "out")
+    weights = load_file(tmp_path / "out/model.safetensors")
+    assert weights["ema.module.0.weight"].equal(first.ema.module[0].weight)
+    extra = torch.load(tmp_path / "out/extra_state.pt")
+    torch.testing.assert_close(extra, {"student.3._extra_state": first.student[3].history})
+
+
+def test_bytes_are_no_extra_state_that_another_site_gets(notices: Notices) -> None:
+    model = Annealed()
+    kept = KeptState(model, ALONE, (), Ema())
+    model.history = {"pickled": torch.ones(3, dtype=torch.uint8)}
+    assert kept.take() == {} and "state_not_kept" in notices.codes
+    name, encoded = "extra state:_extra_state", encode_state(model.history)
+    with pytest.raises(ConfigError, match="cannot take"):
+        kept.give({name: encoded.shape}, {name: encoded})
 
 
 def freeze_later(

@@ -240,14 +240,12 @@ def test_pytorchs_optimizers_continue_at_a_joiner(make: Callable[[nn.Module], An
     assert torch.equal(models[0].weight, models[1].weight)
 
 
-def test_a_group_that_is_added_later_is_saved_with_a_warning() -> None:
+def test_a_group_that_is_added_later_needs_that_group_to_be_loaded() -> None:
     models = [layers(0, 2) for _ in range(2)]
     first, second = (torch.optim.Adam(model[0].parameters()) for model in models)
     donor, joiner = UserOptimizer(first, model=models[0]), UserOptimizer(second, model=models[1])
     first.add_param_group({"params": list(models[0][1].parameters())})
     step(models[0], [first], 0)
-    with pytest.warns(UserWarning, match="Adam has got another group"):
-        donor.check_groups()
     with pytest.raises(ConfigError, match=r"'1\.\w+' in optimizer 0.*Call `add_param_group` bef"):
         hand_over(donor, joiner)
     second.add_param_group({"params": list(models[1][1].parameters())})

@@ -271,15 +271,25 @@ def test_the_coordinator_names_rates_that_come_apart(tmp_path, notices):
 
 
 @pytest.mark.extended
-def test_a_scheduler_that_was_not_passed_is_named_at_once_and_after_a_restart(tmp_path, notices):
+@pytest.mark.parametrize("kind", ["before", "epoch"])
+def test_a_scheduler_that_was_not_passed_goes_on_after_a_restart(kind, tmp_path, notices):
+    with coordinator(tmp_path, METHOD, workers=1, rounds=None, linger_s=0.0) as address:
+        for crash_at in (7, None):
+            own = Program(kind)
+            run = gm.join(address, model=own.model, optimizer=own.optimizer, folder=tmp_path)
+            own.train(run, crash_at).check()
+    assert own.rates[0][0] == 6 and "learning_rate_jumps" not in notices.codes
+
+
+@pytest.mark.extended
+def test_a_rate_that_the_loop_begins_again_is_named_after_a_restart(tmp_path, notices):
     with coordinator(tmp_path, METHOD, workers=1, rounds=None, linger_s=0.0) as address:
         for crash_at in (7, None):
             assert "learning_rate_jumps" not in notices.codes
-            own = Program("before")
+            own = Program("timed steps")
             run = gm.join(address, model=own.model, optimizer=own.optimizer, folder=tmp_path)
             own.train(run, crash_at)
-            assert "scheduler_not_passed" in notices.codes
-    assert "0.0004" in notices.texts("learning_rate_jumps")[0]
+    assert "rate of 0.01," in notices.texts("learning_rate_jumps")[0]
 
 
 SAME_SEED = """

@@ -285,18 +285,6 @@ def test_a_phase_that_begins_within_an_epoch_is_reported(way, is_late, notices):
     assert ("schedule_phase" in notices.codes) == (way == "phases by count")
 
 
-def test_a_scheduler_that_is_made_during_the_run_is_named(notices):
-    program = Program(
-        Case("step", next(iter(kinds.counting())), False, 36, 2, None, range(0), None)
-    )
-    site = Site(program, [])
-    for optimizer in (NoTraining(), NoTraining(), program.optimizer):
-        assert not notices.problems
-        lr.CosineAnnealingLR(optimizer, 9)
-        site.step()
-    assert "CosineAnnealingLR" in notices.texts("scheduler_made_late")[0]
-
-
 def test_the_cases_have_every_public_scheduler():
     names = {case_of(seed).kind for seed in range(CASES)}
     assert names >= {*lr.__all__, *kinds.counting(), *kinds.BY_METRIC} - {"LRScheduler"}

@@ -162,10 +162,9 @@ def test_a_scheduler_follows_skipped_steps_also_after_a_resume(tmp_path: Path) -
     assert rates == rates_at("cosine", [0, 1, 5, 6, 10, 11, 15, 16])
 
 
-def test_a_scheduler_that_was_not_passed_is_named(tmp_path: Path) -> None:
+def test_a_scheduler_that_was_not_passed_follows_too(tmp_path: Path) -> None:
     loop = Loop("lambda")
-    with noticed("schedule_drifts", match="run.prepare.*run.progress"):
-        skip(tmp_path, loop, loop.step, 4)
+    assert skip(tmp_path, loop, loop.step, 4) == rates_at("lambda", [0, 1, 5, 6, 10, 11, 15, 16])
 
 
 def test_a_rate_computed_from_the_step_and_initial_lr_gets_no_warning(tmp_path, notices) -> None:

@@ -244,11 +244,11 @@ def test_all_ranks_of_a_site_end_with_the_runs_ema(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.extended
-def test_ranks_that_train_an_outside_parameter_apart_end_equal(tmp_path: Path, caplog: Any) -> None:
+def test_ranks_that_train_an_outside_number_apart_end_equal(tmp_path: Path) -> None:
     goals = [1.0, 2.0, 3.0]
 
     def program(join: Join, worker: int) -> Tensor:
-        model, scale, goal = layer(0), nn.Parameter(torch.zeros(4)), goals.pop()
+        model, scale, goal = layer(0), nn.Parameter(torch.zeros(())), goals.pop()
         optimizer = torch.optim.SGD([*model.parameters(), scale], 0.1)
         with join(model=model, optimizer=optimizer) as run:
             while not run.over:
@@ -258,7 +258,6 @@ def test_ranks_that_train_an_outside_parameter_apart_end_equal(tmp_path: Path, c
 
     first, *others = at_two_sites(tmp_path, DECOUPLED, program, ranks=2)
     assert_same(others, [first, first])
-    assert "outside the model separately" in caplog.text
 
 
 @pytest.mark.extended

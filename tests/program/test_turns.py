@@ -159,8 +159,8 @@ def test_a_write_reaches_a_module_that_was_replaced_within_the_round() -> None:
     with looping(model) as network:
         network.take(Turn(writes=added(1, FIRST), limit=1))
         model[0] = vectors()
-        network.take(Turn(writes=added(10, FIRST), limit=1))
-        assert levels(model[0]) == [11, 2, 3]
+        network.take(Turn(writes=added(10, SECOND), limit=1))
+        assert levels(model[0]) == [1, 12, 3]
 
 
 def test_a_parameter_that_is_resized_within_the_round_is_refused() -> None:

@@ -924,6 +924,24 @@ def test_a_turns_copies_need_no_wait_of_the_loop(dtype: torch.dtype, state_on: s
     assert waits and not [at for at in waits if "exchange" in at or "write_checks" in at]
 
 
+@pytest.mark.parametrize("state_on", ["device", "host"])
+def test_the_device_holds_pruned_weights_without_a_wait_at_a_merge(state_on: str) -> None:
+    def prune(model: Any) -> None:
+        seen.append(model[1].detach().clone())
+        if len(seen) == 2:
+            model[1].data[::2] = 0
+
+    seen: list[Tensor] = []
+    with sanitized() as sanitizer:
+        model = vectors(torch.float32).to("toy")
+        default_stream.synchronize()
+        with looping(model, prune, place=ANYWHERE._replace(state_on=state_on)) as network:
+            network.take(Turn(limit=2))
+            network.take(Turn(writes=added(0.5, FIRST, SECOND), limit=1))
+    assert seen[-1][:4].tolist() == [0, 1.5, 0, 1.5] and levels(model[:1]) == [0.5]
+    assert not [at for _, at in sanitizer.waits if "pruned_weights" in at]
+
+
 AFTER_STEPS: dict[str, Callable[[Tensor], object]] = {
     "nothing": lambda w: None,
     "clamp": lambda w: w.clamp_(-0.1, 0.1),

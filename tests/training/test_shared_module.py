@@ -110,12 +110,12 @@ def test_caches_pass_and_a_non_persistent_counter_is_named(
     assert len(caplog.records) == 1 and "non-persistent buffer 'calls'" in caplog.text
 
 
-def test_a_trainable_averaged_model_is_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_trainable_averaged_model_is_refused() -> None:
     def add_average(model: Any) -> None:
         model[0].ema = torch.optim.swa_utils.AveragedModel(model[1])
 
-    four_steps(Changing(lambda *_: None, add_average))
-    assert len(caplog.records) == 1 and "'0.ema' is an AveragedModel" in caplog.text
+    with pytest.raises(ConfigError, match=r"'0\.ema' is an AveragedModel"):
+        four_steps(Changing(lambda *_: None, add_average))
 
 
 def test_parameters_that_share_memory_are_refused() -> None:

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from gossamer.cluster import adapters
 from gossamer.cluster.export import (
@@ -21,10 +22,11 @@ from gossamer.cluster.export import (
     write_model,
     writing_model,
 )
-from gossamer.cluster.storage.loading import OTHER_WEIGHTS, WEIGHTS, Loading
+from gossamer.cluster.storage.loading import EXTRA_STATE, OTHER_WEIGHTS, WEIGHTS, Loading
 from gossamer.cluster.storage.read_back import read_back
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.sharding import gathered
+from gossamer.training.watch import extra_state_owners
 from gossamer.utils.protocols import implements
 from gossamer.utils.signatures import signature_of
 from gossamer.utils.stored_tensors import StoredTensors
@@ -67,17 +69,24 @@ def save_program_model(
 def save_weights(out: Path, model: nn.Module, state: dict[str, Tensor]) -> Loading:
     """Write only the tensors in `state`, under the model's own names. Raises `OSError`."""
     lacks_some = any(name not in state for name, _ in model.named_parameters())
-    has_extra_state = any(
-        type(module).get_extra_state is not nn.Module.get_extra_state for module in model.modules()
-    )
+    extra = {name: own.get_extra_state() for name, own in extra_state_owners(model).items()}
     names = {name for name, _ in model.named_parameters(remove_duplicate=False)}
     names |= {name for name, _ in model.named_buffers(remove_duplicate=False)}
     has_other_names = not state.keys() <= names  # of a state dict that renames tensors
-    loading = Loading(way="weights", is_partial=lacks_some or has_extra_state or has_other_names)
+    is_partial = lacks_some or bool(extra) or has_other_names
+    loading = Loading(way="weights", is_partial=is_partial, has_extra_state=bool(extra))
     with writing_model(out) as folder:
         write_tensors(folder / WEIGHTS, untied(model, state))
+        if others := {n: own for n, own in extra.items() if n not in state and _is_data(own)}:
+            torch.save(tree_map_only(Tensor, Tensor.cpu, others), folder / EXTRA_STATE)
         loading.write(folder)
     return loading
+
+
+def _is_data(extra_state: object) -> bool:
+    """Return whether `torch.load` reads a value without running code, as it does by default."""
+    kinds = set(map(type, tree_leaves(extra_state))) - {type(None)}
+    return bool(kinds) and kinds <= {Tensor, bool, int, float, str}
 
 
 def _complete_adapters(

@@ -33,7 +33,7 @@ from gossamer.outer.rule import outer_values_in
 from gossamer.program.loaders import PreparedLoader
 from gossamer.program.loaders.comparison import sample_or_warn
 from gossamer.program.options import Options, ask_coordinator
-from gossamer.program.ranks.site import Site, notify_of_site
+from gossamer.program.ranks.site import Site
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.run_files import worker_folder
 
@@ -86,10 +86,7 @@ def declare(declaration: Declaration, options: Options, site: Site) -> Declared:
             record_program(program, os.environ.get(OUTCOME_VARIABLE))
         return declared
 
-    answer = ask_coordinator(options, site, ask, Declared)
-    if answer.data_warning:
-        notify_of_site(site, "datasets_differ", answer.data_warning)
-    return answer
+    return ask_coordinator(options, site, ask, Declared)
 
 
 def shared_sample(loader: PreparedLoader | None) -> DataSample | None:

@@ -1,5 +1,7 @@
 """The model, optimizers and other objects that a site's program gives its run."""
 
+from functools import partial
+
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
@@ -22,10 +24,12 @@ from gossamer.program.state.models import (
     thawed,
     with_outside,
 )
-from gossamer.program.state.parameters import UserParameters
+from gossamer.program.state.parameters import UserParameters, unwrapped
 from gossamer.program.state.state_device import state_place
 from gossamer.program.state.user_state import UserState
-from gossamer.stored.programs import STAYS_LOCAL, lacks_outside
+from gossamer.program.state.zero_engines import is_engine
+from gossamer.stored.programs import STAYS_LOCAL, exchanges_any_of, lacks_outside
+from gossamer.training.watch import trainable_averages
 
 
 def _is_built(model: nn.Module | None) -> bool:
@@ -112,6 +116,22 @@ class GivenProgram:
             self.lacks_outside = True
         if self.lacks_outside or {*found} - {*self._outside}:
             self._made_program = None
+
+    def settle_averages(self, reservation: Reservation) -> None:
+        """Freeze each `AveragedModel` in the model, and keep it as an EMA.
+
+        An outer optimizer would move it away from the average. A run that has begun by exchanging
+        it goes on so.
+        """
+        averages = {} if self.model is None else trainable_averages(unwrapped(self.model, None))
+        if not averages or self.model is None or is_engine(self.model):
+            return
+        ask = partial(exchanges_any_of, list(averages))
+        if reservation.ask_checkpoint(ask, default=False):
+            return
+        for path, average in averages.items():
+            self.ema.add_of_model(path, average.requires_grad_(False))
+        self._made_program = None
 
     def follow_state_on(self, run: RunSettings) -> None:
         """Apply the run's `state_on` (device or host memory); `program` is rebuilt if it differs.

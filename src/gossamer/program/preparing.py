@@ -36,6 +36,7 @@ class ProgramInputs:
     schedules: ProgramSchedules = field(default_factory=ProgramSchedules)
     counts: RecentParts | None = None  # of `Run.mean_count`, if the sites divide the batch
     implies_size: bool = False  # `shard=False` was given, so sites are weighted by their data
+    vouches_for_data: bool = False  # `shard=True` was given, so unequal samples are no error
     declares_own_data: bool = False  # a Trainer was given `shard=False`, or torchtitan --own-data
     compares_ranks: bool = True  # see `LoaderRun`
     batch_groups: Sequence[int] = ()  # by rank, if some get equal batches from a Trainer's loader
@@ -134,6 +135,7 @@ class Preparation:
                 "its own; leave one of them out"
             )
         self.inputs.implies_size = shard is False
+        self.inputs.vouches_for_data = shard is True
         shard = not self.sites.has_data_weights if shard is None else shard
         rank, ranks = self.sites.data_rank()
         run = LoaderRun(

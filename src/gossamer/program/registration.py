@@ -342,6 +342,8 @@ class Registration:
             num_values=num_values,
         )
         answer = self._reservation.declare(declaration)
+        if answer.data_warning:
+            self._refuse_other_data(answer.data_warning)
         self._reservation.adopt(answer.settings)
         self._agreed = declaring.fitting_length(answer)
         if length and self._agreed and length.differs_only_in_divisor(self._agreed):
@@ -352,6 +354,14 @@ class Registration:
             notify_of_site(self._site, "length_overruled", overruled)
         if not self.has_given_rounds and length is not None:
             check_pace(self._inputs.schedules.unprepared, self._site.size, lambda: length.steps)
+
+    def _refuse_other_data(self, difference: str) -> None:
+        """Raise `ConfigError`, unless the program says that the sites have the same examples."""
+        if self._inputs.vouches_for_data:
+            notify_of_site(self._site, "datasets_differ", difference)
+            return
+        self._reservation.release()  # a corrected attempt needs it
+        raise ConfigError(f"{difference}; if only their augmentation differs, `shard=True`")
 
     def _lengthen_rounds(self, divisor: int) -> None:
         """Give rounds that follow from the program's length as many examples as whole batches."""

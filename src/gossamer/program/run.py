@@ -127,7 +127,7 @@ class Run(ABC):
             loader: a `DataLoader`, or any other iterable of this rank's batches.
             shard: False if each site has data of its own, which only its ranks divide. Sites are
                 then weighted by `train.data_weights`, or else by the sizes of their data. None:
-                False if the run has that setting.
+                False if the run has that setting; otherwise a site whose data differ is refused.
         """
         self._driver.check_new()
         given: list[Any] = [loader, *schedulers]

@@ -67,10 +67,12 @@ from gossamer.program.ranks.tensor_parallel import ranks_per_batch
 from gossamer.program.registration import Registration
 from gossamer.program.reservation import Reservation
 from gossamer.program.run import Run
+from gossamer.program.schedule.added_groups import AddedGroups
 from gossamer.program.schedule.metric_agreement import MetricAgreement
 from gossamer.program.schedule.pooled_metrics import PooledMetrics
 from gossamer.program.schedule.run_length import RunLength
 from gossamer.program.schedule.schedules import check_pace, length_warning, steps_left_in
+from gossamer.program.schedule.unpassed import sole_schedulers
 from gossamer.program.sizes import program_sizes
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.models import (
@@ -307,11 +309,12 @@ class SiteRun(Run):
         if not has_length:
             return self
         self._check_not_finished()
+        self._adopt_schedulers()
         self.given.follow_state_on(self._reservation.settings())
+        self.given.settle_averages(self._reservation)
         self.given.settle_outside(self._reservation)
         position, plan = self.sites.declare_start(has_folder=self.options.folder is not None)
         self.given.program.rates.is_of_trainer = self.inputs.has_trainer
-        self.given.program.rates.adds_groups = self.inputs.adds_groups
         self.sites.fit_schedules(self.given.program.rates)
         self._made_engine = self._build_engine(position, plan)
         self._watchdog = RankWatchdog(self.engine)
@@ -319,6 +322,7 @@ class SiteRun(Run):
         self._phase = _Phase.INSIDE
         note_loop(self)
         try:
+            self.given.program.rates.adds_groups = self.inputs.adds_groups or self._own_groups()
             self.engine.begin()
             self.given.program.rates.begin(self.sites.method.inner_steps, position)
             self._agree_on_metrics()
@@ -336,6 +340,28 @@ class SiteRun(Run):
             self.leave()
             raise
         return self
+
+    def _adopt_schedulers(self) -> None:
+        """Take the optimizers' schedulers as given, if a program's own loop has passed none."""
+        optimizer = self.given.program.optimizer
+        found = []
+        if optimizer is not None and not (self.given.scheduler or self.inputs.has_trainer):
+            found = sole_schedulers(optimizer.optimizers, self.given.state.objects.values())
+        if set(self.sites.of_all_ranks(len(found))) == {len(found)} and found:
+            self.use(scheduler=self.inputs.schedules.adopt(found))
+
+    def _own_groups(self) -> AddedGroups | None:
+        """Follow the parameter groups that the program adds, until this site leaves."""
+        program = self.given.program
+        if program.optimizer is None:
+            return None
+        groups = AddedGroups(
+            program.optimizer,
+            program.values.model,
+            self.given.state.objects.values(),
+            has_master_weights=program.has_master_weights,
+        )
+        return self._after_leaving.enter_context(contextlib.closing(groups))
 
     def _start_worker(self) -> None:
         proxy = self.engine.proxy

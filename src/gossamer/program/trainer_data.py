@@ -107,6 +107,7 @@ class TrainerData:
                 self.division.lower_both(accumulate, user_loader.batch, measure)
             accumulate = self._lowered(accumulate, by_epochs, has_own_data=has_own_data)
             run.prepare(loader, shard=shard)
+            run.inputs.vouches_for_data = self._shard is True
             run.inputs.implies_size &= is_declared or self._is_shared is False
         else:
             has_own_data = not run.inputs.loader.site_data.is_shared

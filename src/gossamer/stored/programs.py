@@ -1,6 +1,6 @@
 """What a program's checkpoint says of its place in the data, and of the parameters that it has."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from gossamer.notices import notify_once
@@ -17,6 +17,18 @@ STAYS_LOCAL = (
 def lacks_outside(label: Mapping[str, Any]) -> bool:
     """Return whether a worker's checkpoint is of a run that exchanges only its model."""
     return FOLDERS not in (label.get("model") or {}).get("settings", {})
+
+
+def exchanges_any_of(paths: Iterable[str], label: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint's run exchanges parameters of the modules at these paths.
+
+    Up to 0.11.0 it did so with an `AveragedModel` that the program had not frozen.
+    """
+    starts = tuple(f"'{path}." for path in paths)
+    described = (label.get("model") or {}).items()
+    return any(
+        key.startswith("trained parameter") and own.startswith(starts) for key, own in described
+    )
 
 
 def open_order(saved: Any) -> Any:

@@ -63,6 +63,7 @@ class OptimizerState:
 
     Attributes:
         points: those of its tensors that have to move with the weights.
+        packages: those whose objects may be a part of the state.
     """
 
     def __init__(self, optimizer: Any) -> None:
@@ -74,7 +75,7 @@ class OptimizerState:
         kinds = (
             kind for layer in layers if not layer.wraps for kind in type(layer.optimizer).__mro__
         )
-        self._packages = set(map(package_of, kinds)) - {"torch", "builtins"}  # of its own objects
+        self.packages = set(map(package_of, kinds)) - {"torch", "builtins"}
 
     def parameters(self) -> list[Tensor]:
         """Return the optimizer's parameters in its own order, then any of wrapped ones."""
@@ -104,7 +105,7 @@ class OptimizerState:
         for key, each in ((_POINTS, self.points.marked), (_OUTSIDE, self.points.in_attributes())):
             for parameter, value in each.items():
                 found.setdefault(parameter, {})[key] = value
-        packages = self._packages
+        packages = self.packages
         return {
             owner: dict(
                 entry for key, value in own.items() for entry in flattened(key, value, packages)
@@ -131,7 +132,7 @@ class OptimizerState:
 
     def load(self, entries: Entries) -> None:
         """Load what `read` has returned, and own it from now on. With no entries, begin again."""
-        given = {owner: nested(own, self._packages) for owner, own in entries.items()}
+        given = {owner: nested(own, self.packages) for owner, own in entries.items()}
         self.points.kinds |= set(given.get(OWN, {}).pop(_POINTS, ()))
         points = {p: own.pop(_POINTS) for p, own in given.items() if _POINTS in own}
         outside = {p: own.pop(_OUTSIDE) for p, own in given.items() if _OUTSIDE in own}

@@ -9,7 +9,7 @@ from gossamer.notices import notify
 from gossamer.training.buffers import BufferLayout
 from gossamer.training.layout import ParameterLayout, part_of, plain_name
 from gossamer.training.tensor_kinds import overlapping, unusual_kind
-from gossamer.training.watch import StateWatch, warnings_of_averages
+from gossamer.training.watch import StateWatch, trainable_averages
 
 _LOOK_EVERY = 64  # batches; before that at each power of two
 
@@ -41,8 +41,12 @@ class SharedModuleCheck:
         self._watch = StateWatch(model, exchanged, all_may_be_caches=True)
         self._num_batches = 0
         self._has_warned = False
-        for message in warnings_of_averages(model):
-            notify("averaged_state", message)
+        for name in trainable_averages(model):
+            raise ConfigError(
+                f"{name!r} is an AveragedModel with trainable parameters, which an outer optimizer "
+                f"would move away from the average: keep the average in buffers, or train the "
+                f"model in a loop of your own, with `gm.join`"
+            )
 
     def after_batch(self) -> None:
         """Count a batch, and at times look at the model. Raises `ConfigError`."""

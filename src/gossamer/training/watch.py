@@ -74,10 +74,8 @@ class StateWatch:
                 path, _, leaf = raw.rpartition(".")
                 is_cache = leaf in part_of(self._model, path)._non_persistent_buffers_set
                 yield Watched(name, "non-persistent buffer" if is_cache else "buffer", buffer)
-        for path, module in self._model.named_modules():
-            if type(module).get_extra_state is not nn.Module.get_extra_state:
-                name = plain_name(f"{path}._extra_state".lstrip("."))
-                yield Watched(name, "extra state", module.get_extra_state())
+        for name, module in extra_state_owners(self._model).items():
+            yield Watched(name, "extra state", module.get_extra_state())
 
     def _look(self) -> list[tuple[Watched, _Fingerprint]]:
         """Return each value with its fingerprint, after one wait for each device."""
@@ -109,18 +107,28 @@ class StateWatch:
         return found
 
 
-def warnings_of_averages(model: nn.Module) -> list[str]:
-    """Return a warning for each `AveragedModel` in a model, unless it is frozen.
-
-    PyTorch leaves its copy of the weights trainable.
-    """
-    return [
-        f"{plain_name(path)!r} is an AveragedModel with trainable parameters, so that they are "
-        f"sent in each round, and an outer optimizer moves them away from the average. Freeze it "
-        f"with `requires_grad_(False)` and pass it as `ema=`; in a task, keep it in buffers"
+def extra_state_owners(model: nn.Module) -> dict[str, nn.Module]:
+    """Return the modules that have `get_extra_state`, by that state's name in the state dict."""
+    return {
+        plain_name(f"{path}._extra_state".lstrip(".")): module
         for path, module in model.named_modules()
-        if isinstance(module, AveragedModel) and any(p.requires_grad for p in module.parameters())
-    ]
+        if type(module).get_extra_state is not nn.Module.get_extra_state
+    }
+
+
+def trainable_averages(model: nn.Module) -> dict[str, AveragedModel]:
+    """Return each `AveragedModel` that PyTorch has left trainable, beside the layers it copies.
+
+    Without those it is a model that the program goes on to train.
+    """
+    found = {}
+    for path, module in model.named_modules():
+        if isinstance(module, AveragedModel):
+            own = {weight for weight in module.parameters() if weight.requires_grad}
+            others = (p.shape for p in model.parameters() if p.requires_grad and p not in own)
+            if own and Counter(weight.shape for weight in own) <= Counter(others):
+                found[plain_name(path)] = module
+    return found
 
 
 def _fingerprint(value: object, unread: _Unread) -> _Fingerprint:

@@ -35,6 +35,10 @@ TAPE = "tape.jsonl"
 OUTSIDE_MODEL = "outside_model"
 EMA_WEIGHTS = "ema_weights"
 EMA_STEPS = "ema_weights_steps"  # the kept tensor that counts an EMA's updates
+# The beginnings of names in `Replica.kept` whose tensors are bytes, and no part of a model.
+KEPT_EXTRA_STATE = "extra state:"
+KEPT_ZEROS = "zeros:"
+KEPT_BYTES = (KEPT_EXTRA_STATE, KEPT_ZEROS)
 TEMPLATE = "template"  # see `gossamer.cluster.storage.pretrained`
 PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
 UNREVISED_MODEL = "last_merge"  # beside it; see `gossamer.cluster.storage.revised_model`

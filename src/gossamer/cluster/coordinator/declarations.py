@@ -131,8 +131,8 @@ class Declarations:
             return None
         return (
             f"the data of worker {site.worker} differs from what worker {first.worker} began with, "
-            f"so some examples are skipped and others repeated: {found}. If each site has data of "
-            f"its own, pass `shard=False`"
+            f"so dividing it would skip some examples and repeat others: {found}. If each site has "
+            f"data of its own, pass `shard=False`"
         )
 
     def resumed_from(self, membership: Membership) -> Reached | None:

@@ -16,6 +16,7 @@ from gossamer.utils.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
 
 RECORD = "loading.json"
 WEIGHTS = "model.safetensors"
+EXTRA_STATE = "extra_state.pt"
 OTHER_WEIGHTS = "other_weights.safetensors"
 
 _DottedName = Annotated[str, StringConstraints(pattern=r"^[\w.]*$")]
@@ -30,6 +31,7 @@ class Loading(BaseModel, frozen=True):
             neither.
         module, class_name: of the model; no module if the class is the program's own.
         is_partial: the weights are not the model's whole state dict.
+        has_extra_state: that state dict has other values than tensors, on which `load_model` fails.
         adapters: the subfolder of each adapter, by name; the active ones come first.
         others: the trained tensors that this way leaves out, and that are in `OTHER_WEIGHTS`.
         renamed: by file and stored name, the program's name of each tensor that has another.
@@ -40,6 +42,7 @@ class Loading(BaseModel, frozen=True):
     module: _DottedName = ""
     class_name: _DottedName = ""
     is_partial: bool = False
+    has_extra_state: bool = False
     adapters: dict[str, str] = {}
     active_adapters: list[str] = []
     others: list[str] = []
@@ -83,7 +86,11 @@ def _quoted(text: str | Path) -> str:
 
 def _lines_for(loading: Loading, folder: Path, model: str) -> Iterator[str]:
     kind = loading.class_name
-    if loading.way == "weights":
+    if loading.way == "weights" and loading.has_extra_state:
+        yield "from safetensors.torch import load_file"
+        yield f"# first build `{model}` as your program does"
+        yield f"{model}.load_state_dict(load_file({_quoted(folder / WEIGHTS)}), strict=False)"
+    elif loading.way == "weights":
         strict = ", strict=False" if loading.is_partial else ""
         yield "from safetensors.torch import load_model"
         yield f"# first build `{model}` as your program does"
@@ -100,6 +107,9 @@ def _lines_for(loading: Loading, folder: Path, model: str) -> Iterator[str]:
         yield "from safetensors.torch import load_file"
         yield f"# if `{model}` lacks {tensors_named(loading.others)}, add that as your program does"
         yield f"{model}.load_state_dict(load_file({_quoted(folder / OTHER_WEIGHTS)}), strict=False)"
+    if (folder / EXTRA_STATE).is_file():
+        yield "import torch"
+        yield f"{model}.load_state_dict(torch.load({_quoted(folder / EXTRA_STATE)}), strict=False)"
 
 
 def _adapter_lines(loading: Loading, folder: Path, model: str) -> Iterator[str]:

@@ -47,7 +47,6 @@ from gossamer.program.ranks.site import raisable
 from gossamer.program.schedule.loop_scaling import LoopScaling
 from gossamer.program.state.ema import EmaObserver
 from gossamer.program.state.generators import GlobalGenerators
-from gossamer.program.state.moved_zeros import MovedZeros
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.optimizer import UserMoments, UserOptimizer
 from gossamer.program.state.projection_search import ProjectionSearch
@@ -61,6 +60,8 @@ from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import to_host
 from gossamer.training.replica import TrainReport
 from gossamer.utils.streams import finish_queued
+
+_SINGLE_STEP = Train(num_steps=1, in_parts=False)  # of a method that exchanges after each step
 
 
 @dataclass
@@ -121,7 +122,6 @@ class UserEngine:
         step_ratio = None if setup.position is None else float(setup.plan.step_ratio)
         ema = EmaObserver(setup.ema, self.values.model, self.site, step_ratio)
         self._average_checks = AverageChecks(self.values, self.site)
-        self._moved_zeros = MovedZeros(self.values, self.site, is_on=setup.project is None)
         self._batches = RecentBatches(setup.called_model, self.site)
         recording = [self._batches] if self._batches.has_layers else []
         self._common_observers = (self._projections, zeros, ema, *recording)
@@ -195,6 +195,7 @@ class UserEngine:
         """Remove the engine's hooks from the user's optimizers, schedulers, EMAs and RNGs."""
         setup = self.setup
         self._weights.copies.close()
+        self._weights.pruned.close()
         self._projections.close()
         self._batches.close()
         setup.program.rates.close()
@@ -404,7 +405,7 @@ class UserEngine:
     def _prepare_for(self, command: SiteCommand, asked: EngineRequest) -> None:
         if command.method_is_new:
             self._weights.note_replaced()
-        if command.kept:
+        if command.kept is not None:
             with self._handoff.worker.copying():
                 self._weights.give_kept(command.kept)
 
@@ -428,18 +429,18 @@ class UserEngine:
             else:
                 slots = self._weights.take(request.slots, to_write=request.to_write)
                 if request.to_write:
-                    after_each_step = self._steps.request == Train(num_steps=1, in_parts=False)
+                    after_each_step = self._steps.request == _SINGLE_STEP
                     self._average_checks.before_write(slots, after_each_step=after_each_step)
                     if not after_each_step:  # or all tensors would be sampled in every step
-                        self._moved_zeros.before_write(slots)
+                        self._weights.pruned.before_write(slots)
                 if request.slots is not None:
                     return
+            if self._steps.request != _SINGLE_STEP:
+                self._weights.pruned.review()
             self._weights.take_kept()
         if program.optimizer is not None:
             schedule = program.rates.state(self.replica.worker) | self._scaling.state()
             self._inbox.publish_schedule(schedule)
-            if program.rates.adds_groups is None:
-                program.optimizer.check_groups()
             program.optimizer.check()
 
     def _end_training(self, request: Conclude | End, command: SiteCommand) -> None:
@@ -528,14 +529,13 @@ class UserEngine:
         for observer in reversed(self._observers()):
             observer.after_merge(slots, trains_next=trains_next)
         if trains_next:
-            self._moved_zeros.before_steps()
+            self._weights.pruned.before_steps()
 
     def _yield_to_method(self) -> bool:
         """End the turn, and wait for the next one; return False if the run is over."""
         if self._steps.num_done:
             for observer in self._observers():
                 observer.before_merge()
-            self._moved_zeros.after_steps()
         self._end_turn()
         return self.wait()
 
@@ -549,11 +549,9 @@ class UserEngine:
             return
         self._correct_estimates(steps.num_samples)
         # First, because the model's own process group may time out if one process is much later.
-        loss, num_samples, num_overwritten, num_with_moved_zeros = self.site.sum(
-            [float(steps.loss_sum), steps.num_samples, is_overwritten, self._moved_zeros.judge()]
+        loss, num_samples, num_overwritten = self.site.sum(
+            [float(steps.loss_sum), steps.num_samples, is_overwritten]
         )
-        if num_with_moved_zeros:
-            self._moved_zeros.warn()
         num_samples = self._count_turn(num_samples)  # reading the loss has awaited the device
         self._weights.note_trained()
         with self._handoff.worker.copying():

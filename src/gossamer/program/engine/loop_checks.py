@@ -1,4 +1,4 @@
-"""Warns of mistakes in a user's loop that would otherwise spoil a run silently."""
+"""Finds mistakes in a user's loop that would otherwise spoil a run silently."""
 
 import warnings
 
@@ -6,6 +6,7 @@ from gossamer.program.engine.setup import EngineSetup
 from gossamer.program.engine.step_check import StepCheck
 from gossamer.program.ranks.site import notify_of_site
 from gossamer.program.schedule.run_length import TokenCheck
+from gossamer.program.schedule.unpassed import StraySchedulers
 
 OVER_READS_MAX = 1000  # so many reads of `Run.over` without a step suggest an empty loader
 
@@ -17,6 +18,7 @@ class LoopChecks:
         self._setup = setup
         self._site = setup.program.site
         self._steps: StepCheck | None = None  # from `begin` on
+        self._strays: StraySchedulers | None = None
         self._tokens = TokenCheck()
         self._num_over_reads = 0  # since the last step
 
@@ -25,9 +27,14 @@ class LoopChecks:
         program = self._setup.program
         sees_overflows = program.optimizer is not None and program.optimizer.steps_on_overflow
         self._steps = StepCheck(program.values.model, sees_overflows=sees_overflows)
+        if program.optimizer is not None:
+            state = self._setup.user_state.objects.values()
+            self._strays = StraySchedulers(program.optimizer.optimizers, state, program.rates)
 
     def close(self) -> None:
-        """Remove the hook."""
+        """Remove the hooks."""
+        if self._strays is not None:
+            self._strays.close()
         if self._steps is not None:
             self._steps.end()
 
@@ -43,11 +50,11 @@ class LoopChecks:
             )
 
     def check_step(self, *, is_first: bool) -> None:
-        """Check a call of `run.step`."""
+        """Check a call of `run.step`. Raises `ConfigError`."""
         program = self._setup.program
         self._num_over_reads = 0
-        if is_first:
-            program.rates.check_passed(self._setup.user_state.objects.values())
+        if self._strays is not None:
+            self._strays.check()
         if self._steps is not None and self._steps.called():
             notify_of_site(
                 self._site,

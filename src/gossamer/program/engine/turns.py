@@ -246,7 +246,7 @@ class TurnEngine(UserEngine):
         slots = {part.slot for part in written}
         if written:
             self._write_checks.before_write(written)
-            self._moved_zeros.before_write(slots)
+            self._weights.pruned.before_write(slots)
             self._write(exchange, request.writes, asked.turn)
             self._weights.note_updated(slots)
         reads = map(self._parts_in, request.reads)
@@ -347,17 +347,14 @@ class TurnEngine(UserEngine):
         take_buffers = self.values.queue_buffers(self._device)
         if isinstance(command.request, Refresh | RefreshRest):
             self._weights.copies.sample_ahead(self._to_host)
+            self._weights.pruned.sample_ahead(self._to_host)
         began_s = time.monotonic()
         finish_queued(self._device)
         waited_s = time.monotonic() - began_s
         take_buffers()
         if self.replica.room is not None:
             self.replica.room.measure()
-        total, num_overwritten, num_with_moved_zeros = self.site.sum(
-            [float(loss), self._write_checks.judge(), self._moved_zeros.judge()]
-        )
-        if num_with_moved_zeros:
-            self._moved_zeros.warn()
+        total, num_overwritten = self.site.sum([float(loss), self._write_checks.judge()])
         losses = Losses(total / self.site.size, num_steps, waited_s)
         self._findings = Findings(losses, span, is_overwritten=num_overwritten > 0)
 

@@ -13,9 +13,11 @@ from gossamer.program.ranks.tensor_parallel import ranks_per_batch
 from gossamer.program.state.copies import CopyCheck
 from gossamer.program.state.kept_state import KeptState
 from gossamer.program.state.models import models_by_folder
+from gossamer.program.state.pruned_weights import PrunedWeights
 from gossamer.runtime.identity.description import SETTINGS
 from gossamer.stored.programs import FOLDERS
 from gossamer.training.replica import Replica
+from gossamer.utils.run_files import KEPT_ZEROS
 
 
 class WeightSync:
@@ -26,6 +28,7 @@ class WeightSync:
         written: the slots that the method may have changed in the flat vector.
         is_ahead: the model trains in turns, which write to it directly; its buffers are newer too.
         copies: checks that the ranks' copies of the weights agree.
+        pruned: restores the zeros that the loop has made.
     """
 
     _kept: KeptState  # from `begin` on
@@ -40,6 +43,7 @@ class WeightSync:
         self.written = set(self._all)
         self.is_ahead = False
         self.copies = CopyCheck(self._values, setup.program.site)
+        self.pruned = PrunedWeights(self._values, setup.program.site, is_on=setup.project is None)
 
     def begin(self) -> None:
         """Read the model's weights, and describe the model in the replica.
@@ -78,6 +82,7 @@ class WeightSync:
         self.behind = set()
         self.written = set(self._all)
         self._values.holds_masks = False
+        self.pruned.note_replaced()
 
     def note_updated(self, slots: set[int]) -> None:
         """Note a turn's updates, which went to the flat vector unless that was behind."""
@@ -136,7 +141,7 @@ class WeightSync:
     def take_kept(self, frozen: Collection[str] = ()) -> None:
         """Renew `Replica.kept` from the model; it has the parameters `frozen` from now on."""
         self._kept.include(frozen)
-        self._own_kept = self._kept.take()
+        self._own_kept = self._kept.take() | self.pruned.take()
         self._replica.kept = self._own_kept
 
     def received_kept(self) -> dict[str, list[int]] | None:
@@ -148,7 +153,11 @@ class WeightSync:
 
     def give_kept(self, shapes: dict[str, list[int]]) -> None:
         """Copy rank 0's `Replica.kept` to the models of all ranks."""
-        self._kept.give(shapes, self._replica.kept)
+        zeros = [name for name in shapes if name.startswith(KEPT_ZEROS)]
+        self.pruned.give(zeros, self._replica.kept)
+        shapes = {name: shape for name, shape in shapes.items() if name not in zeros}
+        if shapes:
+            self._kept.give(shapes, self._replica.kept)
         if masks := self._values.masks.intersection(shapes):  # in place of their mean
             self._values.take_buffers(masks)
 

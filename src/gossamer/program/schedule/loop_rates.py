@@ -6,7 +6,7 @@ moves them to the run's step, and records the learning rates for the coordinator
 """
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from fractions import Fraction
 from typing import Any, Protocol
@@ -16,21 +16,16 @@ from torch.utils.hooks import RemovableHandle
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.process.position import Position
 from gossamer.membership.protocol import GROUPS_REPORTED, RATES_APART, RATES_REPORTED, UsedRate
-from gossamer.notices import notify, notify_once
+from gossamer.notices import notify
 from gossamer.program.ranks.commands import WorkerState
 from gossamer.program.ranks.site import Site, notify_of_site
 from gossamer.program.schedule.hyperparameters import Hyperparameters, overruled_warning
-from gossamer.program.schedule.rate_checks import (
-    DriftCheck,
-    call_before_steps,
-    unpassed_warning,
-)
+from gossamer.program.schedule.rate_checks import DriftCheck, call_before_steps
 from gossamer.program.schedule.run_length import RunLength
 from gossamer.program.schedule.schedule_clock import ScheduleClock
 from gossamer.program.schedule.schedule_pacing import PacedSchedule
 from gossamer.program.schedule.scheduler_kinds import stated_length
 from gossamer.program.schedule.schedules import EpochPlan
-from gossamer.program.schedule.watched_scheduler import take_new_scheduler
 from gossamer.program.state.optimizer import UserOptimizer, UserSchedule, groups_of
 
 _STEPS_SEEN = 3  # steps that it takes to see how a loop calls its schedulers
@@ -38,7 +33,7 @@ _VALUES_REPORTED = 256  # with many parameter groups, a report has fewer rounds
 
 
 class AddsGroups(Protocol):
-    """A part of a Trainer that adds groups to the optimizers during the run."""
+    """A loop, or a part of a Trainer, that adds groups to the optimizers during the run."""
 
     def state(self) -> dict[str, Any]:
         """Return how far it has come, as JSON data."""
@@ -132,8 +127,8 @@ class LoopRates:
         state: dict[str, Any] = {}
         if self.schedule:
             state = self.schedule.state()
-        if self.adds_groups is not None:
-            state["added_groups"] = self.adds_groups.state()
+        if self.adds_groups is not None and (added := self.adds_groups.state()):
+            state["added_groups"] = added
         if self._length is not None:
             state["length"] = [self._length.tokens, self._length.num_steps]
         if self._clock is not None:
@@ -231,15 +226,6 @@ class LoopRates:
 
     # ------------------------------------------------------------------------------------- the loop
 
-    def check_passed(self, state: Iterable[object]) -> None:
-        """Warn of an LR scheduler that was passed neither to the run nor in `state=`."""
-        passed = [stateful for stateful in state if hasattr(stateful, "optimizer")]
-        passed += self.schedule.schedulers if self.schedule else []
-        if not self._optimizer:
-            return
-        if warning := unpassed_warning(self._optimizer, passed):
-            notify_of_site(self._site, "scheduler_not_passed", warning)
-
     def begin_epoch(self, epoch: int) -> None:
         """Move the schedulers to the epoch that `Run.epochs` is starting."""
         self._epoch = epoch
@@ -258,7 +244,6 @@ class LoopRates:
         if not self._sees_optimizer:  # perhaps the next step's rate, so filed under a half step
             self._note_rate(0.5)
         self._step += 1
-        self._check_new_schedulers()
         self._steps_here += 1
         if self.schedule is not None:
             self.schedule.after_step()
@@ -266,20 +251,6 @@ class LoopRates:
                 self._check_length(self._unchecked, self.schedule)
             if self.schedule.has_begun_phase and not self.reads_progress:
                 self._report_phase(self.schedule)
-
-    def _check_new_schedulers(self) -> None:
-        """Warn of a scheduler that the loop has made after its first step."""
-        if not (self._optimizer and self._position):
-            return
-        for optimizer in self._optimizer.optimizers:
-            name = take_new_scheduler(optimizer)
-            if name and self._steps_here and self._site.is_leader:
-                notify_once(
-                    "scheduler_made_late",
-                    f"the loop has made a {name} during the run, which follows only this site's "
-                    f"steps and is not restored after a restart; create it before the loop, and "
-                    f"give it to `run.prepare`",
-                )
 
     def _report_phase(self, schedule: PacedSchedule) -> None:
         """Tell the user that the loop has switched to another scheduler, perhaps too late.

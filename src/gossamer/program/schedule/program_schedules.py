@@ -69,6 +69,15 @@ class ProgramSchedules:
         self.made_for = "alone unless stated" if self.knows_share else "alone"
         return list(self._schedulers)
 
+    def adopt(self, found: Sequence[Any]) -> list[Any]:
+        """Register schedulers that the program has not passed, and return all known schedulers.
+
+        Only after it has read a site's share of the loader can it have sized them for the run.
+        """
+        if self._loader is None or self._loader.has_told_length:
+            return list(found)
+        return self.prepare(found)
+
     def count_alone(self, given: object) -> None:
         """Register a Trainer's schedulers, which were sized for training on all data by itself."""
         self.use(given)

@@ -1,17 +1,15 @@
 """Warns of learning-rate schedules that do not follow the run.
 
-A scheduler that the run was not given begins again at a restart, and one that counts only the
-site's steps drifts from the run's. Both would go unnoticed, so this module looks for them.
+A schedule that counts only the site's steps drifts from the run's, which would go unnoticed.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import torch
 from torch.utils.hooks import RemovableHandle
 
 from gossamer.program.schedule.run_length import RunLength
 from gossamer.program.schedule.schedule_pacing import PacedSchedule
-from gossamer.program.schedule.scheduler_kinds import schedulers_in
 from gossamer.program.state.optimizer import UserOptimizer
 from gossamer.training.optimizer_state import layers_of
 
@@ -36,20 +34,6 @@ def call_before_steps(optimizer: UserOptimizer, call: Callable[[], None]) -> lis
 def _has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
     # `initial_lr` is no sign of one: loops that compute their rates set it too.
     return hasattr(optimizer.step, "_wrapped_by_lr_sched")
-
-
-def unpassed_warning(optimizer: UserOptimizer, passed: Iterable[object]) -> str | None:
-    """Return a warning if an optimizer has a scheduler of PyTorch that is not among `passed`."""
-    known = [getattr(scheduler, "optimizer", None) for scheduler in schedulers_in(passed)]
-    for layers in map(layers_of, optimizer.optimizers if None not in known else ()):
-        if any(map(_has_scheduler, layers)) and not any(
-            layers[0] in layers_of(scheduled) for scheduled in known
-        ):
-            return (
-                f"{type(layers[0]).__name__} has a scheduler that the run does not know, so the "
-                f"schedule would begin again after a restart; give it to `run.prepare`"
-            )
-    return None
 
 
 class DriftCheck:

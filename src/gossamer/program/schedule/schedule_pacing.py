@@ -69,6 +69,11 @@ class PacedSchedule:
             watched.close()
 
     @property
+    def is_calling(self) -> bool:
+        """True during a call of one of the schedulers, which may step others in turn."""
+        return self._calling is not None
+
+    @property
     def num_with_metric(self) -> int:
         """The number of schedulers that follow a metric."""
         return sum(watched.needs_metric for watched in self._watched)

@@ -1,19 +1,17 @@
 """Intercepts the calls of learning-rate schedulers, which have no hooks of their own.
 
 The run has to see a loop's calls in order to repeat or undo them. So the stepping method of each
-scheduler's class is wrapped, as is `LRScheduler.__init__`, to notice schedulers made during the
-run.
+scheduler's class is wrapped.
 """
 
 import math
 from collections.abc import Callable, Mapping
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from numbers import Real
 from typing import Any
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakValueDictionary
 
 import torch
-from torch.optim.lr_scheduler import LRScheduler
 
 from gossamer.program.schedule.call_counts import CallCount, Progress
 from gossamer.program.schedule.metric_agreement import Arguments, MetricAgreement
@@ -21,7 +19,6 @@ from gossamer.program.schedule.pooled_metrics import PooledMetrics
 from gossamer.program.schedule.scheduler_kinds import accepts, needs_metric, stepping_method
 
 _watched: WeakValueDictionary[tuple[int, str], WatchedScheduler] = WeakValueDictionary()
-_newest: WeakKeyDictionary[object, str] = WeakKeyDictionary()  # a scheduler's class, by optimizer
 
 
 class WatchedScheduler:
@@ -144,27 +141,6 @@ class WatchedScheduler:
         count.offset = counted - now.steps
         if abs(count.offset) > 1:  # the loop's count has begun with a phase, or before this site
             count.offset = 0 if has_clock and counted > 2 else counted - now.from_time - 1
-
-
-def take_new_scheduler(optimizer: object) -> str | None:
-    """Return the class name of an LR scheduler created for `optimizer` since the last call.
-
-    Returns None if there is none. The first call wraps `LRScheduler.__init__` to find out.
-    """
-    _hook_constructor()
-    return _newest.pop(optimizer) if optimizer in _newest else None
-
-
-@cache
-def _hook_constructor() -> None:
-    construct = LRScheduler.__init__
-
-    @wraps(construct)
-    def _hooked(self: Any, optimizer: Any, *args: Any, **named: Any) -> None:
-        construct(self, optimizer, *args, **named)
-        _newest[optimizer] = type(self).__name__
-
-    LRScheduler.__init__ = _hooked  # type: ignore[method-assign]
 
 
 def _hook_class(kind: type, name: str) -> None:

@@ -20,7 +20,7 @@ from torch.utils.hooks import RemovableHandle
 
 from gossamer.errors import ConfigError
 from gossamer.printing import tensors_named
-from gossamer.program.ranks.site import Site, notify_of_site
+from gossamer.program.ranks.site import Site
 from gossamer.program.state.parameters import Slots, UserParameters, sampled
 from gossamer.sharding.crc import crc32
 from gossamer.training.layout import plain_name
@@ -65,6 +65,12 @@ class CopyCheck:
         an optimizer hook records their gradients for `check_withheld`.
         """
         self._slots = set(self._values.copies()) if self._site.size > 1 else set()
+        # A number outside the model, such as a temperature, has no rows to mix: it is rank 0's.
+        self._slots -= {
+            index
+            for index, slot in enumerate(self._values.layout.slots)
+            if slot.numel == 1 and slot.name.startswith(f"{OUTSIDE_MODEL}.")
+        }
         if withholds:
             self._values.withheld = self._differing(self._sample(None))
         if self._values.withheld:
@@ -163,10 +169,7 @@ class CopyCheck:
         self._before |= ahead
 
     def _check(self, now: Samples, before: Samples) -> None:
-        """Raise `ConfigError` if samples differ between ranks, relative to `now - before`.
-
-        If only parameters outside the model differ, warn instead, and stop checking those.
-        """
+        """Raise `ConfigError` if samples differ between ranks, relative to `now - before`."""
         if now and not self._are_equal(now):
             apart = self._distances(now)
             change = {slot: float((now[slot] - before[slot]).norm()) for slot in now}
@@ -176,15 +179,13 @@ class CopyCheck:
             slots = [slot for slot, count in zip(now, counts, strict=True) if count]
             names = self._values.layout.names
             if slots and all(names[slot].startswith(f"{OUTSIDE_MODEL}.") for slot in slots):
-                self._slots.difference_update(slots)  # DDP does not average their gradients
-                notify_of_site(
-                    self._site,
-                    "outside_parameters_differ",
+                raise ConfigError(
                     "the ranks of this site train parameters outside the model separately, and "
-                    "the run takes some rows from each. Average their gradients; or, if they are "
-                    "each rank's own, pass their module in `state=` and start a new run",
+                    "the run would mix their rows. DistributedDataParallel does not average their "
+                    "gradients: make them a part of the model, or all-reduce their gradients. If "
+                    "they are each rank's own, pass their module in `state=`"
                 )
-            elif slots:
+            if slots:
                 raise ConfigError(
                     f"the ranks of this site train separately: {len(slots)} of their parameters, "
                     f"such as {names[slots[0]]!r}, differ under one name, and "

@@ -57,6 +57,11 @@ class Ema:
             self._of_trainer.append(f"{EMA_WEIGHTS}.trainer_{len(self._of_trainer)}")
             self._add(self._of_trainer[-1], average)
 
+    def add_of_model(self, path: str, average: object) -> None:
+        """Register an EMA that is a part of the model, unless the program has passed it."""
+        if not any(average is known for known in self._objects.values()):
+            self._add(f"{EMA_WEIGHTS}.{path}", average)
+
     def _add(self, name: str, given: Any) -> None:
         if not is_uniform(given):
             self._decays[name] = decay_of(given)

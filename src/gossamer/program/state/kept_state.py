@@ -18,9 +18,12 @@ from gossamer.comm.manifest import is_sendable
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, named_parameters, notify_of_site, whole_of
 from gossamer.program.state.ema import Ema
+from gossamer.program.state.extra_state import ExtraStates
 from gossamer.program.state.models import apart_from
+from gossamer.sharding import gathered
 from gossamer.training.tensor_kinds import unusual_kind
-from gossamer.training.watch import StateWatch, Watched, warnings_of_averages
+from gossamer.training.watch import StateWatch, Watched
+from gossamer.utils.run_files import KEPT_EXTRA_STATE
 
 _MOVES_ALLOWED = 1  # the steps before a parameter was frozen may still have to be averaged
 
@@ -55,8 +58,7 @@ class KeptState:
         self._kept: set[str] = set()  # membership tests only
         self._has_warned = False
         self._lost_kinds: set[str] = set()  # membership tests only
-        for warning in warnings_of_averages(model):
-            notify_of_site(site, "averaged_state", warning)
+        self._extra = ExtraStates(model)
 
     @property
     def numel_max(self) -> int:
@@ -84,15 +86,16 @@ class KeptState:
     def take(self) -> dict[str, Tensor]:
         """Return the non-averaged tensors that have changed so far, by name and not copied.
 
-        They include the EMAs. Only rank 0 gets them; the other ranks get an empty dict.
+        They include the EMAs and the modules' extra states. Only rank 0 gets them.
         """
         tensors = self._changed() | (self._ema.kept() if self._ema.steps else {})
         kept = {name: whole_of(self._site, tensor) for name, tensor in tensors.items()}
-        return kept if self._site.is_leader else {}
+        return kept | self._extra.take() if self._site.is_leader else {}
 
     def _changed(self) -> dict[str, Tensor]:
         """Return the non-averaged tensors that have changed on any rank so far; warn once."""
         changes = {change.name: change for change in self._watch.changes()}
+        changes = {name: own for name, own in changes.items() if not self._extra.include(name)}
         counts = self._site.sum([name in changes for name in self._shapes]) if self._shapes else []
         changed = [name for name, count in zip(self._shapes, counts, strict=True) if count]
         if not (changes or changed or self._kept):
@@ -137,6 +140,11 @@ class KeptState:
 
         Raises `ConfigError` if the model has no tensor of such a name and shape.
         """
+        extra = [name for name in shapes if name.startswith(KEPT_EXTRA_STATE)]
+        for name in extra:
+            each = [gathered(wholes[name]).cpu()] * self._site.size if self._site.is_leader else []
+            self._extra.give(name, self._site.hand_out(each))
+        shapes = {name: shape for name, shape in shapes.items() if name not in extra}
         with self._ema.writing() as of_ema:
             targets = self._tensors() | of_ema
             for name, shape in shapes.items():

@@ -22,7 +22,7 @@ from gossamer.program.state.zero_engines import is_engine
 from gossamer.training.layout import plain_name
 from gossamer.training.model_tensors import exported_tensors
 from gossamer.training.tensor_kinds import overlapping, unusual_kind
-from gossamer.utils.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
+from gossamer.utils.run_files import EMA_WEIGHTS, KEPT_BYTES, OUTSIDE_MODEL
 
 Models = nn.Module | Mapping[str, nn.Module] | Sequence[nn.Module]
 
@@ -85,7 +85,8 @@ def changed_names(trained: Iterable[str], kept: Iterable[str]) -> list[str]:
     Those are the trained ones, and the kept ones: frozen, but changed or drawn at random. Of PEFT's
     copies of a layer only the trained one is used.
     """
-    return [*trained, *(name for name in kept if "original_module" not in name.split("."))]
+    weights = (name for name in kept if not name.startswith(KEPT_BYTES))
+    return [*trained, *(name for name in weights if "original_module" not in name.split("."))]
 
 
 def trained_in(part: nn.Module, folder: str, trained: Collection[str]) -> set[str]:

@@ -5,7 +5,6 @@ state becomes tensors that are named after their parameters, and scheduler state
 """
 
 import math
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -17,7 +16,16 @@ from torch import Tensor, nn
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.program.ranks.commands import Form
-from gossamer.program.ranks.site import ALONE, Site, local_part, named_parameters, whole_of
+from gossamer.program.ranks.site import (
+    ALONE,
+    Site,
+    local_part,
+    named_parameters,
+    notify_of_site,
+    whole_of,
+)
+from gossamer.program.state import rank_states
+from gossamer.program.state.rank_states import is_dtensor
 from gossamer.training.optimizer_state import (
     OWN,
     SCHEDULED,
@@ -83,9 +91,8 @@ class UserOptimizer:
             for points in self._points:
                 points.moved_by_others = lambda: master_weights().values()
         self._num_steps = 0
-        self._num_groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
         self._is_unsendable = False  # the state cannot be sent
-        self._has_compared = False  # the ranks' states; done rarely, as it waits for the device
+        self._packages = set().union(*(state.packages for state in self._states))
 
     @property
     def learning_rate(self) -> Tensor | float:
@@ -182,59 +189,46 @@ class UserOptimizer:
             if parameter.requires_grad and id(parameter) not in known
         ]
 
-    def check_groups(self) -> None:
-        """Warn once of each parameter group that is new, as a restarted process would lack it."""
-        for index, optimizer in enumerate(self.optimizers):
-            if len(optimizer.param_groups) > self._num_groups[index]:
-                self._num_groups[index] = len(optimizer.param_groups)
-                warnings.warn(
-                    f"{type(optimizer).__name__} has got another group of parameters since "
-                    f"`gm.join`, and a worker that joins or returns without it is refused. "
-                    f"{_ADD_EARLY}",
-                    stacklevel=6,  # the caller of `Run.step`
-                )
-
     def check(self) -> None:
         """Warn once of optimizer state that cannot be saved or sent."""
         if self._is_unsendable:
             return
-        values = list(self._values())
-        faults = []
-        for optimizer_name, name, value in values:
-            kind = _unsendable_kind(value)
-            if kind is not None:
-                faults.append(
-                    f"{optimizer_name} keeps {name.rpartition('.')[2]!r} as {kind}, which is "
-                    f"neither an ordinary tensor nor a plain value, and"
-                )
-        compares = self._site.size > 1 and not self._has_compared
-        self._has_compared = self._num_steps > 0
-        if compares and _differs_between_ranks(self._site, values):
-            faults.append(
-                f"{type(self.optimizers[0]).__name__} has a different state on each process of "
-                f"this site, though not by `fully_shard`, so that it"
-            )
+        faults = [
+            f"{optimizer_name} keeps {name.rpartition('.')[2]!r} as {kind}"
+            for optimizer_name, name, value in self._values()
+            for part in self._parts_of(value)
+            if (kind := _unsendable_kind(part)) is not None
+        ]
         self._is_unsendable = self._site.sum([len(faults)])[0] > 0
         if faults:
             notify(
                 "optimizer_state_not_kept",
-                f"{faults[0]} cannot be saved or sent: a worker that joins or returns begins with "
-                f"a fresh optimizer",
+                f"{faults[0]}, which is neither an ordinary tensor nor a plain value, and cannot "
+                f"be saved or sent: a worker that joins or returns begins with a fresh optimizer",
             )
+
+    def _parts_of(self, value: Any) -> Iterable[Any]:
+        """Return what is stored of a value: itself, or the contents of an unusual shard."""
+        if self._site.size > 1 and is_dtensor(value) and not is_ordinary(value):
+            return rank_states.shard_entries(value, self._packages).values()
+        return [value]
 
     def state_tensors(self) -> dict[str, Tensor]:
         """Return the optimizer state as named tensors, not copied; rank 0 gets all ranks' shards.
 
         The result is empty if `check` has warned that the state cannot be sent.
         """
-        if self._site.size > 1:  # its processes must have the same tensors to combine
-            self._has_compared = False
+        if self._site.size > 1:
             self.check()
         if self._is_unsendable:
             return {}
+        values = sorted(self._values(), key=lambda entry: entry[1])
+        if self._site.size > 1 and _is_by_rank(self._site, values):
+            named = {name: value for _, name, value in values}
+            return rank_states.collected(self._site, named, self._packages)
         kept = {
             name: whole_of(self._site, value) if isinstance(value, Tensor) else value
-            for _, name, value in sorted(self._values(), key=lambda entry: entry[1])
+            for _, name, value in values
         }
         self._site.barrier()
         return with_plain_values(kept)
@@ -259,11 +253,13 @@ class UserOptimizer:
         """
         trained = self._trained()
         forms = forms_of(tensors) if forms is None else forms
-        wholes = [
-            (tensors[name], (tuple(shape),)) for name, shape, _ in forms if self._site.is_leader
-        ]
-        shares = zip(forms, self._site.divide(wholes), strict=True)
-        named = without_plain_values(self._receive(shares, copy=copy))
+        if num_ranks := rank_states.num_ranks_in(name for name, _, _ in forms):
+            named = self._receive_by_rank(tensors, num_ranks)
+        else:
+            own_forms = forms if self._site.is_leader else ()
+            wholes = [(tensors[name], (tuple(shape),)) for name, shape, _ in own_forms]
+            shares = zip(forms, self._site.divide(wholes), strict=True)
+            named = without_plain_values(self._receive(shares, copy=copy))
         states: list[Entries] = [{} for _ in self.optimizers]
         known = set(self._named()).union(*trained)
         for name, value in named.items():
@@ -299,6 +295,36 @@ class UserOptimizer:
             parameter = trained[number].get(owner) if number < len(trained) else None
             sharded = self._site.hold(value, torch.Size(shape), parameter)
             named[name] = _written_to(present.get(name), sharded)
+        return named
+
+    def _receive_by_rank(self, tensors: Mapping[str, Tensor], num_ranks: int) -> dict[str, Any]:
+        """Return this rank's entries of a state that each rank has saved for itself."""
+        if num_ranks != self._site.size:
+            notify_of_site(
+                self._site,
+                "optimizer_state_not_kept",
+                f"the optimizer's state is divided over {num_ranks} ranks in a way of its own, "
+                f"and this site has {self._site.size}, so it begins with a fresh optimizer",
+            )
+            return {}
+        trained = self._trained()
+
+        def parameter_of(name: str) -> Tensor | None:
+            number, owner, _ = _split_name(name)
+            return trained[number].get(owner) if number < len(trained) else None
+
+        others, shards = rank_states.handed_out(self._site, tensors)
+        named = {n: rank_states.like_parameter(own, parameter_of(n)) for n, own in others.items()}
+        for name, shard in shards.items():
+            if not is_dtensor(parameter_of(name)):
+                raise ConfigError(
+                    f"the state to restore has a shard of {name!r}, and its parameter is not "
+                    f"sharded here; with this optimizer, shard the model alike at all sites"
+                )
+            named[name] = rank_states.rebuilt(shard, parameter_of(name), self._packages)
+        for name, present in self._writable().items():
+            if is_ordinary(named.get(name)):
+                named[name] = _written_to(present, named[name])
         return named
 
     def _load(self, states: Sequence[Entries]) -> None:
@@ -379,8 +405,8 @@ def _unsendable_kind(value: Any) -> str | None:
     return None if is_plain(value) else type(value).__name__
 
 
-def _differs_between_ranks(site: Site, values: Sequence[tuple[str, str, Any]]) -> bool:
-    """Return whether any rank's optimizer state differs from rank 0's.
+def _is_by_rank(site: Site, values: Sequence[tuple[str, str, Any]]) -> bool:
+    """Return whether any rank's optimizer state differs from rank 0's, or has unusual shards.
 
     The ranks compare names, shapes and dtypes, and the L1 norm of samples of unsharded tensors.
     """
@@ -390,7 +416,8 @@ def _differs_between_ranks(site: Site, values: Sequence[tuple[str, str, Any]]) -
     norm = sum(float(tensor.abs().sum()) for tensor in wholes)
     first = site.broadcast(lambda: {"forms": forms, "norm": norm})
     is_apart = math.isfinite(first["norm"]) and not math.isclose(first["norm"], norm, rel_tol=ALIKE)
-    return site.sum([forms != first["forms"] or is_apart])[0] > 0
+    is_unusual = any(is_dtensor(value) and not is_ordinary(value) for _, _, value in values)
+    return site.sum([forms != first["forms"] or is_apart or is_unusual])[0] > 0
 
 
 def _contained(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
@@ -477,6 +504,7 @@ class UserSchedule:
     def __init__(self, schedulers: Sequence[KeepsSchedule], optimizer: UserOptimizer) -> None:
         self.schedulers = schedulers
         self._optimizers = optimizer.optimizers
+        self._first_groups = set(map(id, groups_of(self._optimizers)))
 
     def state(self) -> dict[str, Any]:
         """Return the schedulers' states and the parameter groups' scheduled values, as JSON data.
@@ -499,12 +527,21 @@ class UserSchedule:
         states = [plain_part(scheduler.state_dict(), of_scalar) for scheduler in self.schedulers]
         return {"schedulers": states, "groups": plain_part(scheduled, of_scalar)}
 
+    def _without_newest(self, count: int) -> list[dict[str, Any]]:
+        """Return `count` groups, without those that the loop has added since a state was saved."""
+        groups = groups_of(self._optimizers)
+        added = [group for group in groups if id(group) not in self._first_groups]
+        newest = set(map(id, added[count - len(groups) :]))
+        return [group for group in groups if id(group) not in newest]
+
     def load(self, given: Mapping[str, Any]) -> None:
         """Load scheduler states and parameter group values that another worker's `state` returned.
 
         Raises `ConfigError` if that worker has other schedulers or groups of parameters.
         """
         groups = groups_of(self._optimizers)
+        if len(self._first_groups) <= len(given["groups"]) < len(groups):
+            groups = self._without_newest(len(given["groups"]))
         peaks = {group.get("initial_lr", id(group)) for group in groups}
         if len(given["groups"]) != len(groups) and len(peaks) == 1:
             with suppress(ValueError):  # refused below

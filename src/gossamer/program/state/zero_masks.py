@@ -96,7 +96,7 @@ class ZeroMasks(WeightObserver):
                 if batch.keys() <= self._was_nonzero.keys():
                     was_nonzero |= torch.cat([self._was_nonzero[slot].to(device) for slot in batch])
                 self._was_nonzero.update(zip(batch, torch.split(was_nonzero, sizes), strict=True))
-                flags.append(_has_any(is_zero, sizes))
+                flags.append(counts_in(is_zero, sizes) > 0)
                 beat()
         return flags
 
@@ -115,23 +115,23 @@ class ZeroMasks(WeightObserver):
         pruned = self.pruned(changed)
         for slot, ranks in enumerate(site.sum([slot in pruned for slot in weights])):
             if ranks:
-                mask = _blank_mask(weights[slot])
+                mask = blank_mask(weights[slot])
                 local_part(mask).add_(self._masks.get(slot, 0))
                 masks[slot] = whole_of(site, mask)
         return masks
 
 
-def _has_any(flags: Tensor, sizes: list[int]) -> Tensor:
-    """Return whether each of the parts of a vector, which have these sizes, has a true flag."""
+def counts_in(flags: Tensor, sizes: list[int]) -> Tensor:
+    """Return the number of true flags in each of the parts of a vector, which have these sizes."""
     ends = torch.tensor(list(accumulate(sizes, initial=0)), device="cpu")
     counts = torch.nn.functional.pad(flags.cumsum(0), (1, 0))
-    return counts[queue_copy(ends, flags.device)].diff() > 0
+    return counts[queue_copy(ends, flags.device)].diff()
 
 
-def _blank_mask(weight: Tensor) -> Tensor:
+def blank_mask(weight: Tensor) -> Tensor:
     """Return a uint8 tensor of zeros with the shape and sharding of `weight`."""
     if isinstance(weight, Partitioned):
-        return Partitioned(_blank_mask(weight.local), weight.shape, weight.ranges)
+        return Partitioned(blank_mask(weight.local), weight.shape, weight.ranges)
     if hasattr(weight, "to_local"):
         return torch.zeros_like(weight, dtype=torch.uint8)
     return torch.zeros(weight.shape, dtype=torch.uint8, device=weight.device)
