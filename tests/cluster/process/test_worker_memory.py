@@ -76,7 +76,7 @@ def test_tensors_that_are_put_aside_come_back_bit_for_bit_and_leave_nothing(
     del aside
     gc.collect()
     assert gone() is None
-    CLOSES.submit(int).result()
+    CLOSES.wait()
     with pytest.raises(OSError, match="Bad file descriptor"):
         import os
 

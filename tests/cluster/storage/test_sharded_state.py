@@ -265,7 +265,7 @@ def test_parts_have_the_same_bytes_with_any_number_of_ranks(
         assert_equal(mixed, results[0])
     assert all(group.kept for group in sites[3])
     del kept, read
-    CLOSES.submit(int).result()
+    CLOSES.wait()
     assert not any(group.kept for group in sites[3])
 
 

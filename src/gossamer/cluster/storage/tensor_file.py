@@ -11,7 +11,6 @@ import uuid
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -29,6 +28,7 @@ from gossamer.cluster.storage.sharded_files import (
 from gossamer.errors import RunFailed
 from gossamer.sharding import LocalShard, Placement, ShardedTensor, ShardGroup, call, on_ranks
 from gossamer.sharding.crc import PartialCrc
+from gossamer.utils.finalizer_thread import FinalizerThread
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.pieces import host_pieces
 from gossamer.utils.stored_tensors import DTYPE_NAMES, StoredTensors
@@ -36,7 +36,7 @@ from gossamer.utils.tensors import as_one_call, raw_bytes
 
 _ALIGNMENT = 8
 
-CLOSES = ThreadPoolExecutor(1, thread_name_prefix="closes-files")
+CLOSES = FinalizerThread("closes-files")
 """The thread that closes large unlinked files, which is slow: the system frees them meanwhile."""
 
 
@@ -154,7 +154,7 @@ def read_into(stored: StoredTensors, targets: Mapping[str, Tensor]) -> None:
 
 
 def _close(handle: int) -> None:
-    CLOSES.submit(os.close, handle)
+    CLOSES.put(partial(os.close, handle))
 
 
 class _Entry(NamedTuple):
@@ -181,6 +181,7 @@ class TemporaryTensors:
     def __init__(self, folder: Path, tensors: Sequence[Callable[[], Tensor]]) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._handle, name = tempfile.mkstemp(".partial", ".aside-", folder)
+        CLOSES.start()
         weakref.finalize(self, _close, self._handle).atexit = False
         Path(name).unlink()
         self._folder = str(folder.absolute())
@@ -234,7 +235,7 @@ def _release(group: ShardGroup, name: str) -> None:
         with suppress(RunFailed):  # the site has ended, and its files with it
             group.call(_forget, name)
 
-    CLOSES.submit(release)
+    CLOSES.put(release)
 
 
 @on_ranks
