@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
-from gossamer.program.state.projection_trace import is_plain
+from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.utils.streams import queue_copy
 
 _HOST = torch.device("cpu")
@@ -86,4 +86,5 @@ def _copy(tensor: Tensor, device: torch.device) -> Tensor:
     tensor = tensor.detach()
     if tensor.device == device:
         return tensor.clone()
-    return queue_copy(tensor, device) if is_plain(tensor) else tensor.to(device)
+    is_dense = unusual_kind(tensor) in (None, "expanded")
+    return queue_copy(tensor, device) if is_dense else tensor.to(device)
