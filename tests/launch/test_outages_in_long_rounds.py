@@ -76,7 +76,7 @@ def check_resume(root: Path, work: Path, gossamer: Callable[..., Command]) -> No
     output = gossamer("launch", "--resume=run").output()
     assert lost_hosts.examples_in(work / "run/model") == EXAMPLES, output
     assert len(seen_in(root)) - EXAMPLES <= LOST_MAX, output
-    assert "resumes after" in output
+    assert "its checkpoint" in output
 
 
 def kill_with_children(process: subprocess.Popen[bytes]) -> None:
