@@ -52,8 +52,8 @@ def train(
             optimizer.zero_grad()
             for _ in range(1 + worker):  # so that the counters of the batch norm differ
                 inputs = torch.randn(5, 3, generator=data) + worker
-                # No hook sees this call, so the statistics stay the workers' mean.
-                loss = model.forward(inputs).sub(1).square().mean()
+                # Calls of single layers are not repeated, so the statistics stay the workers' mean.
+                loss = model[2](model[1](model[0](inputs))).sub(1).square().mean()
             loss.backward()
             optimizer.step()
             at_step(run)
