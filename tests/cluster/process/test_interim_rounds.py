@@ -12,7 +12,7 @@ from gossamer.cluster.process.worker import WorkerProcess
     [
         (4, 4, None, [1, 2, 3, 4]),  # the planned last round can be reopened
         (4, 3, None, [1, 2]),  # that of an early end cannot
-        (1, 1, None, []),  # nor can an only one
+        (1, 1, None, [1]),  # an only one can
         (4, 4, 2, [1, 3, 4]),  # a stop saves that round anyway
     ],
 )
