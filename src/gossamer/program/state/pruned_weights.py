@@ -34,7 +34,7 @@ _STEPS_JUDGED = 2  # in one step, regrown weights have a gradient and are still 
 
 
 class _Zeros(NamedTuple):
-    """Whether each value in some parameters' samples is zero, and the samples' lengths."""
+    """Flags for the zeros in some parameters' samples, with the samples' lengths."""
 
     slots: list[int]
     sizes: list[int]

@@ -26,7 +26,7 @@ _COMMENT = re.compile(r"(^|\s)#.*")
 
 
 class Needs(TypedDict):
-    """What a project asks of its environment.
+    """A project's requirements for its environment.
 
     Args:
         files: those that name packages.
