@@ -73,7 +73,9 @@ def test_a_programs_frozen_layer_comes_to_rest(
     monkeypatch.setattr(FrozenAtSyncer, "common", counting)
     method = gm.DecoupledDiLoCo(inner_steps=6, fragments=1, codec="ternary", outer_momentum=0.7)
     for final, at_rest in at_two_sites(tmp_path, method, program, 300, ranks):
-        assert final.equal(at_rest) and not final.equal(layer(0, 20).weight)
+        # The site that rests first still adds the other's updates, which fp32 rounds.
+        assert torch.allclose(final, at_rest, rtol=0, atol=2**-24)
+        assert not final.equal(layer(0, 20).weight)
     assert len(merges) > 5
 
 
