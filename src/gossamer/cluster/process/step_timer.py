@@ -16,10 +16,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
 
 from gossamer.cluster.process.batch_trial import (
     BatchTrial,
@@ -34,6 +30,7 @@ from gossamer.runtime.memory import free_bytes
 from gossamer.training.closures import with_wrapped_closure
 from gossamer.training.engine import Engine
 from gossamer.training.step_watcher import StepWatcher, WholeStep
+from gossamer.utils.step_hooks import AFTER_STEP, BEFORE_STEP
 from gossamer.utils.streams import finish_queued, mark_time, seconds_between
 
 WARM_UP_STEPS = 3
@@ -103,11 +100,10 @@ class StepTimer(StepWatcher):
         self._calls: list[ModuleCall] = []
         self._recording = ExitStack()  # of the step under way
         self._hooks = ExitStack()
-        # The hooks stay until `close`. A change to them would make a compiled `step` compile again,
-        # and raise an error in any other thread whose optimizer is calling its hooks.
+        # The hooks stay until `close`. A change to them would make a compiled `step` compile again.
         if self._training is not None and not self._training.marks_optimizer:
-            self._hooks.enter_context(register_optimizer_step_pre_hook(self._before_optimizer))
-            self._hooks.enter_context(register_optimizer_step_post_hook(self._after_optimizer))
+            self._hooks.callback(BEFORE_STEP.add(self._before_optimizer))
+            self._hooks.callback(AFTER_STEP.add(self._after_optimizer))
 
     def begin_step(self) -> None:
         """Note that the program's own work on a step begins; finish the measurement when due."""

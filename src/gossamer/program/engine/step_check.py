@@ -7,9 +7,9 @@ from threading import get_ident
 
 import torch
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from gossamer.training.tensor_kinds import dense_parts
+from gossamer.utils.step_hooks import AFTER_STEP
 
 _IN_A_ROW = 2  # optimizer steps after accumulated batches that show the mistake
 # A rank sees neither the overflows of the others, nor gradients that are not yet reduced. But a
@@ -38,7 +38,7 @@ class StepCheck:
         self._accumulates: bool | None = None  # None: no call since the optimizer's last step
         self._num_in_a_row = 0
         self._has_stepped = False
-        self._handle = register_optimizer_step_post_hook(self._on_optimizer_step)
+        self._remove_hook = AFTER_STEP.add(self._on_optimizer_step)
 
     def _on_optimizer_step(self, *_: object) -> None:
         if torch.compiler.is_compiling() or get_ident() == self._thread:
@@ -60,7 +60,7 @@ class StepCheck:
 
     def end(self) -> None:
         """Remove the hook on optimizer steps."""
-        self._handle.remove()
+        self._remove_hook()
 
 
 def _holds_gradients(model: nn.Module) -> bool:

@@ -15,8 +15,6 @@ from threading import get_ident
 
 import torch
 from torch import Tensor
-from torch.optim.optimizer import register_optimizer_step_post_hook
-from torch.utils.hooks import RemovableHandle
 
 from gossamer.errors import ConfigError
 from gossamer.printing import tensors_named
@@ -26,6 +24,7 @@ from gossamer.sharding.crc import crc32
 from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.utils.run_files import OUTSIDE_MODEL
+from gossamer.utils.step_hooks import AFTER_STEP, Remove
 from gossamer.utils.streams import queue_copy
 from gossamer.utils.tensors import raw_bytes
 
@@ -55,7 +54,7 @@ class CopyCheck:
         self._before: Samples = {}  # the baseline for updates: the weights as last written
         self._gradients: Samples = {}
         self._ahead: Samples = {}  # see `sample_ahead`
-        self._hook: RemovableHandle | None = None
+        self._remove_hook: Remove | None = None
         self._has_passed = False
 
     def begin(self, *, withholds: bool) -> None:
@@ -84,7 +83,7 @@ class CopyCheck:
                     )
 
             # A hook, as the loop may zero the gradients between the step and `run.step`.
-            self._hook = register_optimizer_step_post_hook(note)
+            self._remove_hook = AFTER_STEP.add(note)
 
     def check_frozen(self) -> None:
         """Raise `ConfigError` if frozen parameters differ between ranks, by more than rounding.
@@ -122,8 +121,8 @@ class CopyCheck:
 
     def close(self) -> None:
         """Remove the optimizer hook that records gradients."""
-        if self._hook is not None:
-            self._hook.remove()
+        if self._remove_hook is not None:
+            self._remove_hook()
 
     def note_written(self, slots: Slots) -> None:
         """Sample parameters just written to the model, as the baseline for later drift checks."""

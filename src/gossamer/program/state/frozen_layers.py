@@ -8,12 +8,11 @@ from threading import get_ident
 
 import torch
 from torch import Tensor
-from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torch.utils.hooks import RemovableHandle
 
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import UserParameters
 from gossamer.training.replica import Replica
+from gossamer.utils.step_hooks import BEFORE_STEP, Remove
 
 
 class FrozenLayers(WeightObserver):
@@ -31,7 +30,7 @@ class FrozenLayers(WeightObserver):
         self._untrained: dict[int, Tensor] = {}  # by slot
         self._told: list[int] = []
         self._thread = get_ident()
-        self._hook: RemovableHandle | None = None
+        self._remove_hook: Remove | None = None
 
     def begin_turn(self) -> None:
         """Note the parameters that are frozen now."""
@@ -40,8 +39,8 @@ class FrozenLayers(WeightObserver):
         self._untrained = {slot: tensors[slot] for slot in frozen}
         self._thread = get_ident()
         self.is_needed = bool(frozen or self._told)
-        if frozen and self._hook is None:
-            self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
+        if frozen and self._remove_hook is None:
+            self._remove_hook = BEFORE_STEP.add(self._before_optimizer_step)
 
     def after_step(self, run_step: int, steps_left: float) -> None:
         self._drop_trained()
@@ -51,8 +50,8 @@ class FrozenLayers(WeightObserver):
 
     def close(self) -> None:
         """Remove the hook."""
-        if self._hook is not None:
-            self._hook.remove()
+        if self._remove_hook is not None:
+            self._remove_hook()
 
     def _before_optimizer_step(self, *_: object) -> None:
         if not torch.compiler.is_compiling() and get_ident() == self._thread:

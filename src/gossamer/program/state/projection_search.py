@@ -15,10 +15,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from gossamer.printing import tensors_named
@@ -30,6 +26,7 @@ from gossamer.program.state.projections import Projections
 from gossamer.program.state.step_trace import StepRecorder, has_own_step
 from gossamer.training.closures import with_wrapped_closure
 from gossamer.utils.eager import uncompiled
+from gossamer.utils.step_hooks import AFTER_STEP, BEFORE_STEP, Remove
 
 # Older releases of PyTorch recompile a function in each call under a mode, and then give it up.
 _COMPILES_UNDER_MODES = hasattr(TorchDispatchMode, "ignore_compile_internals")
@@ -51,7 +48,7 @@ class ProjectionSearch(Projections):
         self._ends_turn = ends_turn
         self._weights: Mapping[int, Tensor] = {}
         self._masters: Mapping[int, Tensor] = {}
-        self._hooks: list[Any] = []
+        self._hooks: list[Remove] = []
         self._thread = get_ident()
         self._stepping: list[object] = []  # the optimizers in their steps, as one may wrap another
         self._recorders: list[Recorder] = []  # of the weights, and perhaps of their masters
@@ -73,12 +70,12 @@ class ProjectionSearch(Projections):
         """Hook into all optimizers' steps."""
         self._thread = get_ident()
         self._weights = self._values.tensors()
-        self._hooks.append(register_optimizer_step_pre_hook(self._before_step))
-        self._hooks.append(register_optimizer_step_post_hook(self._after_step))
+        self._hooks.append(BEFORE_STEP.add(self._before_step))
+        self._hooks.append(AFTER_STEP.add(self._after_step))
 
     def at_end(self) -> None:
-        for hook in self._hooks:
-            hook.remove()
+        for remove in self._hooks:
+            remove()
         self.stop_recording()
 
     def close(self) -> None:
@@ -121,8 +118,9 @@ class ProjectionSearch(Projections):
         """Have `_before_hooks` called before an optimizer's own hooks, as one of them may clamp."""
         hooks = optimizer._optimizer_step_post_hooks
         if hooks and self._before_hooks not in hooks.values():
-            self._hooks.append(optimizer.register_step_post_hook(self._before_hooks))
-            hooks.move_to_end(self._hooks[-1].id, last=False)
+            handle = optimizer.register_step_post_hook(self._before_hooks)
+            self._hooks.append(handle.remove)
+            hooks.move_to_end(handle.id, last=False)
 
     def _call_unrecorded(self, closure: Callable[..., Any], *args: Any, **named: Any) -> Any:
         """Call an optimizer's closure, which runs the model, and record the rest of the step."""

@@ -17,8 +17,6 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from torch import Tensor
-from torch.optim.optimizer import register_optimizer_step_post_hook
-from torch.utils.hooks import RemovableHandle
 
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, joined, local_part, whole_of
@@ -26,6 +24,7 @@ from gossamer.program.state.parameters import UserParameters
 from gossamer.program.state.zero_masks import blank_mask, counts_in, spread_sample
 from gossamer.sharding import gathered
 from gossamer.utils.run_files import KEPT_ZEROS
+from gossamer.utils.step_hooks import AFTER_STEP, Remove
 from gossamer.utils.tensors import as_one_call
 
 _SAMPLE_VALUES = 512
@@ -67,12 +66,12 @@ class PrunedWeights:
         self._unmasked: Counter[int] = Counter()  # by slot, the latest steps without a mask
         self._judged: Counter[int] = Counter()  # by slot, the steps since the last `review`
         self._thread = get_ident()
-        self._hook: RemovableHandle | None = None
+        self._remove_hook: Remove | None = None
 
     def close(self) -> None:
         """Remove the hook."""
-        if self._hook is not None:
-            self._hook.remove()
+        if self._remove_hook is not None:
+            self._remove_hook()
 
     @as_one_call
     def before_write(self, slots: Collection[int]) -> None:
@@ -135,8 +134,8 @@ class PrunedWeights:
         self._sparse = found
         self._unmasked = Counter({slot: self._unmasked[slot] for slot in found})
         self._judged.clear()
-        if found and self._hook is None:
-            self._hook = register_optimizer_step_post_hook(self._after_optimizer_step)
+        if found and self._remove_hook is None:
+            self._remove_hook = AFTER_STEP.add(self._after_optimizer_step)
 
     def take(self) -> dict[str, Tensor]:
         """Return the masks as bits, by their names in `Replica.kept`, on rank 0; a collective."""
