@@ -8,6 +8,7 @@ import asyncio
 import gc
 import inspect
 import logging
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -44,6 +45,8 @@ from harnesses.worker_count import worker_count
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the same bits on every machine; see benchmarks/gpu.py
 gc.disable()  # until the tests are collected: what is imported stays
 torch.set_num_threads(1)
+# Otherwise each process of a loader imports PyTorch anew, and some tests start dozens.
+multiprocessing.set_forkserver_preload(["gossamer.program.run", "torch._dynamo"])
 _LONG_AND_LATE = (
     "tests/launch/test_on_ray.py",
     "tests/launch/test_over_ssh.py",
