@@ -108,6 +108,8 @@ class RemoteEnd(Transport):
         answer: Answer = Future()
         number = self.ask(what, *given, answer=answer)
         try:
+            # An answer that is here already would not let the scenario's new tasks start.
+            await asyncio.sleep(0)
             return await asyncio.wrap_future(answer)
         except asyncio.CancelledError:
             self.ask("abandon", number)
