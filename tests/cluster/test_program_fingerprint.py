@@ -30,8 +30,8 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path(name).write_text("first")
 
 
-def taken(command: str) -> ProgramFingerprint:
-    return of_command(shlex.split(command), Path.cwd())
+def taken(command: str, key: bytes = b"") -> ProgramFingerprint:
+    return of_command(shlex.split(command), Path.cwd(), key)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,8 @@ def test_an_edit_is_named(command: str, edited: str, changes: str) -> None:
         ("trl grpo --beta {other} --reward train.py", True),
         ("srun -c {other} torchrun --nnodes {other} --rdzv-id {job} train.py --epochs 3", False),
         ("python -m torch.distributed.run --nnodes={other} -m pkg.main", False),
-        ("python train.py --output_dir out/job-{job} --master_port {other}", False),
+        ("python train.py --scratch out/job-{job} --master_port {other}", False),
+        ("python train.py --output_dir out/at-{other}", False),
         ("python train.py --hub_token {other} --run_name {other}", False),
         ("python train.py --eos_token {other}", True),
     ],
@@ -131,9 +132,60 @@ def test_odd_arguments_and_large_files_are_not_read() -> None:
     assert '"files":{}' in of_command(words, Path.cwd()).model_dump_json()
 
 
-def site(worker: int, arguments: str = "") -> Declaration:
-    program = taken(f"python train.py {arguments}")
+def test_an_argument_cannot_be_guessed_without_the_sites_key() -> None:
+    command = "python train.py --db-pass hush --lr 1"
+    own = taken(command, b"one")
+    for guess in taken(command), taken(command, b"other"):
+        assert not {*own.arguments} & {*guess.arguments}
+    other_word, other_number = command.replace("hush", "x"), command.replace("1", "2")
+    assert not changes_since({0: own}, 0, taken(command, b"one"))
+    assert changes_since({0: own, 1: taken(command, b"other")}, 0, taken(other_word, b"one"))
+    assert not changes_since({0: own}, 0, taken(command, b"renewed"))
+    assert changes_since({0: own}, 0, taken(other_number, b"renewed"))
+
+
+def site(worker: int, arguments: str = "", **allowed: bool) -> Declaration:
+    program = taken(f"python train.py {arguments}").model_copy(update=allowed)
     return Declaration(worker=worker, stage=Stage.START, program=program)
+
+
+@pytest.mark.parametrize(
+    ("edited", "lr", "is_refused"),
+    [("train.py", 1, True), ("x.yaml", 1, True), ("new.txt", 2, True), ("scores.json", 1, False)],
+)
+def test_a_changed_program_continues_a_run_only_at_its_users_word(
+    edited: str, lr: int, *, is_refused: bool
+) -> None:
+    def admit(lr: int, *, has_trained: bool = True, resumes: bool = False) -> None:
+        declared = site(0, f"x.yaml scores.json --lr {lr}", may_continue=resumes, may_differ=False)
+        programs.admit(declared, is_finished=False, wants_new_run=False, has_trained=has_trained)
+
+    programs = Programs({})
+    admit(0, has_trained=False)
+    admit(1, has_trained=False)  # a mistake was mended before anything was saved
+    Path(edited).write_text("second")
+    for _ in range(2 * is_refused):
+        with pytest.raises(EventRefused, match=r"--resume.*--new-run"):
+            admit(lr)
+    admit(lr, resumes=is_refused)
+    admit(lr)  # as at a restart
+
+
+def test_a_site_with_other_code_is_refused_unless_that_is_meant() -> None:
+    programs, strict = Programs({}), {"may_continue": False, "may_differ": False}
+    first = site(0, "x.yaml", **strict)
+    Path("x.yaml").write_text("this site's paths")
+    assert "x.yaml" in programs.compare(site(1, "x.yaml", **strict), {0: first})
+    Path("train.py").write_text("stale")
+    with pytest.raises(EventRefused, match=r"in train.py.*--own-code"):
+        programs.compare(site(1, **strict), {0: first})
+    own = site(1, may_continue=False, may_differ=True)
+    programs.admit(first, is_finished=False, wants_new_run=False)
+    assert "train.py" in programs.compare(own, {0: None})
+    programs.admit(own, is_finished=False, wants_new_run=False, has_trained=True)
+    assert "train.py" in programs.compare(first, {1: None})  # it may restart
+    with pytest.raises(EventRefused, match="worker 2 differs from that of worker 0"):
+        programs.compare(site(2, **strict), {0: None, 1: None})
 
 
 def test_a_finished_run_takes_only_its_own_programs() -> None:
@@ -148,10 +200,10 @@ def test_a_finished_run_takes_only_its_own_programs() -> None:
         programs.admit(site(0, "--part 0 --lr 1"), **finished)
     Path("train.py").write_text("mended")
     assert "train.py" in programs.admit(site(0), is_finished=False, wants_new_run=False)
-    assert "worker 1 differs from that of worker 0 in train.py" in programs.warning(
+    assert "worker 1 differs from that of worker 0 in train.py" in programs.compare(
         site(0), {1: None}
     )
-    assert not programs.warning(site(0), {1: site(1, "--part 1")})
+    assert not programs.compare(site(0), {1: site(1, "--part 1")})
 
 
 def test_programs_without_a_length_are_compared_before_either_has_joined() -> None:
@@ -160,7 +212,7 @@ def test_programs_without_a_length_are_compared_before_either_has_joined() -> No
         Path("train.py").write_text(f"version {worker}")
         declared = site(worker).model_copy(update={"stage": Stage.PROGRAM})
         programs.admit(declared, is_finished=False, wants_new_run=False)
-        warnings.append(programs.warning(declared, {}))
+        warnings.append(programs.compare(declared, {}))
     assert not warnings[0] and "in train.py" in warnings[1]
 
 

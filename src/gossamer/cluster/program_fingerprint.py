@@ -2,14 +2,18 @@
 
 A supervisor takes the fingerprint of its command line. The process that joins adds its own script,
 files and modules, which a shell or another wrapper may hide from the supervisor.
+
+An argument may be a password, which a plain digest would let the coordinator guess. So a site that
+has a private key digests its arguments with that.
 """
 
 import hashlib
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -32,18 +36,21 @@ _SECRET = rf"[\w.-]*(?:{_TOKEN}|secret|password|(?:api|access)[-_]?key)"
 # Options that may differ between two starts of the same program, as a renewed token does.
 _VARIED = re.compile(
     rf"-*({_SECRET}|((local|node|machine)[-_])rank|(master|rdzv|main.process)[-_]\w+|host|port"
-    r"|dist.url|init.method|(run|job).(name|id)|log(ging)?.dir|cuda_visible_devices)=",
+    r"|dist.url|init.method|(run|job).(name|id)|(log(ging)?|out(put)?|save|results?).?dir"
+    r"|cuda_visible_devices)=",
     re.IGNORECASE,
 )
 # Words in an option or a file name which suggest that the program writes the file, or reads it.
 _OUTPUT = re.compile(r"(?<![a-z])(out|output|log|save|result|metric|report)s?(file)?(?![a-z])")
-_INPUT = re.compile(r"^(@|-c=)|conf|cfg|args|param|setting|deepspeed|data|input|train.file")
+_SETTINGS = re.compile(r"conf|cfg|args|param|setting|deepspeed")
+_INPUT = re.compile(rf"^(@|-c=)|{_SETTINGS.pattern}|data|input|train.file")
 _STARTER = re.compile(r"python|torchrun|srun|mpirun|accelerate|deepspeed")
 _SOURCES = (".py", ".sh", ".yaml", ".yml", ".toml")
 
 
-def of_command(words: Sequence[str], directory: Path) -> ProgramFingerprint:
-    """Return the fingerprint of a command line that is run in `directory`."""
+def of_command(words: Sequence[str], directory: Path, key: bytes = b"") -> ProgramFingerprint:
+    """Return the fingerprint of a command line that is run in `directory`, with a secret `key`."""
+    keyed = partial(_digest, key=key and hashlib.blake2b(key, person=b"arguments").digest())
     arguments, paths = _arguments(words), dict[str, str]()
     for argument in arguments:
         option, _, value = argument.rpartition("=")
@@ -54,8 +61,9 @@ def of_command(words: Sequence[str], directory: Path) -> ProgramFingerprint:
     return ProgramFingerprint(
         command=printable(without_values(list(words_of(words)))),
         directory=printable(str(directory)),
-        arguments=tuple((_digest(word), _digest(_without_job(word))) for word in arguments[:1024]),
+        arguments=tuple((keyed(word), keyed(_without_job(word))) for word in arguments[:1024]),
         files=_digests(paths, directory),
+        key_id=keyed("") if key else "",
     )
 
 
@@ -89,19 +97,44 @@ def differing_files(one: ProgramFingerprint, other: ProgramFingerprint) -> list[
 
 
 def changes_since(
-    earlier: Mapping[int, ProgramFingerprint], worker: int, program: ProgramFingerprint
+    earlier: Mapping[int, ProgramFingerprint],
+    worker: int,
+    program: ProgramFingerprint,
+    counts: Callable[[str], bool] = bool,
 ) -> str:
-    """Return what has changed in a site's program; empty if any site has run this program."""
+    """Return what has changed in a site's program; empty if any site has run this program.
+
+    Args:
+        counts: returns whether the file of a name is compared.
+    """
     found = {}
     for site, other in earlier.items():
-        pairs = zip(program.arguments, other.arguments, strict=False)
-        is_alike = all(ours[0] == theirs[0] or ours[1] == theirs[1] for ours, theirs in pairs)
-        found[site] = differing_files(program, other)[:8]
+        found[site] = [*filter(counts, differing_files(program, other))][:8]
         if worker not in earlier:  # its arguments and data may be its own
-            found[site] = [name for name in found[site] if name.endswith(".py")]
-        elif not is_alike or len(program.arguments) != len(other.arguments):
+            found[site] = [*filter(is_code, found[site])]
+        elif not _has_arguments_of(program, other, is_own=site == worker):
             found[site].append("its arguments")
     return min((", ".join(names) for names in found.values()), key=len, default="")
+
+
+def _has_arguments_of(
+    program: ProgramFingerprint, other: ProgramFingerprint, *, is_own: bool
+) -> bool:
+    if program.key_id != other.key_id:  # a renewed key leaves only the options and numbers
+        return is_own and program.command == without_values(other.command.split())
+    pairs = zip(program.arguments, other.arguments, strict=False)
+    is_alike = all(ours[0] == theirs[0] or ours[1] == theirs[1] for ours, theirs in pairs)
+    return is_alike and len(program.arguments) == len(other.arguments)
+
+
+def is_code(name: str) -> bool:
+    """Return whether a file is Python's. Sites may have their own settings and job scripts."""
+    return name.endswith(".py")
+
+
+def is_code_or_settings(name: str) -> bool:
+    """Return whether a file is neither data nor an output, which may grow during a run."""
+    return name.endswith(_SOURCES) or bool(_SETTINGS.search(name))
 
 
 def changed_message(changes: str) -> str:
@@ -189,5 +222,5 @@ def _digests(paths: Mapping[str, str], directory: Path) -> dict[str, tuple[str, 
     return found
 
 
-def _digest(text: str) -> str:
-    return hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()
+def _digest(text: str, key: bytes = b"") -> str:
+    return hashlib.blake2b(text.encode(errors="replace"), digest_size=8, key=key).hexdigest()

@@ -105,6 +105,19 @@ NewRunOption = Annotated[
         "the earlier run's folders stay as they are.",
     ),
 ]
+ResumeOption = Annotated[
+    bool,
+    typer.Option(
+        "--resume",
+        help="At a site: continue the run although its program or arguments were changed.",
+    ),
+]
+OwnCodeOption = Annotated[
+    bool,
+    typer.Option(
+        "--own-code", help="At a site: its Python files differ from the other sites' on purpose."
+    ),
+]
 
 
 def start(
@@ -113,6 +126,8 @@ def start(
     recipe: OptionalRecipeArgument = None,
     *,
     new_run: NewRunOption = False,
+    resume: ResumeOption = False,
+    own_code: OwnCodeOption = False,
     name: NameOption = None,
     out: OutOption = None,
     coordinator: CoordinatorOption = None,
@@ -177,9 +192,16 @@ def start(
         only_syncer=only_syncer,
         verbose=verbose,
         new_run=new_run,
+        resume=resume,
+        own_code=own_code,
     )
     with redirect_stdout(sys.stderr if json else sys.stdout):
         site, outcome = start_site(file, options)
+    _conclude(file, site, outcome, json=json)
+
+
+def _conclude(file: Path, site: SitePrograms, outcome: Outcome, *, json: bool) -> None:
+    """Write a coordinator's results, and tell of the run's end; raise the error of a failed one."""
     results = None
     if site.file.worker is None and not is_launched():  # else its launcher writes them
         from gossamer.launch.coordinator_results import write_beside_coordinator

@@ -17,7 +17,6 @@ from gossamer.cluster.outcome import FAILED_ENDS, Outcome, read_run_end
 from gossamer.cluster.program_fingerprint import (
     changed_message,
     changes_since,
-    of_command,
     recorded_program,
     with_files_of,
 )
@@ -101,7 +100,7 @@ def check_unchanged(site: SitePrograms) -> None:
         earlier[site.file.worker] = recorded
     if earlier:
         known = earlier.get(site.file.worker, earlier[min(earlier)])
-        program = with_files_of(of_command(site.options.work, Path.cwd()), known)
+        program = with_files_of(site.fingerprint(site.options.work, Path.cwd()), known)
         if changes := changes_since(earlier, site.file.worker, program):
             raise ProgramChanged(changed_message(changes))
 

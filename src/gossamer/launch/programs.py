@@ -22,7 +22,9 @@ from gossamer.notices import (
 from gossamer.utils.signals import GRACE_VARIABLE, UNLIMITED
 
 if TYPE_CHECKING:
-    from gossamer.membership.protocol import Role
+    from collections.abc import Callable, Sequence
+
+    from gossamer.membership.protocol import ProgramFingerprint, Role
 
 
 NOT_ATTACHED = (
@@ -79,6 +81,7 @@ class SiteProgram:
         attaches: its Hugging Face Trainer joins without an edit.
         is_quiet: its routine notices go only to `log`; by default as in the launching process.
         routine_codes: further notices that then count as routine.
+        fingerprint: returns that of `words` and `directory`, as of now.
     """
 
     is_own: ClassVar[bool] = True  # the user's program: its output is text, not events
@@ -93,6 +96,7 @@ class SiteProgram:
     attaches: bool = False
     is_quiet: bool = field(default_factory=hides_details)
     routine_codes: tuple[str, ...] = ()
+    fingerprint: Callable[[Sequence[str], Path], ProgramFingerprint] = of_command
 
     def command(self, host: str | None) -> list[str]:
         words = with_free_port(self.words, is_one_node=self.outcome is None)  # as under `launch`
@@ -110,7 +114,8 @@ class SiteProgram:
             inherited = os.environ.get(DETAIL_CODES_VARIABLE, "").split()
             settings[DETAIL_CODES_VARIABLE] = " ".join([*inherited, *self.routine_codes])
         if self.environment.worker is not None:
-            settings[PROGRAM_VARIABLE] = of_command(self.words, self.directory).model_dump_json()
+            program = self.fingerprint(self.words, self.directory)
+            settings[PROGRAM_VARIABLE] = program.model_dump_json()
         if self.attaches:
             folders = [str(Path(__file__).with_name("attached")), os.environ.get("PYTHONPATH")]
             settings["PYTHONPATH"] = os.pathsep.join(filter(None, folders))

@@ -18,11 +18,12 @@ from gossamer.cluster.net.addresses import (
 from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import is_launched
+from gossamer.cluster.program_fingerprint import of_command
 from gossamer.errors import ConfigError
 from gossamer.launch.later_runs import run_folder, run_name, stamp_in
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.site_file import STORE_FILE, SiteFile, check_names_no_code
-from gossamer.membership.protocol import PreparedRun
+from gossamer.membership.protocol import PreparedRun, ProgramFingerprint
 from gossamer.utils.fingerprint import fingerprint
 from gossamer.utils.units import parse_rate, write_rate
 from gossamer.utils.urls import COPIED_TO, below
@@ -63,6 +64,8 @@ class SiteOptions(LinkOptions):
     only_syncer: bool = False
     verbose: bool = False
     new_run: bool = False
+    resume: bool = False
+    own_code: bool = False
 
     @property
     def work(self) -> Sequence[str]:
@@ -130,6 +133,16 @@ class SitePrograms:
             del programs[name]
         return programs
 
+    def fingerprint(self, words: Sequence[str], directory: Path) -> ProgramFingerprint:
+        """Return the fingerprint of a site's command, with what its user allows."""
+        program = of_command(words, directory, self.file.credentials().key)
+        if is_launched():  # the launcher has sent all hosts the same files
+            return program
+        given = self.options
+        return program.model_copy(
+            update={"may_continue": given.resume, "may_differ": given.own_code}
+        )
+
     @property
     def _rate(self) -> float | str | None:
         """The limit of each process: half for a fixed share; else see `locality.link_share`."""
@@ -160,7 +173,8 @@ class SitePrograms:
             run_stamp=self.stamp or None,
             **link,
         )
-        return replace(self._program(name, given.words, environment), attaches=given.attach)
+        program = self._program(name, given.words, environment)
+        return replace(program, attaches=given.attach, fingerprint=self.fingerprint)
 
     def _syncer(self, index: int, position: int) -> SiteProgram:
         first = self.options.syncer_port
@@ -249,8 +263,10 @@ def _check_work(path: Path, file: SiteFile, options: SiteOptions) -> None:
         raise ConfigError(
             f"--new-run is for coordinator.json; with {path} a site follows by itself"
         )
-    if options.attach and not options.words:
-        raise ConfigError("--attach is for a site's program, whose command follows `--`")
+    flags = {"--attach": options.attach, "--resume": options.resume, "--own-code": options.own_code}
+    if any(flags.values()) and not options.words:
+        given = ", ".join(filter(flags.get, flags))
+        raise ConfigError(f"{given} is for a site's program, whose command follows `--`")
     if options.node_rank and not options.words:
         raise ConfigError("--node-rank: only a program after `--` has several nodes; leave it out")
     if file.worker is None and options.words:

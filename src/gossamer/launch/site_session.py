@@ -36,7 +36,7 @@ from gossamer.cluster.outcome import (
     report_outcome,
     resuming_command,
 )
-from gossamer.cluster.program_fingerprint import JOB_IDS, of_command, record_outputs, record_program
+from gossamer.cluster.program_fingerprint import JOB_IDS, record_outputs, record_program
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import ConfigError, CoordinatorReplaced, Interrupted, ProgramChanged, RunFailed
 from gossamer.launch.finished_run import (
@@ -394,7 +394,7 @@ class SiteSession:
         with suppress(OSError):  # a full disk, on which the mark of an earlier start stays
             write_atomically(self._site.folder / RUN_NAME, f"{self._site.file.run}\n")
         if number == MAIN and site.options.recipe:
-            self._recipe = of_command(site.options.work, Path.cwd())
+            self._recipe = site.fingerprint(site.options.work, Path.cwd())
         child = await Child.start(self._program(number), partial(emit, number))
         self._has_begun.set()
         return child

@@ -401,6 +401,10 @@ class ProgramFingerprint(Message):
     arguments: tuple[tuple[Short, Short], ...]  # each as given, and without a scheduler's values
     files: dict[Text, tuple[Text, Short]]  # path and digest (empty for an output), by name
     machine: Short = ""
+    key_id: Short = ""  # of the key of `arguments`; empty without one
+    # Only `gossamer start` withholds these: a launcher gives all sites one program.
+    may_continue: bool = True  # a run that another program has trained
+    may_differ: bool = True  # in its code, from the other sites' programs
 
 
 class Declaration(Message):

@@ -73,21 +73,25 @@ class LengthRequests:
             rounds = settings.rounds or 0
         is_finished = membership.phase == "ended" and rounds <= (settings.rounds or 0)
         run.has_length |= is_finished  # nobody asks for more, so this coordinator may end
-        if not programs.by_site:
-            reached = run.declarations.resumed_from(membership)
-            if reached and 0 < rounds <= reached.round:  # the store was lost
-                is_finished = True
+        reached = run.declarations.resumed_from(membership)
+        if not programs.by_site and reached and 0 < rounds <= reached.round:  # the store was lost
+            is_finished = True
         members = dict.fromkeys(r.worker for r in membership.seats if r.alive and not r.settling)
         repeats_new_run = bool(settings.prepared and settings.prepared.repeats_new_run)
         has_workers = any(membership.seats[worker].role == "worker" for worker in members)
         is_repeated = repeats_new_run and not has_workers
-        line = programs.admit(site, is_finished=is_finished, wants_new_run=is_repeated)
+        others = {} if is_finished else members | run.declarations.present
+        warning = programs.compare(site, others)  # first, as a refused program is not recorded
+        has_trained = reached is not None or any(membership.saved.by_worker.values())
+        line = programs.admit(
+            site, is_finished=is_finished, wants_new_run=is_repeated, has_trained=has_trained
+        )
         if line and membership.phase == "ended":  # a longer loop, perhaps meant as a new experiment
             run.adviser.warn(line)
         elif line and settings.prepared:
             notify("program_changed", line, severity="info")
-        if line := programs.warning(site, members | run.declarations.present):
-            run.adviser.warn(line)
+        if warning:
+            run.adviser.warn(warning)
         fields = {"worker": site.worker, "command": site.program.command}
         run.history.add("program", fields, membership.generation)
         return is_finished
