@@ -106,9 +106,18 @@ class OutputFolder:
             return
         with self._run.writing_for_trainer() as attempt:
             if self._args.world_size == 1:
-                attempt(save)
+                attempt(partial(self._whole_or_nothing, save))
             else:  # one rank cannot repeat what all do together
                 save()
+
+    def _whole_or_nothing(self, save: Callable[[], None]) -> None:
+        """Remove what a failed save has left, as making room for the next try needs some itself."""
+        checkpoint = self._path / f"checkpoint-{self._trainer.state.global_step}"
+        with ExitStack() as unless_saved:
+            if not checkpoint.exists():
+                unless_saved.callback(shutil.rmtree, checkpoint, ignore_errors=True)
+            save()
+            unless_saved.pop_all()
 
     def _keeping_turn(self, work: Callable[..., Any], *given: Any, **named: Any) -> Any:
         """Let the turn of a checkpoint that `work` saves last through the callbacks after it."""

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -11,8 +12,9 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
-from gossamer.cluster.process.disk_keeper import DiskKeeper
+from gossamer.cluster.process.disk_keeper import DiskKeeper, NeedsTurn
 from gossamer.cluster.storage.checkpoint import Snapshot, SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.disk_room import DiskRoom, bytes_in
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
@@ -142,10 +144,10 @@ def test_a_stop_may_exceed_the_budget_until_the_trainer_needs_the_room(disk: Dis
     disk.units = 1 + 3 + 2
     checkpoints, keeper = disk.worker(program=3)
     assert not keeper.has_place()
-    checkpoints.write(snapshot(1))
-    assert checkpoints.numbers() == (1,)
+    checkpoints.write(with_moments(1))
+    assert checkpoints.size_of(1) // UNIT == 4
     with keeper.writing_for_trainer(3 * UNIT):
-        assert checkpoints.numbers() == ()
+        assert checkpoints.numbers() == (1,) and checkpoints.size_of(1) // UNIT == 1
     disk.fill()
     with pytest.raises(DiskFull, match="Make room"), keeper.writing_for_trainer(3 * UNIT):
         raise RuntimeError("as `torch.save` says it")
@@ -218,6 +220,41 @@ def test_a_trainer_gets_its_room_under_a_quota(
     assert save.call_count == (1 if is_seen_before else 2)
     assert weights.stat().st_size == 6 * UNIT
     assert checkpoints.numbers() == ((2, 3) if is_seen_before else (3,))  # beside half a file
+
+
+def test_a_quota_that_shows_at_a_trainers_save_leaves_the_weights(quota: Disk) -> None:
+    checkpoints, keeper = quota.worker(program=14)
+    weights = torch.arange(UNIT // 4, dtype=torch.float32)
+    tensors = {"parameters": weights, "state.anchor": weights, "moments.x": weights.repeat(3)}
+    user = {"user.safetensors": {"x": torch.ones(2)}}
+    checkpoints.write(Snapshot(1, tensors, {"step": 7}, user).without_copies())
+    with keeper.writing_for_trainer(14 * UNIT) as attempt:
+        attempt(lambda: (quota.root / "checkpoint").write_bytes(bytes(14 * UNIT)))
+    found = WorkerCheckpoints(checkpoints.root, RUN)
+    assert found.verify(1) and found.about(1)["step"] == 7 and found.about(1)["weights_only"]
+    assert found.about(1)["equal_to_parameters"] == ["state.anchor"]
+    (folder,) = checkpoints.root.glob("round-*")
+    assert torch.equal(load_file(folder / checkpoints.file)["parameters"], weights)
+    assert load_file(folder / "user.safetensors")["x"].tolist() == [1, 1]
+
+
+def test_a_quota_that_shows_at_the_result_waits_for_the_sites_turn(
+    quota: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.cluster.storage.disk_room._allocate", lambda *_: None)
+    checkpoints, keeper = quota.worker()
+    keeper.room.revise(replace(keeper.room.needs, result=16 * UNIT))
+    checkpoints.write(with_moments(1))
+
+    def write() -> None:
+        with tempfile.TemporaryFile(dir=quota.root) as file:
+            file.write(bytes(16 * UNIT))
+
+    with pytest.raises(NeedsTurn), keeper.writing_result(has_turn=False) as attempt:
+        attempt(write)
+    assert checkpoints.numbers() == (1,)
+    with keeper.writing_result(has_turn=True) as attempt:
+        attempt(write)
 
 
 def test_under_a_quota_the_runs_end_leaves_room_for_the_programs_own_save(quota: Disk) -> None:

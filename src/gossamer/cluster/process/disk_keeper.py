@@ -4,6 +4,9 @@
 valuable go first. A milestone is never removed. The newest checkpoint and the best go only if the
 budget has no place for them, and never because something else has filled the disk. A worker first
 saves its new weights then, so that an outage during the write still finds a checkpoint.
+
+All sites reach a Trainer's save and the run's end together. So for these the newest checkpoint only
+shrinks to its weights; it goes for the result alone, and only in the site's turn (`save_turns`).
 """
 
 import shutil
@@ -17,11 +20,16 @@ from typing import Any, NamedTuple, Protocol
 from safetensors import SafetensorError
 
 from gossamer.cluster.outcome import Outcome, report_outcome, resuming_command
-from gossamer.cluster.storage.checkpoint import WEIGHTS_ONLY, Checkpoints, Snapshot
+from gossamer.cluster.storage.checkpoint import (
+    WEIGHTS_ONLY,
+    Checkpoints,
+    Snapshot,
+    WorkerCheckpoints,
+)
 from gossamer.cluster.storage.disk_room import DiskRoom
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.cluster.storage.update_files import UpdateFiles
-from gossamer.errors import DiskFull
+from gossamer.errors import CheckpointError, DiskFull, GossamerError
 from gossamer.membership.lineage import whole_round
 from gossamer.membership.protocol import View
 from gossamer.membership.settings import CHECKPOINTS_KEPT
@@ -31,6 +39,10 @@ from gossamer.utils.run_files import UPDATE_LOG
 from gossamer.utils.units import format_bytes
 
 _WRITE_ERRORS = (OSError, RuntimeError, SafetensorError)  # as each library says it
+
+
+class NeedsTurn(GossamerError):
+    """Raised if the result fits only in the room of the site's last checkpoint."""
 
 
 class Attempt(Protocol):
@@ -240,7 +252,7 @@ class DiskKeeper:
         )
 
     def _make_room(self, size: int) -> None:
-        """Remove obsolete files until `size` bytes are free, for something that is worth more."""
+        """Free `size` bytes for something that is worth more, as far as the newest weights stay."""
         with self._lock, suppress(OSError):  # the write then says what is wrong
             wanted = size
             if self.room.has_quota:  # the files so far were admitted without knowing of it
@@ -253,40 +265,59 @@ class DiskKeeper:
             for remove in removals:
                 if self.room.free_bytes() < wanted:
                     remove()
-            # The other sites are here too at this step, so the newest goes only if it must.
-            needed = [old.remove for old in saved if not old.is_obsolete]
-            for remove in () if self.allowed else (self.room.lend_reserve, *needed):
+            newest = max((old.number for old in saved), default=None)
+            removals = [old.remove for old in saved if not old.is_obsolete and old.number != newest]
+            removals.append(partial(self._shrink, newest))
+            for remove in () if self.allowed else (self.room.lend_reserve, *removals):
                 if self.room.free_bytes() < size:
                     remove()
 
-    def _attempt[T](self, size: int, write: Callable[[], T]) -> T:
+    def _shrink(self, number: int | None) -> None:
+        rounds = self._rounds
+        if number is None or not isinstance(rounds, WorkerCheckpoints):
+            return
+        if WEIGHTS_ONLY not in rounds.about(number):
+            with suppress(CheckpointError):
+                rounds.shrink(number)
+
+    def _make_room_at_end(self, size: int, *, has_turn: bool) -> None:
+        """Do as `_make_room` does, and give the last weights up too. Raises `NeedsTurn`."""
+        self._make_room(size)
+        with self._lock:
+            for old in () if self.allowed else self._saved():
+                if not old.is_milestone and self.room.free_bytes() < size:
+                    if not (has_turn or self.has_result):
+                        raise NeedsTurn
+                    old.remove()
+
+    def _attempt[T](self, size: int, make_room: Callable[[int], None], write: Callable[[], T]) -> T:
         try:
             return write()
         except _WRITE_ERRORS:
             if not self.room.finds_quota(size):
                 raise
         self.refit()
-        self._make_room(size)
+        make_room(size)
         return write()
 
-    def result_may_displace_checkpoint(self) -> bool:
-        """Return whether `writing_result` may have to remove the worker's newest checkpoint."""
-        self.refit()
-        return not (self.allowed or self.has_result or self.room.has_reserve)
-
     @contextmanager
-    def writing_result(self) -> Iterator[Attempt]:
-        """Give a block the result's room. Raises `DiskFull` if it fails for the disk."""
+    def writing_result(self, *, has_turn: bool = True) -> Iterator[Attempt]:
+        """Give a block the result's room. Raises `DiskFull` if it fails for the disk.
+
+        Without `has_turn` it raises `NeedsTurn` rather than remove the last checkpoint.
+        """
         needs = self.room.needs
+        make_room = partial(self._make_room_at_end, has_turn=has_turn)
+        self.refit()
         try:
             with self.room.released():
                 # The program's own save follows, which nobody could repeat.
                 self.room.look_for_quota(self.room.owed_bytes() + needs.worker_checkpoint)
-                self._make_room(needs.result)
-                yield partial(self._attempt, needs.result)
+                make_room(needs.result)
+                yield partial(self._attempt, needs.result, make_room)
             self.has_result = True
             if not self.allowed:  # weights-only checkpoints may hold this room
-                self._make_room(needs.final_save)
+                make_room(needs.final_save)
         except OSError as error:
             raise DiskFull(
                 f"the trained model is not saved: {error}. Make room for "
@@ -301,7 +332,7 @@ class DiskKeeper:
         self.room.look_for_quota(needed)  # as the ranks of a site cannot try again
         self._make_room(needed)
         try:
-            yield partial(self._attempt, needed)
+            yield partial(self._attempt, needed, self._make_room)
         except _WRITE_ERRORS as error:
             if self.room.free_bytes() >= size and not self.room.finds_quota(size):
                 raise

@@ -15,6 +15,7 @@ All sites, and all ranks of a site, take the steps in the same order, as most ar
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from typing import Any
 from gossamer.cluster.job import WorkerJob
 from gossamer.cluster.process import late_sites
 from gossamer.cluster.process.data_order import DataOrder
-from gossamer.cluster.process.disk_keeper import DiskKeeper
+from gossamer.cluster.process.disk_keeper import DiskKeeper, NeedsTurn
 from gossamer.cluster.process.evaluation import EVALUATION_S, Evaluator
 from gossamer.cluster.process.final_exchanges import FinalExchanges
 from gossamer.cluster.process.member import Member
@@ -280,17 +281,17 @@ class Ending:
     async def _write_result[T](self, write: Callable[[], T]) -> T:
         """Write files of the result into their reserved room. Raises `DiskFull`."""
 
-        def in_room() -> T:
+        def in_room(*, has_turn: bool) -> T:
             if self.disk is None:
                 return write()
-            with self.disk.writing_result() as attempt:
+            with self.disk.writing_result(has_turn=has_turn) as attempt:
                 return attempt(write)
 
-        if self.disk is not None and self.saver is not None and self.saver.saved_round:
-            may_displace = self.disk.result_may_displace_checkpoint
-            if await self.member.in_thread("measuring its disk", may_displace):
-                await await_turn_for_model(self.member, self.saver.saved_round, self.saver.cost_s)
-        return await self.member.in_thread(_WRITING, in_room)
+        if self.saver is not None and self.saver.saved_round:
+            with suppress(NeedsTurn):
+                return await self.member.in_thread(_WRITING, partial(in_room, has_turn=False))
+            await await_turn_for_model(self.member, self.saver.saved_round, self.saver.cost_s)
+        return await self.member.in_thread(_WRITING, partial(in_room, has_turn=True))
 
     def _exchanges(self) -> FinalExchanges:
         return FinalExchanges(self.member, self.ctx, self._root)

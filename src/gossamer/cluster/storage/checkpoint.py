@@ -586,6 +586,22 @@ class WorkerCheckpoints(Checkpoints):
         """Write all parts: unlike a syncer's, they change under the same name."""
         return {name: write(folder / name, tensors) for name, tensors in parts.items()}
 
+    def shrink(self, number: int) -> None:
+        """Replace a full checkpoint by a weights-only one, which needs room beside it.
+
+        Raises `OSError` or `Damaged`; the checkpoint then stays as it is.
+        """
+        document, saved = self._content(number)
+        tensors = {name: saved[name] for name in saved if not name.startswith("moments.")}
+        tensors |= dict.fromkeys(document.get(OF_PARAMETERS, ()), tensors["parameters"])
+        about = {
+            n: own for n, own in document.items() if n not in (OF_PARAMETERS, TENSOR_CHECKSUMS)
+        }
+        others = file_checksums(self._folder(number)).keys() - {self.file}
+        parts = {name: dict(self._tensors(number, name)) for name in others}
+        snapshot = Snapshot(number, tensors, about, parts).weights_only().without_copies()
+        self._write_admitted(snapshot, is_large=True)
+
     def folder_of(self, round_index: int | None = None) -> Path | None:
         """Return the folder of a round's checkpoint, or of the last written; None without one.
 

@@ -243,11 +243,6 @@ class DiskRoom:
             self._holds_reserve = True
             self.renew_reserve()
 
-    @property
-    def has_reserve(self) -> bool:
-        """True if a file holds all of the result's room."""
-        return bytes_in([self.root / RESERVED]) >= self.needs.result
-
     def renew_reserve(self) -> None:
         """Try again to hold the result's room, if the disk was full."""
         with self._lock:
