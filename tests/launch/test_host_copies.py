@@ -347,11 +347,11 @@ def test_a_download_is_billed_only_from_the_nodes_end(run: Run, has_ended: bool)
     assert (bill.read(run.root).download_s > 0) == has_ended
 
 
-def test_only_a_trainers_checkpoints_are_not_worth_saving_from_a_host(tmp_path: Path) -> None:
+def test_checkpoints_are_saved_from_a_host_unless_the_user_drops_them(tmp_path: Path) -> None:
     names = "model.pt", "checkpoint-3/weights", "checkpoint-5/a", "checkpoint-5/trainer_state.json"
     for name in names:
         (path := tmp_path / CODE / "out" / name).parent.mkdir(parents=True, exist_ok=True)
         path.touch()
     assert code_copy.outputs(tmp_path) == ["out/model.pt"]  # a run's end waits for these
-    saved = {f"{CODE}/out/model.pt", f"{CODE}/out/checkpoint-3/weights"}
-    assert user_files.digests(tmp_path).keys() == saved
+    assert user_files.digests(tmp_path).keys() == {f"{CODE}/out/{name}" for name in names}
+    assert [*user_files.digests(tmp_path, with_checkpoints=False)] == [f"{CODE}/out/model.pt"]

@@ -28,6 +28,12 @@ AllOption = Annotated[
     bool,
     typer.Option("--all", help="Also remove the environment and data that the next run would use."),
 ]
+DropCheckpointsOption = Annotated[
+    bool,
+    typer.Option(
+        "--drop-checkpoints", help="Do not fetch the program's folders checkpoint-N first."
+    ),
+]
 
 
 def runs(folders: FoldersArgument = None, *, json: JsonOption = False) -> None:
@@ -58,7 +64,11 @@ def runs(folders: FoldersArgument = None, *, json: JsonOption = False) -> None:
 
 
 def clean(
-    folders: FoldersArgument = None, *, everything: AllOption = False, json: JsonOption = False
+    folders: FoldersArgument = None,
+    *,
+    everything: AllOption = False,
+    drop_checkpoints: DropCheckpointsOption = False,
+    json: JsonOption = False,
 ) -> None:
     """Remove ended runs from their hosts, unless a model there has not been fetched.
 
@@ -85,7 +95,7 @@ def clean(
             if reason:
                 kept[_name_of(run)] = reason
                 continue
-            own_failures = inventory.remove(run)
+            own_failures = inventory.remove(run, fetches_checkpoints=not drop_checkpoints)
             failures += own_failures
             if run.parts and not own_failures:
                 removed.append(_name_of(run))

@@ -167,7 +167,7 @@ class Inventory:
         logins = [self._logins[host, run.host_folder] for host in run.parts]
         return failures_of(revoke, logins)
 
-    def remove(self, run: RunOnHosts) -> list[str]:
+    def remove(self, run: RunOnHosts, *, fetches_checkpoints: bool = True) -> list[str]:
         """Remove a run from the hosts that answer, after fetching the files that only they have.
 
         Returns the failures.
@@ -177,7 +177,8 @@ class Inventory:
             assert run.folder and run.record
             for name in node.call_host(storage.nodes_in, run.remote):
                 check_inside(node, name)
-                user_files.fetch_missing(run.folder, node.beside(run.record, name))
+                own = node.beside(run.record, name)
+                user_files.fetch_missing(run.folder, own, with_checkpoints=fetches_checkpoints)
             node.call_host(storage.remove_run, run.remote)
 
         assert run.folder

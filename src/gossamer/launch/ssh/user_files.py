@@ -21,13 +21,13 @@ from gossamer.notices import notify, notify_once
 PAUSE_S = 10.0
 
 
-def fetch_missing(folder: Path, node: Node) -> None:
+def fetch_missing(folder: Path, node: Node, *, with_checkpoints: bool = True) -> None:
     """Fetch a node's user files that are not in the run's `folder`. Raises `RunFailed`.
 
     If another file has the name already, the node's goes below a folder with the node's name.
     """
     missing = defaultdict(list)
-    for name, digest in node.call(user_files.digests).items():
+    for name, digest in node.call(user_files.digests, with_checkpoints).items():
         source, target, inner = _way_of(folder, node, name)
         here = target / inner
         if here.is_file() and user_files.digest_of(here) == digest:

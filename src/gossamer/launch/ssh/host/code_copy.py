@@ -88,16 +88,12 @@ def note_set_up(folder: Path, outputs_before: list[str]) -> None:
 
 
 def is_trainers_checkpoint(path: Path) -> bool:
-    """Return whether a Trainer has written this folder, which the run's model supersedes."""
+    """Return whether a Trainer has written this folder."""
     return bool(_CHECKPOINT.fullmatch(path.name)) and (path / TRAINER_STATE).exists()
 
 
 def outputs(folder: Path, with_checkpoints: bool = False) -> list[str]:
-    """Return the files that the program has written, without caches, data or checkpoints.
-
-    Args:
-        with_checkpoints: only a Trainer's checkpoints are left out.
-    """
+    """Return the files that the program has written, without caches or data."""
     listed_at_s: dict[str, float] = {}
     for listing in (folder / COPIED, folder / _SET_UP):
         with suppress(FileNotFoundError):
@@ -120,7 +116,6 @@ def _files_in(folder: Path, with_checkpoints: bool) -> Iterator[Path]:
         if path.is_file():
             yield path
         elif path.is_dir() and not path.is_symlink():
-            is_checkpoint = _CHECKPOINT.fullmatch(path.name)
-            stays = is_trainers_checkpoint(path) if with_checkpoints else is_checkpoint
+            stays = not with_checkpoints and _CHECKPOINT.fullmatch(path.name)
             if not stays and not is_environment_or_cache(path):
                 yield from _files_in(path, with_checkpoints)

@@ -26,9 +26,9 @@ def digest_of(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def digests(folder: Path) -> dict[str, str]:
-    """Return the digests of a node's user files, by name."""
-    return {name: digest_of(folder / name) for name in _names_in(folder)}
+def digests(folder: Path, with_checkpoints: bool = True) -> dict[str, str]:
+    """Return the digests of a node's user files, by name; perhaps without any `checkpoint-N`."""
+    return {name: digest_of(folder / name) for name in _names_in(folder, with_checkpoints)}
 
 
 def new_events(folder: Path, known_bytes: dict[str, int]) -> dict[str, str]:
@@ -44,8 +44,8 @@ def new_events(folder: Path, known_bytes: dict[str, int]) -> dict[str, str]:
     return found
 
 
-def _names_in(folder: Path) -> list[str]:
-    outputs = code_copy.outputs(folder, with_checkpoints=True) if (folder / CODE).is_dir() else []
+def _names_in(folder: Path, with_checkpoints: bool = True) -> list[str]:
+    outputs = code_copy.outputs(folder, with_checkpoints) if (folder / CODE).is_dir() else []
     names = [f"{CODE}/{name}" for name in outputs]
     for tracker in TRACKER_FOLDERS:
         source = f"run/{tracker}"
