@@ -26,6 +26,9 @@ SECRETS = {
     "explore.ipynb": f"{'A' * 2**16} login('hf_{'x' * 34}')",
     "wandb_api_key.txt": "a",
     "login": "private by its mode",
+    "db.yaml": "host: a\ndb_password: hush\n",
+    "service.json": '{"user": "me", "apiKey": "hush"}',
+    "store.toml": 'url = "postgres://me:hush@db/x"',
     "secrets/wandb.txt": "a",
     "conf/Credentials/prod/db": "a",
 }
@@ -35,6 +38,8 @@ PROJECT = {
     "secrets.py": "import os",
     "secrets/__init__.py": "import os",
     "token/vocab.txt": "a",
+    "token/vocab.json": '{"secret": 17, "password": 18}',
+    "conf/db.yaml": 'password: ${oc.env:DB}\napi_key: null\nsecret: ""\npassword:\n  length: 8',
     "check.py": "assert not text.startswith('-----BEGIN PRIVATE KEY-----')",
     "model/special_tokens_map.json": "{}",
     "model/tiny.safetensors": "\0private by its mode",

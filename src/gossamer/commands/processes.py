@@ -120,7 +120,7 @@ ProxyOption = Annotated[
     typer.Option(
         metavar="URL",
         help="HTTP proxy for addresses that this machine cannot reach directly: http://HOST:PORT, "
-        "or http://USER:PASSWORD@HOST:PORT.",
+        "or http://USER@HOST:PORT with the password in GOSSAMER_PROXY_PASSWORD.",
     ),
 ]
 

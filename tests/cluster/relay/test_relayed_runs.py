@@ -140,7 +140,7 @@ async def test_only_a_relays_certificate_announces_a_relay_and_it_cannot_join(
 
 @pytest.mark.parametrize(
     ("password", "is_allowed", "why"),
-    [("other", True, r"407.*USER:PASSWORD"), ("s3cret", False, r"403.*only port 443")],
+    [("other", True, r"407.*GOSSAMER_PROXY_PASSWORD"), ("s3cret", False, r"403.*only port 443")],
 )
 async def test_a_proxy_that_refuses_is_named_at_once(
     certs: Path, tmp_path: Path, password: str, is_allowed: bool, why: str
@@ -185,6 +185,13 @@ async def test_behind_a_proxy_only_an_outage_that_lasts_is_logged(
 )
 def test_the_usual_spellings_of_a_proxy_are_taken(given: str, taken: str) -> None:
     assert checked_proxy(given) == taken
+
+
+def test_a_proxys_password_need_not_be_on_a_command_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSAMER_PROXY_PASSWORD", "a/b")
+    whole = "http://me:a%2Fb@127.0.0.1:1"
+    assert checked_proxy("me@127.0.0.1:1") == checked_proxy(whole) == whole
+    assert checked_proxy("127.0.0.1:1") == "http://127.0.0.1:1"
 
 
 @pytest.mark.parametrize(

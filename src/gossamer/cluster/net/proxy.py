@@ -7,11 +7,12 @@ import ipaddress
 import os
 import re
 import socket
-from urllib.parse import unquote, urlsplit
+from urllib.parse import quote, unquote, urlsplit
 
 from gossamer.cluster.net.addresses import join_address, split_address
 from gossamer.errors import ConfigError
 
+PASSWORD_VARIABLE = "GOSSAMER_PROXY_PASSWORD"  # `ps` shows a command line to all users
 _REFUSAL = re.compile(r"Tunnel connection failed: (40[0-9] ?.*)")
 
 
@@ -31,6 +32,8 @@ def checked_proxy(url: str | None) -> str | None:
         port = 0
     if port == 0 or re.search(r"[\s/?#]", host):
         raise ConfigError(f"proxy: give http://HOST:PORT, with its port; got {shown!r}")
+    if user and ":" not in user and (password := os.environ.get(PASSWORD_VARIABLE)):
+        user += f":{quote(password, safe='')}"
     if re.search(r"[^\w.~!$&'()*+,;=:%-]", user, re.ASCII) or "@" in unquote(user):
         raise ConfigError(
             f"proxy: the user and the password in {shown!r} cannot hold an @, and need other "
@@ -74,7 +77,7 @@ def connect_by_proxy(url: str, address: str, timeout_s: float) -> socket.socket:
         if refusal is None or not refusal[1].startswith(("401", "403", "405", "407")):
             raise
         advice = (
-            "give http://USER:PASSWORD@HOST:PORT, and check both"
+            f"give http://USER@HOST:PORT with the password in {PASSWORD_VARIABLE}, and check both"
             if refusal[1].startswith(("401", "407"))
             else "many proxies allow only port 443, so let the coordinator listen there"
         )

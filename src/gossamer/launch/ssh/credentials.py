@@ -32,6 +32,15 @@ _SECRET = re.compile(
     rb"|sk-[\w-]{40}|AKIA[A-Z0-9]{16})"
 )
 
+_SETTINGS_FILE = re.compile(r".*\.(json|ya?ml|toml|ini|cfg|conf|properties)")
+# A setting with a password or a key, or a URL with a login; not a reference such as `${DB_PASS}`.
+_SECRET_SETTING = re.compile(
+    rb"""(?im)(^|[{,-])[ \t]*["']?([\w.-]*[._-])?"""
+    rb"""(password|passwd|secret|(api|access|secret)[_-]?key)["']?[ \t]*[:=][ \t]*["']?"""
+    rb"""(?!(null|none|true|false|\d{1,5})\b)[^\s"'$<{\[?~#]"""
+    rb"""|://[^\s/:@]*:[^\s/@$<{]+@"""
+)
+
 
 def is_credential(path: Path) -> bool:
     """Return whether a file or folder is a known tool's login, or a private key."""
@@ -44,6 +53,8 @@ def may_be_credential(path: Path, root: Path) -> bool:
     if _LOGINS.fullmatch(path.name) or _SECRET.search(content):
         return True
     if path.suffix == ".ipynb" and _SECRET.search(_small_content(path, _NOTEBOOK_BYTES_MAX)):
+        return True
+    if _SETTINGS_FILE.fullmatch(path.name) and _SECRET_SETTING.search(content):
         return True
     if not content:
         return False
