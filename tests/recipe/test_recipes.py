@@ -434,3 +434,22 @@ def test_the_first_difference_is_named() -> None:
     assert first_difference(one, other) == "train.workers was 8, now 3"
     assert first_difference(one, other, ignore=["train.workers"]) == "run.threads was None, now 1"
     assert first_difference(one, other, ignore=["train.workers", "run.threads"]) is None
+
+
+@pytest.mark.parametrize(
+    ("task", "train", "rate"),
+    [
+        ({"model": "base"}, {}, 5e-5),
+        ({"model": "base", "lora": {}}, {}, 1e-3),
+        ({"model": "base"}, {"learning_rate": 4e-3}, 4e-3),
+        ({"model": "base/config.json"}, {}, 4e-3),
+        ({"model": "llama-tiny"}, {}, 4e-3),
+    ],
+)
+def test_pretrained_weights_get_a_rate_for_fine_tuning(
+    tmp_path: Path, task: dict[str, object], train: dict[str, float], rate: float
+) -> None:
+    (tmp_path / "base").mkdir()
+    (tmp_path / "base/config.json").write_text("{}")
+    tables = {"task": {"name": "causal_lm", **task}, "train": train, "method": {"name": "diloco"}}
+    assert build_recipe(tables, base=tmp_path).train.learning_rate == rate

@@ -253,6 +253,10 @@ def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
     train = sections.get("train") or Training()
     task = locate_task(parse_task(values.get("task", {})), train, base)
     sections["task"] = task
+    # The default rate is for new weights, and would wipe out what a model has learnt.
+    has_rate = "learning_rate" in train.model_fields_set or train.optimizer == "sgd"
+    if task.tuning_rate is not None and not has_rate:
+        sections["train"] = train.model_copy(update={"learning_rate": task.tuning_rate})
     try:
         sections["method"] = parse_method(values["method"])
     except ConfigError:

@@ -478,6 +478,13 @@ class CausalLMSettings(TaskSettings):
         return {k: v for k, v in dump(self).items() if k not in optional or v is not None}
 
     @property
+    def tuning_rate(self) -> float | None:
+        """Return the default learning rate for pretrained weights; None for new ones."""
+        if self.model in SHAPES or self.model.endswith(".json"):
+            return None
+        return 5e-5 if self.lora is None else 1e-3
+
+    @property
     def checkpoints_have_model(self) -> bool:
         """Return whether a run continues without the files of `model`: not so with adapters."""
         return self.lora is None

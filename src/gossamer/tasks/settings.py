@@ -53,6 +53,11 @@ class TaskSettings(Settings):
         return {}
 
     @property
+    def tuning_rate(self) -> float | None:
+        """Return the default learning rate for pretrained weights; None for new ones."""
+        return None
+
+    @property
     def checkpoints_have_model(self) -> bool:
         """Return whether a run continues without the files of the setting `model`."""
         return True

@@ -111,7 +111,10 @@ class Training(Settings):
         '"file.py:Class"',
     )
     learning_rate: Annotated[float, Scope.CHANGEABLE] = Field(
-        4e-3, gt=0, description="peak learning rate of the inner optimizer"
+        4e-3,
+        gt=0,
+        description="peak learning rate of the inner optimizer; if a recipe with a pretrained "
+        "language model leaves it unset: 5e-5, or 1e-3 with LoRA, except for SGD",
     )
     beta1: Annotated[float, Scope.CHANGEABLE] = Field(
         0.9, ge=0, lt=1, description="AdamW: decay rate of the first moment"
