@@ -86,7 +86,9 @@ def test_only_a_crash_is_restarted(gossamer: Any, machines: Machines) -> None:
     gossamer("prepare", "--out=run", "--revoke=0")
     machines.await_line(COORDINATOR, "revoked")
     assert "lost.json was revoked" in gossamer("start", "lost.json", *program()).error_line
-    machines.start(SITE, "--", sys.executable, "train.py", "host")
+    changed = "--", sys.executable, "train.py", "host"
+    assert "--resume" in gossamer("start", SITE, *changed).error_line
+    machines.start(SITE, "--resume", *changed)
     machines.await_line(SITE, "resumes")
     machines.processes[SITE].terminate()
     log = machines.end(SITE, 130)
