@@ -37,6 +37,7 @@ from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.codec.partial import PartialFormat
+from gossamer.codec.tile_values import TileBatch
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
@@ -58,6 +59,7 @@ from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime import memory as runtime_memory
 from gossamer.runtime.compiling import prepare_kernels
+from gossamer.sharding import gathered
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
@@ -68,7 +70,7 @@ from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training import devices
 from gossamer.training.batches import each_tensor, moved
-from gossamer.training.device_room import DeviceRoom, slices_on
+from gossamer.training.device_room import OF_RANK, DeviceRoom, slices_on
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
@@ -80,6 +82,7 @@ from harnesses.coordinators import running
 from harnesses.joining import coordinator, coordinator_and_syncers
 from harnesses.notices import noticed
 from harnesses.polling import wait_until
+from harnesses.shard_groups import shard_groups, sharded
 from harnesses.thread_sites import LOOP_THREAD, ThreadSite, thread_sites, train_sites
 from harnesses.tiers import scheduled
 from harnesses.turns import (
@@ -1239,3 +1242,35 @@ def test_a_merge_that_streams_through_a_device_has_the_bits_of_the_cpu(form) -> 
         streamed = room.run(lambda: merge(trained.to("toy"), room))
     assert not sanitizer.races and not torch.equal(streamed[1], start)
     assert all(map(torch.equal, streamed, merge(trained, None), strict=True))
+
+
+@pytest.mark.parametrize("with_room", [(0,), (1,), (0, 1)])
+def test_each_rank_with_room_streams_its_part_of_a_partial_merge(
+    with_room: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shapes = [(70, 90), (80, 70), (80, 70), (50,), (70, 90)]
+    layout = ParameterLayout.of(nn.ParameterList(map(torch.ones, shapes)))
+    (part,) = equal_fragments(layout, 1)
+    start, trained = torch.randn(2, layout.numel, generator=torch_stream(0, "ranks"))
+    start[:6300:3] = trained[:6300:3] = 0  # a mask that needs the weights
+    devices, decode = [], TileBatch.decode
+
+    def noting(batch: TileBatch, *given: Any) -> Tensor:
+        devices.append(batch.body.device.type)
+        return decode(batch, *given)
+
+    def merge(anchor: Tensor, weights: Tensor) -> list[object]:
+        answer = partial_merge.encode_answer(anchor, part, weights, PartialFormat(32, 3), {})
+        update = partial_merge.encode_answer(weights, part, anchor, PartialFormat(32, 3), {})
+        merged, total = partial_merge.merged_weights(anchor, part, update)
+        change = partial_merge.advance_anchor(anchor, part, merged, answer)
+        return [total, *(gathered(each).tolist() for each in (answer, change, anchor))]
+
+    expected = merge(start.clone(), trained)
+    monkeypatch.setattr(TileBatch, "decode", noting)
+    with sanitized() as sanitizer, shard_groups(2) as groups:
+        for rank in with_room:
+            groups[rank].kept[OF_RANK] = DeviceRoom(torch.device("toy", 0))
+        assert merge(*(sharded(groups[0], each.clone()) for each in (start, trained))) == expected
+    assert not sanitizer.races
+    assert set(devices) == ({"toy"} if len(with_room) == 2 else {"toy", "cpu"})

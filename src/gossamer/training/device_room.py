@@ -3,12 +3,15 @@
 The state stays on the host if it could crowd out a program's activations. Once some steps have
 shown their peak, the GPU may still have room for a few fragments. Those are then copied to it,
 which takes no CPU time, and the same functions run there. A fragment without room takes the CPU.
+
+A site's ranks exchange values in host memory, so each takes only its own part of a pass to its GPU.
+The results have the same bits either way, and so the ranks need not agree on their room.
 """
 
 import math
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
 from torch import Tensor
@@ -17,6 +20,9 @@ from gossamer.training.devices import spare_bytes
 from gossamer.training.layout import views_of
 from gossamer.utils.pinned import pin_in_place
 from gossamer.utils.streams import finish_queued, new_stream, on_stream
+
+OF_RANK = "room"
+"""The key of a rank's `DeviceRoom` in `ShardGroup.kept`."""
 
 _SHARE = 1 / 4  # of the spare memory; later steps may need more than earlier ones
 _SCRATCH_COPIES = 4  # of a fragment, that the work on it takes beside itself
@@ -57,22 +63,49 @@ class DeviceRoom:
         with on_stream(self._stream):
             return work()
 
+    @contextmanager
+    def lent(self, numel: int, dtype: torch.dtype) -> Iterator[Tensor | None]:
+        """Yield what `lend` returns, in a block whose kernels run as those of `run` do."""
+        with on_stream(self._stream):
+            yield self.lend(numel, dtype)
+
 
 @contextmanager
+def in_room(room: DeviceRoom | None, values: Tensor, *, reads: bool) -> Iterator[Tensor]:
+    """Yield memory that stands for `values`, in the room if they fit; they get what is written.
+
+    Args:
+        reads: the memory begins with the values.
+    """
+    with nullcontext() if room is None else room.lent(len(values), values.dtype) as memory:
+        if memory is None:
+            yield values
+            return
+        yield upload([values], memory) if reads else memory
+        download(memory, [values])
+
+
 def slices_on(
     device: torch.device, vector: Tensor, slices: Sequence[slice], *, writes: bool = False
+) -> AbstractContextManager[Sequence[Tensor]]:
+    """Do `views_on` for a vector's slices."""
+    return views_on(device, views_of(vector, slices), writes=writes)
+
+
+@contextmanager
+def views_on(
+    device: torch.device, views: Sequence[Tensor], *, writes: bool = False
 ) -> Iterator[Sequence[Tensor]]:
-    """Yield a vector's slices on a device: views if it is there, else one copy of them all.
+    """Yield views of a vector on a device: as they are if it is there, else one copy of them all.
 
     Args:
         writes: changes to that copy reach the vector at the block's end.
     """
-    views = views_of(vector, slices)
-    if not vector.is_cpu or device.type in ("cpu", "meta"):
+    if device.type in ("cpu", "meta") or not views[0].is_cpu:
         yield views
         return
-    pin_in_place(vector, device)
-    copy = torch.empty(sum(map(len, views)), dtype=vector.dtype, device=device)
+    pin_in_place(views[0], device)
+    copy = torch.empty(sum(map(len, views)), dtype=views[0].dtype, device=device)
     yield [upload(views, copy)]
     if writes:
         download(copy, views)

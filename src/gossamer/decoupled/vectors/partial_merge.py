@@ -8,6 +8,7 @@ In a site no weights change their rank, but for a mask's sake; only an answer's 
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from itertools import accumulate, compress
 from typing import Any
 
@@ -64,7 +65,7 @@ from gossamer.sharding import (
 )
 from gossamer.sharding.borrowing import split_runs
 from gossamer.sharding.group import OnFirstRank
-from gossamer.training.device_room import DeviceRoom, slices_on
+from gossamer.training.device_room import OF_RANK, DeviceRoom, in_room, slices_on, views_on
 from gossamer.training.layout import as_one_piece, in_one_piece, new_like, views_of
 from gossamer.utils.cores import on_threads, thread_shares
 from gossamer.utils.heartbeat import beat
@@ -310,7 +311,13 @@ def _encode_on_ranks(  # noqa: PLR0917
     arrived = torch.split(change.local, list(compress(travelling, is_own)))
     has_masks = [True] * len(tiles) if hex_masks is None else list(map(bool, hex_masks))
     target = moved_to_owners(tiles, held, owners, moves=has_masks)
-    with borrowed(group, [base], target) as (runs,):
+    room: DeviceRoom | None = group.kept.get(OF_RANK)
+    numel = sum(tile.numel for tile in codec.tiles)
+    with (
+        borrowed(group, [base], target) as (runs,),
+        nullcontext() if room is None else room.lent(numel, torch.float32) as lent,
+    ):
+        like = weights.local if lent is None else lent
         olds = list(compress(split_runs(runs, held_sizes(tiles, target, group.rank)), is_own))
 
         def write_change(batch: Batch, memory: Tensor) -> None:
@@ -318,13 +325,13 @@ def _encode_on_ranks(  # noqa: PLR0917
                 if len(arrived[index]):
                     out.copy_(arrived[index])
                 else:
-                    short_difference(in_one_piece(olds[index]), news[index], out)
+                    short_difference(read_base(index), news[index].to(like.device), out)
 
         def read_base(index: int) -> Tensor:
-            return in_one_piece(olds[index])
+            return in_one_piece(olds[index]).to(like.device)
 
-        encoded, masks = _encode(codec, read_base, earlier, write_change, weights.local)
-    body.local.copy_(encoded)
+        encoded, masks = _encode(codec, read_base, earlier, write_change, like)
+        body.local.copy_(encoded)
     return [mask.hex() for mask in masks]
 
 
@@ -341,7 +348,12 @@ def _apply_on_ranks(  # noqa: PLR0917
     payload = read_back(group.broadcast(source))
     codec = PartialCodec.of_payload(tuple(map(Tile._make, shapes)), payload)
     pieces = held_pieces(codec.tiles, values.placement, group.rank)
-    _apply_here(name, codec, payload, pieces, [shard.local for shard in base], values.local)
+    advances = name == "advance"
+    with (
+        in_room(group.kept.get(OF_RANK), values.local, reads=advances) as own,
+        views_on(own.device, [shard.local for shard in base], writes=advances) as runs,
+    ):
+        _apply_here(name, codec, payload, pieces, runs, own)
 
 
 def _new_scratch(like: Tensor, sizes: Sequence[int]) -> Tensor:

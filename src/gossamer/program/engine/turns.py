@@ -41,7 +41,7 @@ from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import ParameterPart, shapes_of
 from gossamer.program.state.write_checks import WriteChecks
 from gossamer.runtime.participant import Stopped
-from gossamer.training.device_room import DeviceRoom
+from gossamer.training.device_room import OF_RANK, DeviceRoom
 from gossamer.training.devices import spare_bytes
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn
@@ -85,6 +85,7 @@ class TurnProxy(EngineProxy):
             writes=[(_ranges_of(write.slices), write.replaces) for write in turn.writes],
             reads=[_ranges_of(slices) for slices in turn.reads],
             writes_buffers=turn.buffers is not None,
+            may_stream=turn.may_stream,
         )
         prepared = mark_queued(program.values.device) if program.site.size == 1 else None
         return self._handoff.submit(EngineRequest(request, on_step, turn, tell, prepared))
@@ -240,7 +241,10 @@ class TurnEngine(UserEngine):
         if not (request.writes or request.reads):
             return then()
         began = mark_time(self._device, time.perf_counter)
-        room = self._room() if asked.turn.may_stream else None
+        if request.may_stream:
+            self._measure_room()
+        # The copies of several ranks form one sharded vector, beside the state.
+        room = self.replica.room if request.may_stream and self.site.size == 1 else None
         exchange = Exchange(self.values, self.site, self._weights.behind, self._device, room)
         written = [part for ranges, _ in request.writes for part in self._parts_in(ranges)]
         slots = {part.slot for part in written}
@@ -256,14 +260,14 @@ class TurnEngine(UserEngine):
         asked.tell(self._queued(exchange, copies, partial(seconds_between, began, ended)))
         return slots
 
-    def _room(self) -> DeviceRoom | None:
-        """Return the device's room for a state on the host, once the steps' peak is known."""
+    def _measure_room(self) -> None:
+        """Find the device's room for a state on the host, once the steps' peak is known."""
         if not self._has_measured_room and self.steps_here >= _STEPS_MEASURED:
             self._has_measured_room = True
             if self.values.may_stream and spare_bytes(self._device) >= _SPARE_BYTES_LEAST:
                 is_exact = decodes_like_host(self._device)  # or the CPU keeps the work
                 self.replica.room = DeviceRoom(self._device) if is_exact else None
-        return self.replica.room
+                self.site.keep_for_shards(OF_RANK, self.replica.room)
 
     def _write(self, exchange: Exchange, writes: Sequence[tuple[Ranges, bool]], turn: Turn) -> None:
         wholes = []

@@ -29,12 +29,14 @@ class TakeTurn:
         limit: the initial limit of steps; None for a turn without steps.
         writes, reads: the ranges of the flat vector to update and to copy. A write also says
             whether it replaces the values or adds to them.
+        may_stream: see `Turn`.
     """
 
     limit: int | None
     writes: Sequence[tuple[Ranges, bool]]
     reads: Sequence[Ranges]
     writes_buffers: bool
+    may_stream: bool
 
 
 @dataclass(frozen=True)

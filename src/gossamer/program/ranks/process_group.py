@@ -339,6 +339,10 @@ class GroupSite(Site):
             group.device = shares.device
         return sharding.adopted(group, shard)
 
+    def keep_for_shards(self, key: str, value: object) -> None:
+        if self._shards is not None:
+            self._shards.kept[key] = value
+
     def _shard_group(self, device: torch.device) -> sharding.ShardGroup:
         if self._shards is None:
             self._shards = sharding.ShardGroup(self._for_shards)

@@ -126,6 +126,9 @@ class Site:
         """
         return shares
 
+    def keep_for_shards(self, key: str, value: object) -> None:
+        """Put a value into this rank's `ShardGroup.kept`, if the site's vectors are sharded."""
+
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
         """Scatter rank 0's full tensors, and return this rank's flat shard of each."""
         return [whole.reshape(-1) for whole, _ in wholes]

@@ -185,7 +185,7 @@ class UserParameters:
         """True if the vectors are on the host only to leave room on the model's one device."""
         place = self._place
         is_wanted = place.state_on == "auto" and place.allowed != "nothing"
-        if not is_wanted or not self.flat.is_cpu or self._site.size > 1:
+        if not is_wanted or not self.flat.is_cpu:
             return False
         tensors = *self.tensors().values(), *self.master_tensors().values()
         device, *others = {tensor.device for tensor in tensors}
