@@ -339,7 +339,9 @@ def _is_pinned(tensor: torch.Tensor) -> bool:
 
 def _as_copied(tensor: torch.Tensor) -> torch.Tensor:
     """Return a tensor's values; for a pinned one, a view that keeps only its block alive."""
-    if (block := _pinned_block(tensor)) is None:
+    if (
+        not tensor.numel() or (block := _pinned_block(tensor)) is None
+    ):  # an empty one has no address
         return _raw(tensor)
     offset = (tensor.data_ptr() - block.data_ptr()) // tensor.itemsize
     return tensor.new_empty(0).set_(block, offset, tensor.shape, tensor.stride())

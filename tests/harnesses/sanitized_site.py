@@ -26,6 +26,7 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 import toy_device
+from gossamer.decoupled.default import message_size
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.training.batches import moved
 from gossamer.training.device_room import DeviceRoom
@@ -47,6 +48,7 @@ class Case:
         rejoins: site 0 fails in its second round, and joins again with a new model.
         saves: each round has a checkpoint.
         free_bytes: those of the device; a state that does not fit there streams through them.
+        slow_link: merges are partial.
         without: full names of functions that do nothing at site 0.
     """
 
@@ -60,7 +62,14 @@ class Case:
     rejoins: bool = False
     saves: bool = False
     free_bytes: int = 1 << 30
+    slow_link: bool = False
     without: tuple[str, ...] = ()
+
+    def patch_link(self, stack: ExitStack) -> None:
+        """Let this process see the case's link until the stack ends."""
+        if self.slow_link:
+            stack.enter_context(patch.object(message_size, "_BYTES_LEAST", 1))
+            stack.enter_context(patch.object(message_size.MessageSizes, "_dense_s", lambda *_: 1e4))
 
     def build_method(self) -> gm.Method:
         return build_method(self.method, {"inner_steps": self.inner_steps, **self.settings})
@@ -105,6 +114,7 @@ def run_sanitized(folder: Path, case: Case) -> tuple[list[Checked], list[float]]
     """Run a case; return the findings of each rank, and the other site's `weights`."""
     (folder / "steps").touch()
     with ExitStack() as stack:
+        case.patch_link(stack)
         peer = stack.enter_context(ThreadPoolExecutor(1))
         address = stack.enter_context(
             coordinator_and_syncers(folder, case.build_method(), workers=2, rounds=None)
@@ -270,6 +280,7 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
     assert gm.join  # imports the modules whose branches for CUDA are to run
     patch("gossamer.utils.pinned.BYTES_LEAST", 1).start()  # as in a large model
     patch("gossamer.runtime.guard.updates._ESTIMATED_MIN", 0).start()
+    case.patch_link(ExitStack())
     loans = _noted_loans()
     for name in case.without:
         patch(name, lambda *_, **__: None).start()

@@ -10,12 +10,16 @@ from harnesses.tiers import scheduled
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
 
 THREE_LEVELS = {"fragments": 2, "codec": "ternary", "codec_down": "ternary"}  # the others have int4
+FREQUENT = {"fragments": 2, "outer_learning_rate": 1, "outer_momentum": 0, "merge_every": "auto"}
 CASES = {
     "default, rejoin": Case(rejoins=True, rounds=8),
     "default, fsdp": Case(settings=THREE_LEVELS, ranks=2, fsdp=True, saves=True),
     "default, host": Case(settings={"fragments": 2}, state_on="host", rounds=8),
     "default, streamed": Case(
         settings=THREE_LEVELS, state_on="auto", free_bytes=20 << 20, saves=True
+    ),
+    "default, fsdp, partial, streamed": Case(
+        settings=FREQUENT, ranks=2, fsdp=True, state_on="auto", free_bytes=12 << 20, slow_link=True
     ),
     "paper": Case("decoupled_diloco", settings={"fragments": 2, "quorum": 2, "due_steps": 1}),
     "factored_gossip": Case("factored_gossip", inner_steps=2, rounds=3, ranks=2),
