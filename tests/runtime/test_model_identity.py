@@ -124,6 +124,14 @@ def test_small_changes_of_frozen_weights_are_found() -> None:
         assert "'table'" in difference(on_base(base.bfloat16()), on_base(other))
 
 
+def test_a_light_fine_tuning_does_not_pass_for_rounding_to_bf16() -> None:
+    base, noise = torch.randn(2, 2000, 32, generator=torch.Generator().manual_seed(0))
+    tuned = base + 1e-3 * noise
+    assert not difference(on_base(base), on_base(base.bfloat16()))
+    assert "'table'" in difference(on_base(base), on_base(tuned.bfloat16()))
+    assert "'table'" in difference(on_base(base.bfloat16()), on_base(tuned))
+
+
 def test_the_totals_of_shards_add_up() -> None:
     values = torch.randn(700_001, generator=torch.Generator().manual_seed(0))
     shards = totals_of(values[:1234]), totals_of(values[1234:], 1234), totals_of(values[:0], 9)
