@@ -9,10 +9,13 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 import gossamer as gm
 from gossamer.errors import ConfigError
+from gossamer.program.job import save_user_model
+from gossamer.program.state.models import tensors_to_save
 from gossamer.runtime.identity import small_frozen
 from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
 from harnesses.engines import engine_of
@@ -183,3 +186,25 @@ def test_an_adapter_brings_along_what_its_sites_have_drawn_at_random(tmp_path: P
     for worker in range(2):
         loaded = peft.PeftModel.from_pretrained(base(3), tmp_path / f"worker-00{worker}/model")
         assert loaded.classifier.weight.equal(base(1).classifier.weight)
+
+
+@pytest.mark.extended
+@pytest.mark.filterwarnings("ignore")
+def test_an_adapter_brings_along_what_the_files_of_its_base_lack(tmp_path: Path) -> None:
+    import peft
+    import transformers
+
+    from harnesses.architectures import build
+
+    def base(seed: int) -> Any:
+        torch.manual_seed(seed)
+        return transformers.BertModel.from_pretrained(tmp_path / "base")
+
+    config = build("bert").config
+    transformers.BertModel(config, add_pooling_layer=False).save_pretrained(tmp_path / "base")
+    model = peft.get_peft_model(base(1), peft.LoraConfig(r=2, target_modules=["value"]))
+    save_user_model(tmp_path / "model", model, tensors_to_save(model))
+    stored = load_file(tmp_path / "model/adapter_model.safetensors")
+    assert all("lora_" in name or "pooler" in name for name in stored)
+    loaded = peft.PeftModel.from_pretrained(base(2), tmp_path / "model")
+    torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)

@@ -11,6 +11,8 @@ from torch import Tensor, nn
 from gossamer.training.layout import plain_name
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
+_LOADED = "_is_hf_initialized"  # Transformers' mark on each tensor that it has read from a file
+_DRAWN_SHARE_MAX = 0.1  # of a model's values
 _DEFAULT = "default"  # PEFT's name of an unnamed adapter
 
 
@@ -37,6 +39,27 @@ def _adapter_layers(model: nn.Module) -> list[Any]:
 def is_of_adapter(model: Any, name: str) -> bool:
     """Return whether a tensor belongs to one of a model's adapters, and not to its base."""
     return not set(model.peft_config).isdisjoint(name.split("."))
+
+
+def not_in_base_files(model: nn.Module) -> list[str]:
+    """Return the frozen parameters beside adapters that a newly loaded base would draw anew.
+
+    Those are the ones that Transformers has not loaded, such as a new pooler. Sharding and
+    quantisation drop its marks, and a large part from another library has none. So the result is
+    empty unless other tensors have marks, and these are a small part of the model.
+    """
+    if not saves_adapters(model):
+        return []
+    named = {plain_name(name): own for name, own in model.named_parameters()}
+    unmarked = {name: own for name, own in named.items() if not getattr(own, _LOADED, False)}
+    drawn = {
+        name: own.numel()
+        for name, own in unmarked.items()
+        if type(own) is nn.Parameter and not (own.requires_grad or own.is_meta)
+        if not is_of_adapter(model, name) and "original_module" not in name.split(".")
+    }
+    is_small = sum(drawn.values()) <= _DRAWN_SHARE_MAX * sum(map(Tensor.numel, named.values()))
+    return list(drawn) if is_small and len(unmarked) < len(named) else []
 
 
 def without_base(

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.adapters import without_base
+from gossamer.cluster.adapters import not_in_base_files, without_base
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, local_part, named_parameters
 from gossamer.program.state.optimizer import parameters_by_optimizer
@@ -92,13 +92,16 @@ def changed_names(trained: Iterable[str], kept: Iterable[str]) -> list[str]:
 def trained_in(part: nn.Module, folder: str, trained: Collection[str]) -> set[str]:
     """Return the names of a model's parameters that are trained now, or were earlier.
 
+    An adapter must bring along those that its base's files lack, so they count too.
+
     Args:
         part, folder: an entry of `models_by_folder`.
         trained: the names, among all of the program's models, of those that the run began with.
     """
     prefix = f"{folder}." if folder else ""
     earlier = {name.removeprefix(prefix) for name in trained if name.startswith(prefix)}
-    return earlier | {plain_name(n) for n, own in part.named_parameters() if own.requires_grad}
+    now = {plain_name(name) for name, own in part.named_parameters() if own.requires_grad}
+    return earlier.union(now, not_in_base_files(part))
 
 
 def tensors_to_save(model: nn.Module, trained: Collection[str] = ()) -> dict[str, Tensor]:
