@@ -195,15 +195,30 @@ def test_a_pass_that_works_only_in_training_is_repeated_without_dropout_or_a_tra
     assert_close(found, fitted(nn.Sequential(*list(model)[:-1]), range(2, 6)))
 
 
+def test_a_pass_that_takes_derivatives_is_repeated_and_leaves_no_gradients() -> None:
+    class Forces(nn.Sequential):
+        def forward(self, positions: Tensor) -> Tensor:
+            energy = super().forward(positions).square().sum()
+            energy.backward(retain_graph=True)
+            return torch.autograd.grad(energy, positions)[0]
+
+    model = Forces(*network())
+    batches = record(model, lambda inputs: model(inputs.requires_grad_()), steps=5, last=5)
+    gradients = [copy.deepcopy(weight.grad) for weight in model.parameters()]
+    assert_close(renewed(batches, model), fitted(model, range(2, 6)))
+    assert_same([weight.grad for weight in model.parameters()], gradients)
+
+
 @pytest.mark.parametrize("flaw", ["object", "error"])
 def test_passes_that_cannot_be_repeated_leave_the_statistics(flaw: str) -> None:
     class Picky(nn.Sequential):
         def forward(self, inputs: Tensor, more: object = None) -> Tensor:
             outputs = super().forward(inputs)
-            assert torch.is_grad_enabled()
+            assert self[0].weight.abs().max() < 2 * largest
             return outputs
 
     model, more = Picky(*network()), threading.Lock() if flaw == "object" else None
+    largest = model[0].weight.abs().max()  # the pass fails with the merged weights
     batches = record(model, lambda inputs: model(inputs, more=more), steps=5, last=5)
     assert renewed(batches, model) is None and batches.is_needed
 

@@ -31,13 +31,14 @@ class ArgumentCopy:
     def __init__(self, arguments: Any, shared: Iterable[object], bytes_max: int) -> None:
         self.num_bytes = 0
         self._shared = {id(each): each for each in shared}
-        self._devices: list[torch.device] = []  # of the tensors, in the order of a copy
+        # Each tensor's device, and whether a pass may take derivatives by it; in a copy's order.
+        self._places: list[tuple[torch.device, bool]] = []
 
         def to_host(tensor: Tensor) -> Tensor:
             self.num_bytes += _bytes_of(tensor)
             if self.num_bytes > bytes_max or hasattr(tensor, "to_local"):
                 raise NotCopyable
-            self._devices.append(tensor.device)
+            self._places.append((tensor.device, tensor.requires_grad))
             return _copy(tensor, _HOST)
 
         try:
@@ -47,8 +48,13 @@ class ArgumentCopy:
 
     def restored(self) -> Any:
         """Return the arguments on their devices, as copies that a call may overwrite."""
-        devices = iter(self._devices)
-        return self._copied(self._arguments, lambda tensor: _copy(tensor, next(devices)))
+        places = iter(self._places)
+
+        def restore(tensor: Tensor) -> Tensor:
+            device, requires_grad = next(places)
+            return _copy(tensor, device).requires_grad_(requires_grad and torch.is_grad_enabled())
+
+        return self._copied(self._arguments, restore)
 
     def _copied(self, arguments: Any, copy: Callable[[Tensor], Tensor]) -> Any:
         def of_leaf(leaf: Any) -> Any:

@@ -147,7 +147,11 @@ class RecentBatches(WeightObserver):
                     renew_statistics(layers, forward, batches)
                 except _PASS_ERRORS:  # some models take other arguments in `eval` mode
                     with _as_in_training(called, layers):
-                        renew_statistics(layers, forward, batches)
+                        try:
+                            renew_statistics(layers, forward, batches)
+                        except _PASS_ERRORS:  # others take derivatives in their pass
+                            with _with_gradients(called):
+                                renew_statistics(layers, forward, batches)
         except _PASS_ERRORS as error:
             text = f"a training batch cannot be passed through the model again: {error!r}"
             notify("statistics_not_renewed", text, severity="detail")
@@ -232,6 +236,16 @@ def _as_in_training(called: Collection[nn.Module], layers: Collection[nn.Module]
             if module._modules:
                 restore.callback(setattr, module, "training", module.training)
                 module.training = True
+        yield
+
+
+@contextmanager
+def _with_gradients(called: Collection[nn.Module]) -> Iterator[None]:
+    """Within the block, let passes build graphs; the parameters' gradients stay as they are."""
+    with ExitStack() as restore, torch.enable_grad():
+        for weight in {weight for module in called for weight in module.parameters()}:
+            restore.callback(setattr, weight, "grad", weight.grad)
+            weight.grad = None
         yield
 
 
