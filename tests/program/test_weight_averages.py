@@ -1,5 +1,6 @@
 """Averages of the weights keep their horizon on several sites, and Lightning's become the model."""
 
+import copy
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,7 +15,7 @@ import gossamer as gm
 from gossamer.exporting import export_run
 from gossamer.integrations import LightningCallback
 from gossamer.program.ranks.site import ALONE
-from gossamer.program.state.ema import Ema
+from gossamer.program.state.ema import Ema, EmaObserver
 from harnesses import joining
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
@@ -62,6 +63,41 @@ def test_an_ema_lags_by_as_many_examples_as_alone(kind, stride, is_of_trainer, n
     ema.restore_decays()
     average.update_parameters(model)
     assert (model.weight - average.module.weight).item() == pytest.approx(DECAY * lag, rel=1e-4)
+
+
+def averaged_by_hand(share_at, steps):
+    """Return a weight that counts the steps alone, four in each, and a loop's average of it."""
+    model = nn.Sequential(*(nn.Linear(1, 1, bias=False) for _ in range(3)))
+    for index, weight in enumerate(model.parameters()):
+        weight.data.fill_(-index)
+    average = copy.deepcopy(model).requires_grad_(False)
+    ema = Ema(average)
+    ema.begin(model, dict(model.named_parameters()))
+    observer = EmaObserver(ema, model, ALONE, 4)
+    for step in range(1, steps + 1):
+        for weight in model.parameters():
+            weight.data.fill_(4 * step)
+        for index in range(2):
+            average[index].weight.lerp_(model[index].weight.data, share_at(step))
+        observer.after_step(step, steps - step)
+    assert average[2].weight == -2  # which the loop leaves out
+    return model[0].weight.item(), average[0].weight.item()
+
+
+def test_a_decay_in_the_loops_own_code_is_measured_and_corrected(notices):
+    weight, average = averaged_by_hand(lambda _: 1 - DECAY, 150)
+    assert weight - average == pytest.approx(4 * DECAY**4 / (1 - DECAY**4), rel=1e-3)
+    assert not notices.problems
+
+
+def test_a_uniform_average_by_hand_stays_uniform(notices):
+    _, average = averaged_by_hand(lambda step: 1 / step, 150)
+    assert average == pytest.approx(4 * 151 / 2) and not notices.problems
+
+
+def test_an_average_that_skips_steps_gets_the_decay_to_use(notices):
+    averaged_by_hand(lambda step: step % 2 * (1 - DECAY), 20)
+    assert notices.codes == ["ema_decay"]
 
 
 def test_a_decay_that_cannot_be_set_is_printed_once(notices):

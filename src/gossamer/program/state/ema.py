@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, local_part, named_parameters, notify_of_site
 from gossamer.program.state.ema_decay import Decay, decay_of, is_uniform
+from gossamer.program.state.ema_measurement import MeasuredDecay
 from gossamer.program.state.ema_origins import named_tensors, origins_of
 from gossamer.program.state.models import apart_from, originals_of
 from gossamer.program.state.observer import WeightObserver
@@ -41,6 +42,7 @@ class Ema:
     def __init__(self, given: object = ()) -> None:
         self._objects: dict[str, Any] = {}
         self._decays: dict[str, Decay | None] = {}
+        self._measured: dict[str, tuple[MeasuredDecay, dict[str, str]]] = {}  # with `_followed`
         self._of_trainer: list[str] = []
         self._run_step: int | None = None
         self._stride = 1.0  # the run's steps for each step of this site
@@ -48,6 +50,7 @@ class Ema:
         self.steps = 0
         self.shapes: dict[str, tuple[int, ...]] = {}
         self._originals: dict[str, str] = {}
+        self._model = nn.Module()
         self._frozen: Collection[str] = ()  # the model's parameters that the run does not train
         self._final: dict[str, Tensor] = {}
 
@@ -105,6 +108,7 @@ class Ema:
         self.shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
         self._originals = origins_of(tensors, model, trained) if tensors else {}
         self._frozen = named_parameters(model).keys() - trained.keys()
+        self._model = model
 
     def follow_start(self, model: nn.Module, site: Site) -> None:
         """Copy the model's weights into EMAs that have not been updated yet.
@@ -130,7 +134,8 @@ class Ema:
     def keep_horizon(self, run_step: int, step_ratio: float, site: Site) -> None:
         """Adjust the EMAs' decays so that they average over as many examples as on a single site.
 
-        Call it after each training step. If a decay cannot be set, tell the user the value to use.
+        Call it after each training step. A decay that cannot be set is measured. If that fails too,
+        tell the user the value to use.
 
         Args:
             run_step: the global step of the run.
@@ -139,15 +144,29 @@ class Ema:
         if self._run_step is not None:
             self._stride += (max(0, run_step - self._run_step) - self._stride) / _SMOOTHING_STEPS
         self._run_step = run_step
+
+        def power_of(name: str) -> float:
+            return step_ratio * max(self._stride, float(name in self._of_trainer))
+
         for name, decay in list(self._decays.items()):
-            stride = self._stride
-            if name in self._of_trainer:
-                stride = max(1.0, stride)
-            if decay is not None and decay.raise_to(step_ratio * stride):
+            if decay is not None and decay.raise_to(power_of(name)):
                 continue
             if decay := self._decays.pop(name):
                 decay.restore()
             if step_ratio > 1:
+                followed = site.broadcast(partial(self._followed, name))
+                self._measured[name] = MeasuredDecay(site.sum), followed
+        for name, (measured, followed) in list(self._measured.items()):
+            if followed and measured.is_due(self.steps):
+                weights = named_parameters(self._model)
+                with self.writing() as tensors:
+                    pairs = [
+                        (local_part(tensors[own]), local_part(weights[original]))
+                        for own, original in followed.items()
+                    ]
+                    measured.after_update(pairs, self.steps, power_of(name))
+            if measured.skips_steps or not followed:
+                del self._measured[name]
                 notify_of_site(
                     site,
                     "ema_decay",
@@ -156,11 +175,24 @@ class Ema:
                     f"{step_ratio:.3g}`, such as {0.999**step_ratio:.4f} for 0.999",
                 )
 
+    def _followed(self, name: str) -> dict[str, str]:
+        """Return the trained parameter of each tensor in an EMA whose updates can be measured."""
+        tensors = self.tensors()
+        weights = named_parameters(self._model)
+        return {
+            own: original
+            for own, original in self._originals.items()
+            if own.startswith(f"{name}.") and original in weights and original not in self._frozen
+            if _lies_like(tensors[own], weights[original])
+            if tensors[own].itemsize >= torch.float32.itemsize  # or rounding hides the update
+        }
+
     def restore_decays(self) -> None:
         """Reset the EMAs' decays to the values that the program configured."""
         for decay in filter(None, self._decays.values()):
             decay.restore()
         self._decays.clear()
+        self._measured.clear()
 
     def end(self) -> None:
         """Save a CPU copy of the EMAs at the end of the run, for `undo_updates`."""
@@ -224,6 +256,11 @@ class EmaObserver(WeightObserver):
     def at_end(self) -> None:
         self._ema.follow_start(self._model, self._site)
         self._ema.end()
+
+
+def _lies_like(tensor: Tensor, other: Tensor) -> bool:
+    placements = [getattr(own, "placements", None) for own in (tensor, other)]
+    return tensor.shape == other.shape and placements[0] == placements[1]
 
 
 def _is_copy(tensor: Tensor, original: Tensor | None) -> bool:
