@@ -285,6 +285,20 @@ def test_bytes_are_no_extra_state_that_another_site_gets(notices: Notices) -> No
         kept.give({name: encoded.shape}, {name: encoded})
 
 
+def test_a_sparse_buffer_that_training_keeps_changing_is_refused() -> None:
+    model = nn.Linear(2, 2)
+    model.edges = nn.Buffer(torch.eye(2).to_sparse())
+    model.cache = nn.Buffer(torch.eye(2).to_sparse(), persistent=False)
+    kept = KeptState(model, ALONE, ("weight", "bias"), Ema())
+    model.edges = 2 * model.edges  # once, as when the first pass normalises it
+    for _ in range(4):
+        model.cache = 2 * model.cache
+        assert kept.take() == {}
+    model.edges = 2 * model.edges
+    with pytest.raises(ConfigError, match=r"sparse buffer 'edges'.*make it dense"):
+        kept.take()
+
+
 def freeze_later(
     folder: Path, method: gm.Method, step: int
 ) -> list[tuple[dict[int, Tensor], list[str]]]:
@@ -448,7 +462,7 @@ class Stateful(nn.Linear):
 
 CHANGES: dict[str, tuple[Callable[[Any], object], str | None]] = {
     "extra state": (lambda m: setattr(m, "calls", m.calls + 1), "extra state '_extra_state'"),
-    "sparse": (lambda m: m.edges.mul_(2), "buffer 'edges'"),
+    "sparse, once": (lambda m: m.edges.copy_(2 * torch.eye(2).to_sparse()), "buffer 'edges'"),
     "non-persistent": (lambda m: m.cache.add_(1), "non-persistent buffer 'cache'"),
     "new": (lambda m: setattr(m, "late", torch.ones(2)), "buffer 'late'"),
     "filled once": (lambda m: m.cache.fill_(1), None),

@@ -124,7 +124,8 @@ class UserEngine:
         self._average_checks = AverageChecks(self.values, self.site)
         self._batches = RecentBatches(setup.called_model, self.site)
         recording = [self._batches] if self._batches.has_layers else []
-        self._common_observers = (self._projections, zeros, ema, *recording)
+        own_buffers = self._weights.own_buffers
+        self._common_observers = (self._projections, zeros, ema, own_buffers, *recording)
         self.queries = Queries(
             setup,
             self._handoff,
@@ -251,7 +252,7 @@ class UserEngine:
             with self._handoff.worker.copying():
                 self._weights.give_withheld()
         status.steps_here += 1
-        self.values.holds_masks = True
+        self.values.holds_own = True
         self.setup.user_state.stepped()
         num_samples = self._samples.count(num_samples)
         steps.num_samples += num_samples

@@ -85,7 +85,7 @@ class Queries:
                     return values.state_dict(tensors | setup.ema.tensors())
             case ReadBounds():
                 masks = self.zeros.collect(setup.program.site, self.projections.unrecorded_slots)
-                return [*self.projections.names, *self._changed_masks()], masks
+                return [*self.projections.names, *self._own_buffers()], masks
             case SaveUserState():
                 return setup.user_state.take()
             case LoadUserState():
@@ -97,8 +97,8 @@ class Queries:
                     self.weights.give_current()
                     self.projections.project()
                     values.read_exactly(self.projections.slots)
-                    values.take_buffers(self._changed_masks())
-                    values.holds_masks = False  # the first site's follow
+                    values.take_buffers(self._own_buffers())
+                    values.holds_own = False  # the first site's follow
             case RenewStatistics():
                 return self._measure(self._renew_statistics)
             case KeepFrozen(names):
@@ -129,11 +129,13 @@ class Queries:
         with self.using_shared_model(is_at_boundary=True), self.batches.renewed():
             return sums_of(self.setup.evaluate(model))
 
-    def _changed_masks(self) -> list[str]:
-        masks = self.setup.program.values.masks
-        if masks:
+    def _own_buffers(self) -> list[str]:
+        """Return the buffers that have changed, and that each site has for itself."""
+        values = self.setup.program.values
+        if values.masks:
             self.weights.take_kept()  # which finds those that have changed
-        return [name for name in self.weights.kept_names if name in masks]
+        own = values.masks | values.own_buffers
+        return [name for name in self.weights.kept_names if name in own]
 
     def _renew_statistics(self, _: nn.Module) -> bool:
         values = self.setup.program.values

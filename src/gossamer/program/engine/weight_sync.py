@@ -7,12 +7,14 @@ requests which those are. A *slot* is a parameter's index in the vector.
 import json
 import math
 from collections.abc import Collection, Sequence
+from itertools import chain
 
 from gossamer.program.engine.setup import EngineSetup
 from gossamer.program.ranks.tensor_parallel import ranks_per_batch
 from gossamer.program.state.copies import CopyCheck
 from gossamer.program.state.kept_state import KeptState
 from gossamer.program.state.models import models_by_folder
+from gossamer.program.state.own_buffers import OwnBufferSearch
 from gossamer.program.state.pruned_weights import PrunedWeights
 from gossamer.runtime.identity.description import SETTINGS
 from gossamer.stored.programs import FOLDERS
@@ -29,6 +31,7 @@ class WeightSync:
         is_ahead: the model trains in turns, which write to it directly; its buffers are newer too.
         copies: checks that the ranks' copies of the weights agree.
         pruned: restores the zeros that the loop has made.
+        own_buffers: finds the buffers that must not be merged.
     """
 
     _kept: KeptState  # from `begin` on
@@ -44,6 +47,7 @@ class WeightSync:
         self.is_ahead = False
         self.copies = CopyCheck(self._values, setup.program.site)
         self.pruned = PrunedWeights(self._values, setup.program.site, is_on=setup.project is None)
+        self.own_buffers = OwnBufferSearch(self._values, setup.program.site)
 
     def begin(self) -> None:
         """Read the model's weights, and describe the model in the replica.
@@ -62,7 +66,8 @@ class WeightSync:
         weights = values.runnable.parameters()
         replica.model_device = next((p.device for p in weights if not p.is_cpu), None)
         self._kept = KeptState(values.model, site, values.names, setup.ema, values.masks)
-        replica.kept_numel_max = self._kept.numel_max
+        self.own_buffers.begin()
+        replica.kept_numel_max = max(chain([self._kept.numel_max], *values.buffer_sizes))
         replica.ema_shapes = setup.ema.shapes
         settings = replica.model[SETTINGS]
         settings["its EMAs' size"] = str(sum(map(math.prod, setup.ema.shapes.values())))
@@ -81,7 +86,8 @@ class WeightSync:
         """Note that the whole flat vector is current, and is to overwrite the model."""
         self.behind = set()
         self.written = set(self._all)
-        self._values.holds_masks = False
+        self._values.holds_own = False
+        self.own_buffers.forget()
         self.pruned.note_replaced()
 
     def note_updated(self, slots: set[int]) -> None:
@@ -141,8 +147,14 @@ class WeightSync:
     def take_kept(self, frozen: Collection[str] = ()) -> None:
         """Renew `Replica.kept` from the model; it has the parameters `frozen` from now on."""
         self._kept.include(frozen)
+        self._hold(self.own_buffers.found())
         self._own_kept = self._kept.take() | self.pruned.take()
         self._replica.kept = self._own_kept
+
+    def _hold(self, buffers: Collection[str]) -> None:
+        """Let the site keep its own values of these buffers from now on."""
+        self._values.own_buffers.update(buffers)
+        self._kept.include_buffers(buffers)
 
     def received_kept(self) -> dict[str, list[int]] | None:
         """Return the shapes in `Replica.kept`, once, if it has come from elsewhere; on rank 0."""
@@ -156,10 +168,14 @@ class WeightSync:
         zeros = [name for name in shapes if name.startswith(KEPT_ZEROS)]
         self.pruned.give(zeros, self._replica.kept)
         shapes = {name: shape for name, shape in shapes.items() if name not in zeros}
+        values = self._values
+        buffers = values.names.intersection(shapes)
+        buffers = buffers.difference(values.layout.names, self._setup.ema.shapes)
+        self._hold(buffers - values.masks)
         if shapes:
             self._kept.give(shapes, self._replica.kept)
-        if masks := self._values.masks.intersection(shapes):  # in place of their mean
-            self._values.take_buffers(masks)
+        if buffers:  # in place of their mean
+            values.take_buffers(buffers)
 
     @property
     def kept_names(self) -> list[str]:

@@ -69,7 +69,7 @@ class MeasuredDecay:
             way = goal - old
             products += [float(torch.dot(new - old, way)), float(torch.dot(way, way))]
         moved, distance = self._before[0].new_tensor(self._add(products)).view(-1, 2).T
-        return moved / distance
+        return torch.div(moved, distance)
 
     def _judge(self, first: float, shares: Tensor) -> None:
         share = float(shares.nanmedian())
@@ -86,4 +86,4 @@ class MeasuredDecay:
 def _samples(tensors: Sequence[Tensor]) -> Sequence[Tensor]:
     """Return copies of some values of each tensor, after one wait for their device."""
     samples = [sampled(tensor).to(tensors[0].device) for tensor in tensors]
-    return torch.cat(samples).cpu().double().split([len(sample) for sample in samples])
+    return torch.split(torch.cat(samples).cpu().double(), [len(sample) for sample in samples])

@@ -21,10 +21,12 @@ from gossamer.program.state.ema import Ema
 from gossamer.program.state.extra_state import ExtraStates
 from gossamer.program.state.models import apart_from
 from gossamer.sharding import gathered
+from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.training.watch import StateWatch, Watched
 from gossamer.utils.run_files import KEPT_EXTRA_STATE
 
+_SPARSE = (torch.sparse_coo, torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc)
 _MOVES_ALLOWED = 1  # the steps before a parameter was frozen may still have to be averaged
 
 
@@ -48,6 +50,8 @@ class KeptState:
         masks: Collection[str] = (),
     ) -> None:
         self._site, self._ema, self._masks = site, ema, masks
+        self._model = model
+        self._own_buffers: set[str] = set()  # membership tests only
         exchanged = {name for name in exchanged if name not in masks}
         named = named_parameters(model)
         ema.begin(model, {name: weight for name, weight in named.items() if name in exchanged})
@@ -58,6 +62,7 @@ class KeptState:
         self._kept: set[str] = set()  # membership tests only
         self._has_warned = False
         self._lost_kinds: set[str] = set()  # membership tests only
+        self._lost_before: set[str] = set()  # the names; likewise
         self._extra = ExtraStates(model)
 
     @property
@@ -67,7 +72,9 @@ class KeptState:
 
     def _tensors(self) -> dict[str, Tensor]:
         """Return the model's non-averaged frozen parameters and buffers that can be serialized."""
-        return {
+        buffers = self._model.named_buffers() if self._own_buffers else ()
+        own = {name: b for raw, b in buffers if (name := plain_name(raw)) in self._own_buffers}
+        return own | {
             watched.name: watched.value
             for watched in self._watch.values()
             if watched.kind in ("frozen parameter", "buffer") and isinstance(watched.value, Tensor)
@@ -83,13 +90,24 @@ class KeptState:
         """Keep these frozen parameters from now on, as far as they can be serialized."""
         self._kept.update(self._shapes.keys() & names)
 
+    def include_buffers(self, names: Collection[str]) -> None:
+        """Keep these buffers from now on, although the flat vectors have them too."""
+        if not self._own_buffers.issuperset(names):
+            self._own_buffers.update(names)
+            self._shapes |= {n: tuple(b.shape) for n, b in self._tensors().items() if n in names}
+            self.include(names)
+
     def take(self) -> dict[str, Tensor]:
         """Return the non-averaged tensors that have changed so far, by name and not copied.
 
         They include the EMAs and the modules' extra states. Only rank 0 gets them.
         """
         tensors = self._changed() | (self._ema.kept() if self._ema.steps else {})
-        kept = {name: whole_of(self._site, tensor) for name, tensor in tensors.items()}
+        # The ranks' queues may differ, and `whole_of` would mix their rows.
+        kept = {
+            name: tensor.data if name in self._own_buffers else whole_of(self._site, tensor)
+            for name, tensor in tensors.items()
+        }
         return kept | self._extra.take() if self._site.is_leader else {}
 
     def _changed(self) -> dict[str, Tensor]:
@@ -119,8 +137,20 @@ class KeptState:
         return {name: tensor for name, tensor in fitting.items() if name in self._kept}
 
     def _warn_of_lost(self, changes: Sequence[Watched]) -> None:
-        """Warn, once for each kind, of model state that changes but cannot be saved or sent."""
+        """Warn, once for each kind, of model state that changes but cannot be saved or sent.
+
+        Raises `ConfigError` if a sparse one changes again, as the saved model would lack it too.
+        """
         for change in changes:
+            is_sparse = isinstance(change.value, Tensor) and change.value.layout in _SPARSE
+            is_saved = change.kind in ("frozen parameter", "buffer")
+            if is_sparse and is_saved and change.name in self._lost_before:
+                raise ConfigError(
+                    f"training changes the model's sparse {change}, which neither checkpoints nor "
+                    f"the saved model can hold; make it dense, or if it is only a cache, a buffer "
+                    f"with `persistent=False`"
+                )
+            self._lost_before.add(change.name)
             if change.kind not in self._lost_kinds:
                 self._lost_kinds.add(change.kind)
                 notify_of_site(

@@ -107,8 +107,10 @@ class UserParameters:
         whole: the flat vector of all ranks together; see `Site.combine`.
         device, device_note: where the flat vectors are, and why; see `choose_state_device`.
         withheld: slots that `give` does not overwrite; see `CopyCheck`.
-        masks: the names of the buffers that are masks, as of pruning. Their mean is no mask, so a
-            site `holds_masks` of its own from its first step until the run's final model.
+        masks: the names of the buffers that are masks, as of pruning. Their mean is no mask.
+        own_buffers: the names of those that `OwnBufferSearch` has found.
+        holds_own: merges leave both kinds alone, as from the first step until the final model.
+        num_buffer_loads: counts the writes to the model's buffers.
     """
 
     _makes_views = True
@@ -131,7 +133,9 @@ class UserParameters:
         self.names = frozenset((*self.layout.names, *self._buffers.names))
         _check_buffers(self._buffers)
         self.masks = self._buffers.masks([slot.shape for slot in self.layout.slots])
-        self.holds_masks = False
+        self.own_buffers: set[str] = set()
+        self.holds_own = False
+        self.num_buffer_loads = 0
         sharing = _sharing_memory(self.model, self.layout.names, self._buffers.names)
         self._by_slot: dict[int, Tensor] = {}  # the parameters, as they were last looked up
         self._paths: list[_Link] = []  # from the model to them; see `tensors`
@@ -450,9 +454,20 @@ class UserParameters:
     def _load_buffers(self, floats: Tensor, integers: Tensor) -> None:
         """Copy flat vectors to the model's buffers. A mask never takes a mean's fractions."""
         own = self.masks
-        if own and not self.holds_masks:
+        if self.holds_own:
+            own = own | self.own_buffers
+        elif own:
             own = self._buffers.not_binary(own, floats, integers)
         self._buffers.load(self.model, floats, integers, but=own)
+        self.num_buffer_loads += 1
+
+    def integer_sums(self, names: Collection[str]) -> dict[str, Tensor]:
+        """Return the sum of each of the named integer buffers, as the flat vector has them."""
+        all_names = map(plain_name, self._buffers.integers)
+        pieces = zip(
+            all_names, torch.split(self.integers, list(self.buffer_sizes[1])), strict=False
+        )
+        return {name: piece.sum() for name, piece in pieces if name in names}
 
     def _broadcast_buffers(self, vectors: Sequence[Tensor]) -> list[Tensor]:
         """Return rank 0's flat vectors of buffers, on the device of the model's buffers."""
