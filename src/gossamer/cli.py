@@ -56,6 +56,7 @@ from gossamer.commands.help import (
     CommandWithExamples,
     CommandWithProgram,
     GroupWithExamples,
+    GroupWithProgram,
     refusal,
 )
 from gossamer.errors import ConfigError, GossamerError, Interrupted
@@ -134,7 +135,7 @@ for panel, functions in PANELS.items():
         kind = CommandWithProgram if takes_program else CommandWithExamples
         app.command(cls=kind, rich_help_panel=panel)(function)
 app.command("recipe", cls=CommandWithExamples, hidden=True)(info.recipes)  # as people type it
-planning.callback(cls=GroupWithExamples, invoke_without_command=True, no_args_is_help=True)(
+planning.callback(cls=GroupWithProgram, invoke_without_command=True, no_args_is_help=True)(
     plan.plan
 )
 planning.command("time", cls=CommandWithExamples)(compare.plan_time)

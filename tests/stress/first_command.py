@@ -5,7 +5,7 @@
 The hosts reach only each other. In place of the internet, their settings of pip and uv name a local
 folder with packages and a Python, which this script downloads into build/ (3 GB; the hosts need
 20 GB more). The command runs twice. Each run must bring back a trained model, and the second must
-install nothing.
+install nothing. With --plan, `gossamer plan` comes first, and neither run may install anything.
 """
 
 import argparse
@@ -82,6 +82,14 @@ def first_command() -> list[str]:
     return words
 
 
+def plan(hosts: SshHosts) -> str:
+    output = hosts.gossamer("plan", *first_command()[1:]).output()
+    print(output)
+    assert shlex.join(first_command()) in output.splitlines()[-1]
+    assert not (hosts.work / "runs").exists()
+    return output
+
+
 def launch(hosts: SshHosts, number: int) -> str:
     began_s = time.monotonic()
     output = hosts.gossamer(*first_command()).output()
@@ -98,7 +106,9 @@ def launch(hosts: SshHosts, number: int) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--build", type=Path, default=ROOT / "build/first-command")
-    build = parser.parse_args().build.absolute()
+    parser.add_argument("--plan", action="store_true", help="begin with the plan that measures")
+    options = parser.parse_args()
+    build = options.build.absolute()
     if reason := missing() or (None if shutil.which("micromamba") else "needs micromamba"):
         sys.exit(reason)
     settings = download(build)
@@ -112,13 +122,13 @@ def main() -> None:
             hosts.power_off(name)
             hosts.boot(name)
         put(hosts.work, {"train.py": TRAINER, "requirements.txt": "\n".join(REQUIREMENTS)})
-        first = launch(hosts, 1)
-        second = launch(hosts, 2)
+        outputs = [plan(hosts)] if options.plan else []
+        first, *later = [*outputs, launch(hosts, 1), launch(hosts, 2)]
         for name in NAMES:
             assert re.search(rf"{name}: has Python 3\.12\S*; .* a uv from this machine", first)
-            assert f"{name}: reusing its environment" in second
+            assert all(f"{name}: reusing its environment" in output for output in later)
             assert len(list(hosts.root.glob(f"{name}/gossamer-runs/*/environments/*/bin"))) == 1
-        assert "installing" not in second
+        assert not any("installing" in output for output in later)
 
 
 if __name__ == "__main__":

@@ -28,6 +28,7 @@ class WorkerEnvironment(LinkOptions):
         folder: the folder for checkpoints and results; a string is a URL.
         certificates: folder of this worker's certificate.
         run_stamp: of a run that --new-run has begun; its subfolder in a program's own folder.
+        trial: set in a trial of `gossamer plan`, which must leave nothing in such a folder.
     """
 
     coordinator: str | None = None
@@ -36,6 +37,7 @@ class WorkerEnvironment(LinkOptions):
     folder: Path | str | None = None
     certificates: Path | None = None
     run_stamp: str | None = None
+    trial: str | None = None
 
     def variables(self) -> dict[str, str]:
         """Return these as environment variables: GOSSAMER_COORDINATOR, GOSSAMER_WORKER, ..."""
@@ -58,7 +60,7 @@ class WorkerEnvironment(LinkOptions):
     def folder_for(self, own: Path | str | None) -> Path | str | None:
         """Return the folder of a program that may name its own, which keeps the run's bucket."""
         _, has_bucket, bucket = str(self.folder).partition(COPIED_TO)
-        if own is None:
+        if own is None or self.trial:
             return self.folder
         if self.run_stamp and str(own) != str(self.folder):
             own = below(str(own), self.run_stamp)

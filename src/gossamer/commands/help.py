@@ -57,33 +57,46 @@ class CommandWithProgram(CommandWithExamples):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Read the options, and keep the program's words as they are."""
-        own = args
-        program = list[str]()
-        if "--" in args:
-            at = args.index("--")
-            own = args[:at]
-            program = args[at + 1 :]
-        elif self.name == "launch" and any(word.partition("=")[0] == "--method" for word in args):
-            raise ConfigError(
-                "--method is for a program of your own: end the line with `--` and its command, "
-                "such as `-- python train.py`; for a recipe use --set method.name=NAME"
-            )
-        elif "--help" not in args:
-            word = _program_in(args, self._options_with_values())
-            if word:
-                raise ConfigError(
-                    f"{word}: a program's command needs `--` before it, as in `-- python train.py`"
-                )
-        ctx.meta[PROGRAM] = tuple(program)
-        return list(super().parse_args(ctx, own))
+        return list(super().parse_args(ctx, _without_program(self, ctx, args)))
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Add the program to the usage line."""
         return [*super().collect_usage_pieces(ctx), "[-- PROGRAM ...]"]
 
-    def _options_with_values(self) -> set[str]:
-        options = (option for option in self.params if not getattr(option, "is_flag", True))
-        return {name for option in options for name in option.opts}
+
+class GroupWithProgram(GroupWithExamples):
+    """A group whose own command may end in a program's, as a `CommandWithProgram` does."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Read the options, and keep the program's words as they are."""
+        if args[:1] and args[0] in self.commands:
+            return list(super().parse_args(ctx, args))
+        own = _without_program(self, ctx, args) or args[:1]  # no words at all ask for the help
+        return list(super().parse_args(ctx, own))
+
+
+def _without_program(command: Any, ctx: Any, args: list[str]) -> list[str]:
+    """Return a command's own words, and put those after `--` into the context."""
+    own = args
+    program = list[str]()
+    if "--" in args:
+        at = args.index("--")
+        own = args[:at]
+        program = args[at + 1 :]
+    elif command.name == "launch" and any(word.partition("=")[0] == "--method" for word in args):
+        raise ConfigError(
+            "--method is for a program of your own: end the line with `--` and its command, "
+            "such as `-- python train.py`; for a recipe use --set method.name=NAME"
+        )
+    elif "--help" not in args:
+        options = (option for option in command.params if not getattr(option, "is_flag", True))
+        word = _program_in(args, {name for option in options for name in option.opts})
+        if word:
+            raise ConfigError(
+                f"{word}: a program's command needs `--` before it, as in `-- python train.py`"
+            )
+    ctx.meta[PROGRAM] = tuple(program)
+    return own
 
 
 def _program_in(words: list[str], options_with_values: set[str]) -> str | None:

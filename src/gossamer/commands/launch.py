@@ -105,36 +105,36 @@ _OF_HOSTS = (
     "spread_syncers",
 )
 _HOSTS = typer.Option(metavar="A,B|FILE", help="Train over SSH on these hosts, or a hostfile's.")
-_COORDINATOR = typer.Option(metavar="HOST[:PORT]", help="The first host's address for the others.")
-_LISTEN = typer.Option(
+COORDINATOR = typer.Option(metavar="HOST[:PORT]", help="The first host's address for the others.")
+LISTEN = typer.Option(
     metavar="PORT",
     min=1,
     max=65535,
     help="The first host's own port, if a provider maps that of --coordinator to it.",
 )
-_TUNNEL = typer.Option(
+TUNNEL = typer.Option(
     "--tunnel",
     help="Let the hosts reach the first through its SSH port, by a key that is added to its "
     "authorized_keys for this run.",
 )
-_HOST_FOLDER = typer.Option(
+HOST_FOLDER = typer.Option(
     metavar="DIR", help="Where the hosts keep Gossamer's files; default: in their home folders."
 )
-_ACTIVATE = typer.Option(metavar="COMMAND", help="Shell command that chooses a host's own Python.")
-_SETUP = typer.Option(
+ACTIVATE = typer.Option(metavar="COMMAND", help="Shell command that chooses a host's own Python.")
+SETUP = typer.Option(
     metavar="COMMAND",
     help="Install the hosts' packages by this command, not from the project's own lists.",
 )
-_DATA = typer.Option(
+DATA = typer.Option(
     metavar="PATH", help="Send this file or folder to each host once, for all runs. Repeatable."
 )
-_ENV = typer.Option(metavar="NAME", help="Pass this environment variable to the hosts. Repeatable.")
+ENV = typer.Option(metavar="NAME", help="Pass this environment variable to the hosts. Repeatable.")
 _BUCKET = typer.Option(
     metavar="URL",
     help="Where the hosts also keep the run's state, such as s3://bucket/run, so that it survives "
     "the loss of all their disks. Pass its keys with --env.",
 )
-_RATE = typer.Option("--rate", metavar="RATE", help="Upload bandwidth of each host: 100Mbit/s.")
+RATE = typer.Option("--rate", metavar="RATE", help="Upload bandwidth of each host: 100Mbit/s.")
 _SPREAD = typer.Option(
     "--spread-syncers", help="Run a syncer on each host; the default from three hosts on."
 )
@@ -145,16 +145,16 @@ def launch(
     recipe: OptionalRecipeArgument = None,
     *,
     hosts: Annotated[str | None, _HOSTS] = None,
-    coordinator: Annotated[str | None, _COORDINATOR] = None,
-    listen: Annotated[int | None, _LISTEN] = None,
-    tunnel: Annotated[bool, _TUNNEL] = False,
-    host_folder: Annotated[str | None, _HOST_FOLDER] = None,
-    activate: Annotated[str | None, _ACTIVATE] = None,
-    setup: Annotated[str | None, _SETUP] = None,
-    data: Annotated[list[str] | None, _DATA] = None,
-    env: Annotated[list[str] | None, _ENV] = None,
+    coordinator: Annotated[str | None, COORDINATOR] = None,
+    listen: Annotated[int | None, LISTEN] = None,
+    tunnel: Annotated[bool, TUNNEL] = False,
+    host_folder: Annotated[str | None, HOST_FOLDER] = None,
+    activate: Annotated[str | None, ACTIVATE] = None,
+    setup: Annotated[str | None, SETUP] = None,
+    data: Annotated[list[str] | None, DATA] = None,
+    env: Annotated[list[str] | None, ENV] = None,
     bucket: Annotated[str | None, _BUCKET] = None,
-    rate: Annotated[str | None, _RATE] = None,
+    rate: Annotated[str | None, RATE] = None,
     spread_syncers: Annotated[bool, _SPREAD] = False,
     method: ProgramMethodOption = None,
     workers: Annotated[

@@ -9,8 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from gossamer.commands import launch
+from gossamer.commands.help import PROGRAM
 from gossamer.commands.options import (
+    AttachOption,
     JsonOption,
+    RunRoundsOption,
     SetOption,
     check_ending,
     complete_from,
@@ -19,6 +23,7 @@ from gossamer.commands.options import (
     print_picture,
 )
 from gossamer.commands.plan_network import network_lines, network_shares
+from gossamer.commands.processes import require_cluster_extra
 from gossamer.errors import ConfigError
 from gossamer.experiments.pool import cores_to_fork_on, run_cells
 from gossamer.utils.checks import prefixed
@@ -37,6 +42,12 @@ if TYPE_CHECKING:
 # The command's parameters, by their names in Python.
 _OF_SHORT_PLAN = ("steps", "step_time", "divided_step_time", "hosts", "gpus", "cores")
 _OF_BOTH_PLANS = ("parameters", "lora", "fine_tuning", "links", "disk", "json")
+_ONLY_OF_LAUNCH = (
+    *("attach", "tunnel", "coordinator", "listen", "host_folder", "activate", "setup"),
+    *("data", "env", "rate", "rounds"),
+)
+_OF_LAUNCH = ("hosts", "gpus", *_ONLY_OF_LAUNCH, "changes")
+_OF_MEASURING_PLAN = (*_OF_LAUNCH, "fine_tuning", "disk", "json")
 _SHORT_EXAMPLE = "--parameters 8B --steps 300 --step-time 4s --hosts gpu1,gpu2 --link 1Gbit/s"
 
 ParametersOption = Annotated[
@@ -71,7 +82,7 @@ DividedStepTimeOption = Annotated[
 HostsOption = Annotated[
     str | None,
     typer.Option(
-        metavar="A,B|N", help="With --steps: the hosts as for `gossamer launch`, or their number."
+        metavar="A,B|N", help="The hosts as for `gossamer launch`; with --steps also their number."
     ),
 ]
 GpusOption = Annotated[
@@ -80,7 +91,7 @@ GpusOption = Annotated[
         metavar="N",
         min=1,
         max=10**6,
-        help="With --steps: GPUs of each host; default: a hostfile's slots, or 1.",
+        help="With --hosts: GPUs of each host; default: a hostfile's slots, or 1.",
     ),
 ]
 CoresOption = Annotated[
@@ -216,15 +227,29 @@ def plan(
     sweep: SweepOption = None,
     svg: SvgOption = None,
     file: FileOption = None,
+    attach: AttachOption = False,
+    tunnel: Annotated[bool, launch.TUNNEL] = False,
+    coordinator: Annotated[str | None, launch.COORDINATOR] = None,
+    listen: Annotated[int | None, launch.LISTEN] = None,
+    host_folder: Annotated[str | None, launch.HOST_FOLDER] = None,
+    activate: Annotated[str | None, launch.ACTIVATE] = None,
+    setup: Annotated[str | None, launch.SETUP] = None,
+    data: Annotated[list[str] | None, launch.DATA] = None,
+    env: Annotated[list[str] | None, launch.ENV] = None,
+    rate: Annotated[str | None, launch.RATE] = None,
+    rounds: RunRoundsOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Estimate how much sooner several sites reach one machine's loss; nothing is trained.
+    """Estimate how much sooner several sites reach one machine's loss.
 
-    With --steps, the answer is short: the time, a factor for your epochs, and the launch command.
-    With --tokens and --site, it compares all methods, with their settings, costs and machines.
+    With `-- PROGRAM` and the options of `launch --hosts`, it sets the hosts up and measures their
+    links and first steps. With --steps it needs no host. Both answer with the time, your epochs
+    and the launch command. With --tokens and --site, it compares all methods and their costs.
 
     Examples:
+
+        gossamer plan --hosts gpu1,gpu2,gpu3,gpu4 --attach -- python train.py
 
         gossamer plan --parameters 1B --steps 1000 --step-time 4s --hosts gpu1,gpu2 --link 1Gbit/s
 
@@ -234,27 +259,17 @@ def plan(
     """
     options = _given_options(context)
     if context.invoked_subcommand is not None:
-        if options.keys() - {"json", "svg"}:
-            raise ConfigError(
-                f"options before {context.invoked_subcommand!r} would be ignored; put them after it"
-            )
+        _refuse_options_before(context.invoked_subcommand, options)
         return
     given = _set_values(parameters=parameters, lora=lora, fine_tuning=fine_tuning, network=links)
     given |= _set_values(disk_rate=disk)
+    if program := context.meta[PROGRAM]:
+        _measure(given, options, context.params, program)
+        return
     if _asks_for_short_plan(options):
         from gossamer.commands.plan_short import answer_shortly
 
-        assert steps is not None and step_time is not None and hosts is not None
-        answer_shortly(
-            given,
-            steps=steps,
-            step_time=step_time,
-            divided_step_time=divided_step_time,
-            hosts=hosts,
-            gpus=gpus,
-            cores=cores,
-            json=json,
-        )
+        answer_shortly(given, json=json, **{name: context.params[name] for name in _OF_SHORT_PLAN})
         return
     given |= _set_values(sites=[_site(text) for text in sites or []] or None, relay=relay)
     given |= _set_values(tokens=tokens, inner_steps=inner_steps)
@@ -272,6 +287,11 @@ def plan(
     _answer(question, methods, start, show_all=show_all, json=json)
 
 
+def _refuse_options_before(subcommand: str, options: dict[str, str]) -> None:
+    if options.keys() - {"json", "svg"}:
+        raise ConfigError(f"options before {subcommand!r} would be ignored; put them after it")
+
+
 def _set_values(**values: object) -> dict[str, Any]:
     return {key: value for key, value in values.items() if value is not None}
 
@@ -285,8 +305,28 @@ def _given_options(context: typer.Context) -> dict[str, str]:
     }
 
 
+def _measure(
+    given: dict[str, Any], options: dict[str, str], values: dict[str, Any], program: tuple[str, ...]
+) -> None:
+    for name, option in options.items():
+        if name not in _OF_MEASURING_PLAN:
+            raise ConfigError(
+                f"{option} does not go with a program, which is measured; leave out either"
+            )
+    require_cluster_extra("cluster")
+    from gossamer.commands.plan_hosts import answer_by_trial
+
+    of_launch = {name: values[name] for name in _OF_LAUNCH if name in options}
+    answer_by_trial(given, of_launch, program, json=values["json"])
+
+
 def _asks_for_short_plan(options: dict[str, str]) -> bool:
     """Return whether the options are the short plan's. Raises `ConfigError` if they are amiss."""
+    if of_launch := [option for name, option in options.items() if name in _ONLY_OF_LAUNCH]:
+        raise ConfigError(
+            f"{of_launch[0]} is for a plan that measures; end the line with `--` and your "
+            f"program, such as `-- python train.py`"
+        )
     short = [option for name, option in options.items() if name in _OF_SHORT_PLAN]
     detailed = [
         option for name, option in options.items() if name not in _OF_SHORT_PLAN + _OF_BOTH_PLANS

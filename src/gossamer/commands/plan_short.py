@@ -51,10 +51,10 @@ def answer_shortly(
     """Print the short plan for the model and links in `values`. Raises `ConfigError`."""
     step_s = _parse_step_time("--step-time", step_time)
     if hosts.isdecimal():
-        _check_count(int(hosts))
+        check_count(int(hosts))
         hosts = f"gpu[1-{int(hosts)}]"
     parsed = parse_hosts(hosts)
-    _check_count(len(parsed))
+    check_count(len(parsed))
     if gpus and cores:
         raise ConfigError("--cores is for hosts that train on CPUs; leave out --gpus or --cores")
     gpus = gpus or _common_slots(parsed)
@@ -74,7 +74,7 @@ def answer_shortly(
     plan = short_plan(question)
     command = _launch_command(hosts, gpus)
     if json:
-        print_json({**_as_json(plan), "hosts": names, "command": command})
+        print_json({**as_json(plan), "hosts": names, "command": command})
         return
     for line in [*_lines(question, plan), f"    {command}"]:
         typer.echo(printable(line))
@@ -111,7 +111,8 @@ def _common_slots(hosts: Sequence[Host]) -> int:
     return counts.pop()
 
 
-def _check_count(count: int) -> None:
+def check_count(count: int) -> None:
+    """Raise `ConfigError` unless so many hosts can be planned."""
     if not 2 <= count <= PLANNED_SITES_MAX:
         raise ConfigError(
             f"--hosts: 2 to {PLANNED_SITES_MAX} hosts can be planned, as in gpu1,gpu2; got {count}"
@@ -135,10 +136,22 @@ def _lines(question: Question, plan: ShortPlan) -> list[str]:
     lines = [
         f"One machine takes {format_duration(plan.alone_s)}. {question.num_sites} hosts with "
         f"{each} each take {format_duration(run.time_s)}, usually to a higher loss.",
-        _needs_line(question, plan),
-        _disk_line(plan),
+        *needs_lines(question, plan),
         "To reach one machine's loss:",
+        *comparison_lines(question, plan),
     ]
+    if "distance" not in causes_in(question):
+        lines.append(_NO_LATENCY)
+    lines.append(
+        f"On other hosts, add at least {format_duration(plan.start_s)} for the start, and "
+        f"{format_duration(plan.download_s)} to fetch the model over their links together."
+    )
+    return [*lines, _evidence_line(question, plan), _start_line(question, plan)]
+
+
+def comparison_lines(question: Question, plan: ShortPlan) -> list[str]:
+    """Return the epochs and times to one machine's loss, and those of the rivals."""
+    lines = []
     for same in plan.same_loss:
         lines.append(f"  {same.kind}: {_same_loss_text(plan, same)}")
         if same.fewer:
@@ -148,13 +161,12 @@ def _lines(question: Question, plan: ShortPlan) -> list[str]:
     lines.append(f"  plain DDP: the same epochs, {_ddp_text(plan)}")
     if question.lora and plan.ddp_s < plan.alone_s:  # as where it has won the race
         lines.append(f"  {_TORCHFT}")
-    if "distance" not in causes_in(question):
-        lines.append(_NO_LATENCY)
-    lines.append(
-        f"On other hosts, add at least {format_duration(plan.start_s)} for the start, and "
-        f"{format_duration(plan.download_s)} to fetch the model over their links together."
-    )
-    return [*lines, _evidence_line(question, plan), _start_line(question, plan)]
+    return lines
+
+
+def needs_lines(question: Question, plan: ShortPlan) -> list[str]:
+    """Return a host's traffic, memory and disk."""
+    return [_needs_line(question, plan), _disk_line(plan)]
 
 
 def _needs_line(question: Question, plan: ShortPlan) -> str:
@@ -235,7 +247,8 @@ def _start_line(question: Question, plan: ShortPlan) -> str:
     return f"To use these {question.num_sites} hosts, {lengthen}run your Trainer:"
 
 
-def _as_json(plan: ShortPlan) -> dict[str, Any]:
+def as_json(plan: ShortPlan) -> dict[str, Any]:
+    """Return the plan's figures."""
     pattern = plan.run.merge_pattern
     return {
         "schema_version": 1,

@@ -6,6 +6,7 @@ extrapolates, `search` finds its best inner steps and codec, and `decision` reco
 `evidence` scales published losses to the planned run, and `scaling` turns them into extra tokens.
 A short run of the default method takes those from `measure.epoch_factor`. `by_steps` is the short
 plan, `data_parallel` times its rivals, and `fewer_sites` tries subsets of the sites.
+`measured` makes it from a trial on the hosts.
 `transfers` times whole weights, and `launch_times` the start and the download over SSH. `start`
 writes the commands that start a planned run.
 

@@ -15,7 +15,8 @@ from gossamer.utils.ranges import Range
 
 # With a measured step, tokens and GPUs cancel out; and the program is known to fit a host.
 _STEP_TOKENS = 2**40
-_ANY_GPU = {"flops": 1e15, "memory": 1e18}
+_ANY_FLOPS = 1e15
+_ANY_MEMORY = 1e18
 # A plan takes the first site with the coordinator's address, as `launch` takes the first host.
 _ANY_ADDRESS = "host"
 
@@ -65,6 +66,7 @@ def question_by_steps(
     gpus: int,
     divided_step_s: float | None = None,
     cores: float | None = None,
+    speeds: Sequence[float] | None = None,
 ) -> Question:
     """Return the question for hosts that divide a program's batch. Raises `ConfigError`.
 
@@ -73,17 +75,23 @@ def question_by_steps(
         step_s: the time of an optimizer step on one host alone.
         divided_step_s: that of a step on a host's part of the batch; by default in proportion.
         cores: those of each host, if it trains on them.
+        speeds: of unequal hosts, in any unit; `step_s` is then the fastest one's.
     """
+    shares = [speed / max(speeds) for speed in speeds] if speeds else [1.0] * len(hosts)
+    gain = sum(shares)
     overhead_s = 0.0
     if divided_step_s is not None:  # where the line through both times meets an empty batch
-        overhead_s = max(0.0, (len(hosts) * divided_step_s - step_s) / (len(hosts) - 1))
-    site = {"gpus": f"{gpus}xGPU", "host": _ANY_ADDRESS, **_ANY_GPU}
+        overhead_s = max(0.0, (gain * divided_step_s - step_s) / (gain - 1))
+    site = {"gpus": f"{gpus}xGPU", "host": _ANY_ADDRESS, "memory": _ANY_MEMORY}
     if cores is not None:
         site |= {"gpus": f"{gpus}xCPU", "cores": cores}
     derived = {
-        "sites": [{"name": host, **site} for host in hosts],
+        "sites": [
+            {"name": host, "flops": share * _ANY_FLOPS, **site}
+            for host, share in zip(hosts, shares, strict=True)
+        ],
         "coordinator_host": _ANY_ADDRESS,
-        "step_time": (step_s - overhead_s) / len(hosts),
+        "step_time": (step_s - overhead_s) / gain,
         "step_overhead": overhead_s,
         "step_tokens": _STEP_TOKENS,
         "tokens": steps * _STEP_TOKENS,
@@ -91,11 +99,23 @@ def question_by_steps(
     return build_question({**values, **derived})
 
 
-def short_plan(question: Question) -> ShortPlan:
-    """Return the plan for a `question_by_steps`."""
-    whole = Subset(question, default_run(question))
-    subsets = subsets_of(question)
-    alone_s = alone(question, question.sites[0]).time_s
+def short_plan(question: Question, training_s: float | None = None) -> ShortPlan:
+    """Return the plan for a `question_by_steps`.
+
+    Args:
+        training_s: the measured time of all sites until their last step. The estimates for fewer
+            sites are corrected in the same proportion.
+    """
+    planned = default_run(question)
+    correction = training_s / (planned.time_s - planned.ending_s) if training_s else 1.0
+
+    def corrected(question: Question, run: RunEstimate) -> Subset:
+        error_s = (correction - 1) * (run.time_s - run.ending_s)
+        return Subset(question, replace(run, time_s=run.time_s + error_s))
+
+    whole = corrected(question, planned)
+    subsets = [corrected(*subset) for subset in subsets_of(question)]
+    alone_s = min(alone(question, site).time_s for site in question.sites)
     plain_s = ddp_s(question)
 
     def faster_power_sgd(kind: Kind, times_s: Range | None) -> PowerSgd | None:

@@ -10,7 +10,7 @@ from gossamer.plan.question import Question
 from gossamer.sim.compute import BYTES_PER_VALUE
 from gossamer.utils.limits import LOGINS_AT_ONCE, PARALLEL_FETCH_BYTES_MIN
 
-_FIRST_LOGINS_S = 5.0  # which check the hosts, and bring them the code
+FIRST_LOGINS_S = 5.0  # which check the hosts, and bring them the code
 _LAST_LOGINS_S = 10.0  # which fetch the small files and the logs, one after the other
 
 # Seconds of one core on the first host, mostly for imports.
@@ -27,7 +27,7 @@ def start_s(question: Question) -> float:
     all_s = in_a_row_s + _SUPERVISOR_CPU_S + _SERVER_CPU_S
     computing_s = max(in_a_row_s, all_s / (first.cores or math.inf))
     reading_s = (_model_bytes(question) + question.frozen_bytes) / question.disk_rate
-    return _FIRST_LOGINS_S + computing_s + reading_s
+    return FIRST_LOGINS_S + computing_s + reading_s
 
 
 def download_s(question: Question) -> float:

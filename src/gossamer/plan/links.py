@@ -34,6 +34,8 @@ def network_of(given: object, num_sites: int, base: Path = Path()) -> Network:
 
     Raises `ConfigError`.
     """
+    if isinstance(given, Network):
+        return given
     if isinstance(given, list | tuple) and len(given) == 1:
         given = given[0]
     if isinstance(given, list | tuple):

@@ -21,6 +21,7 @@ _VOCABULARY = 32_000
 _WIDTH_PER_LAYER = 128  # of Llama 7B: 32 layers of width 4096
 _HEAD = 128
 _BLOCKS_MAX = 32
+PARAMETERS_MIN = 1e6
 _PARAMETERS_MAX = 1e14
 _SAME_SIZE = 0.01  # "1.5B" is the shape of 1,498,482,688 parameters
 _CONFIG_KEYS = {
@@ -166,7 +167,7 @@ def planned_model(given: object, base: Path = Path()) -> PlannedModel:
             f"parameters: a number such as 7B, a config.json or the name of a shape expected; {got}"
         ) from None
     number, active = numbers[0], numbers[-1]
-    if not 1e6 <= active <= number <= _PARAMETERS_MAX:
+    if not PARAMETERS_MIN <= active <= number <= _PARAMETERS_MAX:
         raise ConfigError(
             f"parameters: from 1M to 100T can be planned, and at most all are active; got {given!r}"
         )

@@ -41,7 +41,7 @@ from gossamer.utils.limits import PLANNED_SITES_MAX
 from gossamer.utils.units import Count, Duration, Rate, Size, format_count
 
 YEAR_S = 365.0 * 86400.0
-_CORES_MIN = 0.1
+CORES_MIN = 0.1
 _GPUS_OF_A_MACHINE = 8
 _RESTART_BYTES = 12  # that a restart reads for each trained parameter: it and AdamW's two moments
 _STEPS_MIN = 1000  # a short run gets smaller batches rather than fewer steps
@@ -89,7 +89,7 @@ class PlannedSite(Settings):
     )
     cores: float | None = Field(
         None,
-        ge=_CORES_MIN,
+        ge=CORES_MIN,
         description="number of cores of a site that trains on CPUs, which its steps then share "
         "with its syncer and its messages; if unset: those have cores of their own",
     )

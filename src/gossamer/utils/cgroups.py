@@ -37,6 +37,11 @@ def usable_cores() -> int:
     return cores_within_quota(visible_cores())
 
 
+def granted_share_of_cores() -> float:
+    """Return `usable_cores` without rounding, such as 0.5."""
+    return min([visible_cores(), *_cpu_quotas()])
+
+
 def visible_cores() -> int:
     """Return the number of cores that this process may run on, whatever its quota."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 
-from gossamer.cluster.coordinator.forecasts import EpochForecast, TimeForecast
+from gossamer.cluster.coordinator.forecasts import EpochForecast, Outlook, TimeForecast
 from gossamer.cluster.coordinator.history import Row
 from gossamer.cluster.coordinator.learning_rates import RateComparison
 from gossamer.cluster.coordinator.same_batches import SameBatches
@@ -67,6 +67,11 @@ class Adviser:
         self._sums: dict[int, RoundSums] = {}
         self._size: ModelSize | None = None
         self.lines: tuple[str, ...] = ()
+
+    @property
+    def measured(self) -> tuple[ModelSize | None, Outlook | None]:
+        """The model's size and the run's outlook, if they are known."""
+        return self._size, self._times.outlook
 
     def warn(self, line: str) -> None:
         """Give a warning once, here and at all sites."""

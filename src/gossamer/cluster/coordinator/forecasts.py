@@ -217,14 +217,20 @@ def _measured_pattern(tallies: Sequence[Tally], steps: float, inner_steps: int) 
     return MergePattern(sites=len(tallies), steps=steps, interval=interval, size=size)
 
 
+def why_incomparable(work: Workload, num_sites: int) -> str | None:
+    """Return why the factor on the epochs does not hold for a run's batch; None if it does."""
+    batch_growth = num_sites / work.batch_divisor
+    if batch_growth > _BATCH_GROWTH_MAX:
+        return f"the sites together have {batch_growth:.2g} times the program's batch"
+    return None
+
+
 def _epochs_line(
     work: Workload, tallies: Sequence[Tally], inner_steps: int, outlook: Outlook
 ) -> str:
     pattern = _measured_pattern(tallies, work.shared_steps, inner_steps)
     batch_growth = pattern.sites / work.batch_divisor
-    reason = why_unknown(pattern)
-    if batch_growth > _BATCH_GROWTH_MAX:
-        reason = f"the sites together have {batch_growth:.2g} times the program's batch"
+    reason = why_incomparable(work, pattern.sites) or why_unknown(pattern)
     if reason:
         return f"one machine's loss may take more epochs; how many is unknown, as {reason}"
     # At worst a larger batch gains nothing, and the run has to make up for its fewer steps.

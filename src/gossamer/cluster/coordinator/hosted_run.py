@@ -34,6 +34,7 @@ from gossamer.cluster.coordinator.site_sizes import SiteSizes
 from gossamer.cluster.coordinator.step_offsets import StepOffsets
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.coordinator.trackers import TrackerFeed
+from gossamer.cluster.coordinator.trial_figures import TrialFigures
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.certs import (
     Credentials,
@@ -140,6 +141,7 @@ class HostedRun:
         self.start_digests: dict[int, str] = {}  # by peer id
         self.platforms: dict[int, str] = {}
         self._time_left = TimeLeft()
+        self._trial = TrialFigures()
         self.notes = Notes(self.plan.deadline_s)
         self._futile_wait = FutileWait()
         self.watchers: dict[int, asyncio.Event] = {}  # by worker: set on a new view
@@ -361,8 +363,15 @@ class HostedRun:
         """Renew the time left, and tell the forecasts that are due."""
         costs = costs_so_far(self.membership)
         self._time_left.look(self.membership.seats, costs, self.clock.now())
-        if costs is not None and not self.data_weights:  # no one machine has the sites' own data
-            self.adviser.forecast(self.membership.seats, costs, self.left_s)
+        if costs is None:
+            return
+        seats = self.membership.seats
+        has_own_data = bool(self.data_weights)
+        if not has_own_data:  # which no one machine has
+            self.adviser.forecast(seats, costs, self.left_s)
+        if not self.membership.failure:
+            size, outlook = self.adviser.measured
+            self._trial.look(costs, seats, size, outlook, self.left_s, has_own_data=has_own_data)
 
     def end_futile_wait(self) -> None:
         """Stop waiting for a checkpoint that no site has: go on from an older one, or fail."""

@@ -135,6 +135,8 @@ class Coordinator(HostedRun):
         if self.is_closing:
             return
         self.is_closing = True
+        if self.membership.phase == "ended":  # perhaps since the last tick; a trial needs that
+            self.predict()
         for watcher in self.watchers.values():
             watcher.set()
         if self.relaying is not None:

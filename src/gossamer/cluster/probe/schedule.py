@@ -19,6 +19,12 @@ def turns(num_workers: int) -> list[list[int]]:
     return found
 
 
+def star(num_workers: int) -> list[list[int]]:
+    """Return turns as `turns` does, in which worker 0 meets each other one, and no others meet."""
+    workers = range(num_workers)
+    return [[{0: i, i: 0}.get(worker, NO_PARTNER) for worker in workers] for i in workers[1:]]
+
+
 def schedule_of(num_workers: int, relayed: Collection[frozenset[int]]) -> list[list[int]]:
     """Return turns as `turns` does, in which a relayed pair has the link of worker 0 to itself."""
     schedule = [

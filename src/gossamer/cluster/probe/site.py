@@ -31,7 +31,7 @@ from gossamer.cluster.net.sockets import listen_at
 from gossamer.cluster.net.tls_diagnosis import tls_fault
 from gossamer.cluster.probe.findings import Finding, MeasuredLinks
 from gossamer.cluster.probe.link_speed import ANSWER_S
-from gossamer.cluster.probe.schedule import NO_PARTNER, schedule_of
+from gossamer.cluster.probe.schedule import NO_PARTNER, schedule_of, star
 from gossamer.cluster.probe.transfers import LIMITS, LONGEST_S, measure_path
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.relay.server import RelayService
@@ -127,9 +127,12 @@ class Probe:
     # ------------------------------------------------------------------------------------- worker 0
 
     async def lead(
-        self, num_workers: int, on_start: Notify = lambda address: None
+        self, num_workers: int, on_start: Notify = lambda address: None, *, is_star: bool = False
     ) -> MeasuredLinks:
         """Wait for the others, have all pairs measured, and return the result.
+
+        Args:
+            is_star: only the pairs with this site are measured.
 
         Raises `RunFailed` if a site does not join, or leaves.
         """
@@ -146,7 +149,8 @@ class Probe:
             for i in others:
                 self._send(i, "roster", 0, _as_bytes(json.dumps(addresses)))
             findings: dict[tuple[int, int], Finding] = {}
-            schedule = schedule_of(num_workers, await self._relayed_pairs(num_workers))
+            relayed = await self._relayed_pairs(num_workers)
+            schedule = star(num_workers) if is_star else schedule_of(num_workers, relayed)
             for turn, partners in enumerate(schedule):
                 pairs = [f"{i}-{j}" for i, j in enumerate(partners) if i < j]
                 self._notify(f"turn {turn + 1} of {len(schedule)}: pairs {', '.join(pairs)}")

@@ -15,6 +15,8 @@ leaves, in one `download`, with a `parallel_fetch` of large files. Other command
 it, and `inventory` lists and removes a project's runs. The `console` shows the nodes' output.
 The `user_files` of programs and trackers also come during the run, and before its removal.
 
+A `trial` measures for `gossamer plan`: the links by `link_probe`, and then a run's first steps.
+
 A command that changes a run takes the `run_lock`, and a `census` of what each host holds. When
 `host_watch` finds the first host lost, the launcher resumes the run on the others: a *move*.
 `fencing` keeps the lost host from continuing the run if it returns. A host that still answers

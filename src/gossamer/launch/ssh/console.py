@@ -27,12 +27,12 @@ _REPEATS_HIDDEN = (
 class Console:
     """Shows the nodes' output, from any thread; without --verbose, less its `repeats`."""
 
-    def __init__(self, nodes: Sequence[Node]) -> None:
+    def __init__(self, nodes: Sequence[Node], *, keeps_logs: bool = True) -> None:
         shown: set[str] = set()
         self._tracebacks = {node: TracebackFilter(shown) for node in nodes}
         self._repeats = RepeatFilter[Node]()
         self._wait_s = WAIT_S
-        self._has_explained = False
+        self._has_explained = not keeps_logs  # the explanation points to them
         self._lock = threading.Lock()
         self.last_lines: dict[Node, str] = {}
 

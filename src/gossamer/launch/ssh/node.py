@@ -140,9 +140,9 @@ class Node:
         """Return the state of its `gossamer start`."""
         return self.call(processes.state)
 
-    def start(self) -> None:
-        """Run `gossamer start` on the host."""
-        self.offset = self.call(processes.start, self.command())
+    def start(self, command: processes.Command | None = None) -> None:
+        """Run `gossamer start` on the host, with its own `command` unless another is given."""
+        self.offset = self.call(processes.start, command or self.command())
         if self.index is None:
             self.admit_tunnels()
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from gossamer.launch.ssh.host.folders import (
     CODE,
+    DATA,
     EXIT,
     LOG,
     OUTCOMES,
@@ -18,6 +19,7 @@ from gossamer.launch.ssh.host.folders import (
     write_private,
 )
 
+KEPT = f"{DATA}/code/planned"  # in a project's folder: the copy that a trial has left
 # In a node's folder, lists of the files that are no outputs unless they have changed since.
 COPIED = "copied.json"  # by the launcher
 _SET_UP = "set-up.json"  # by the command of --setup
@@ -77,6 +79,7 @@ def copies_of_other_runs(folder: Path) -> list[str]:
     run = folder.parent
     sites = [listing.parent for listing in run.parent.glob(f"*/site-*/{COPIED}")]
     copies = sorted((site / CODE for site in sites if site.parent != run), key=os.path.getctime)
+    copies += run.parent.glob(KEPT)
     return [os.path.relpath(copy, folder / CODE) for copy in copies]
 
 

@@ -3,7 +3,7 @@
 ROOT/PROJECT/RUN/NODE/              a node's site file, log, code and checkpoints
 ROOT/PROJECT/RUN/NODE/uses/         links to what it uses of the next two
 ROOT/PROJECT/environments/KEY/      a Python environment
-ROOT/PROJECT/data/KEY/VERSION/      a path of --data
+ROOT/PROJECT/data/KEY/VERSION/      a path of --data, or the code that `gossamer plan` has sent
 ROOT/.tools/                        the uv, Python and packages that the launcher has brought
 """
 

@@ -11,7 +11,7 @@ import subprocess
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 from gossamer.launch.ssh.host import environment, gpus, ports, tunnel
 from gossamer.launch.ssh.host.folders import (
@@ -66,6 +66,7 @@ class Command(TypedDict):
         import_roots: the folders of that code which come first on Python's path.
         gpus: None for the coordinator.
         is_tunnelled: it reaches the coordinator by the tunnel that is stored in its folder.
+        module: runs in place of `gossamer start`, with the same arguments.
     """
 
     words: list[str]
@@ -74,6 +75,7 @@ class Command(TypedDict):
     import_roots: list[str]
     gpus: gpus.GpuRequest | None
     is_tunnelled: bool
+    module: NotRequired[str]
 
 
 def start(folder: Path, command: Command) -> int:
@@ -81,7 +83,10 @@ def start(folder: Path, command: Command) -> int:
     code = folder.with_name(command["site"]) / CODE
     variables = _variables_of(folder, code, command)
     (folder / "run").mkdir(exist_ok=True)  # a launcher fetches it, also after a very early stop
-    words = ["sh", "-c", _KEEPER, str(folder), str(code), *_gossamer_of(folder), "start"]
+    program = [*_gossamer_of(folder), "start"]
+    if "module" in command:
+        program[-2:] = [command["module"]]
+    words = ["sh", "-c", _KEEPER, str(folder), str(code), *program]
     words += [str(folder / f"{folder.name}.json"), f"--out={folder / 'run'}"]
     if command["is_tunnelled"]:
         control_port = _tunnel_port()
