@@ -32,7 +32,7 @@ from race_runs import (
     Stored,
 )
 from race_search import runs_of
-from race_table import COLUMNS, COST_COLUMNS, cost_rows_of, link_line, markdown, rows_of
+from race_table import COLUMNS, COST_COLUMNS, cost_rows_of, link_line, markdown, plan_line, rows_of
 
 HELD = "alone-held"
 ENTRANTS = [*SYSTEMS, HELD]
@@ -64,6 +64,7 @@ def parse_options() -> argparse.Namespace:
     add("--minutes", type=positive, default=math.inf, help="begin no run after this time")
     add("--length", type=positive, default=1, help="multiplies the jobs' epochs, for all systems")
     add("--mbit", type=positive, help="each host's link, each way; by default the job's")
+    add("--plan", action="store_true", help="run the measuring plan before each run of Gossamer")
     add("--keep", action="store_true", help="keep each run's folder, with its logs")
     add("--results", type=Path, default=RESULTS)
     options = parser.parse_args()
@@ -84,7 +85,7 @@ def _problem(options: argparse.Namespace) -> str | None:
     from harnesses import ssh_hosts
 
     has_data = all((options.data / name).exists() for name in ("train.csv", "test.csv"))
-    if "minilm" in options.jobs and not has_data:
+    if any(job.startswith("minilm") for job in options.jobs) and not has_data:
         return f"{options.data.resolve()} lacks train.csv or test.csv of Banking77; give --data"
     if options.epochs and not {ALONE, HELD, GOSSAMER}.issuperset(options.systems):
         return f"--epochs is only for --systems {GOSSAMER} {ALONE} {HELD}"
@@ -103,6 +104,8 @@ def rows_to_run(stored: Stored, options: argparse.Namespace) -> Iterator[Iterato
             run = replace(heat, holds_peak=True) if name == HELD else replace(heat, system=name)
             if run.system == ALONE and run.condition != STEADY:
                 continue
+            if run.system not in (ALONE, GOSSAMER) and not JOBS[run.job].sizes:
+                continue
             seeds = JOBS[run.job].seeds if (name, run.condition) == (GOSSAMER, STEADY) else [0]
             seeds = options.seeds or seeds
             if options.epochs:
@@ -117,7 +120,7 @@ def add_missing(stored: Stored, options: argparse.Namespace) -> int:
     from race_launches import Launcher
 
     torchft = options.torchft and Path(shutil.which(options.torchft) or "").absolute()
-    launcher = Launcher(stored, options.heats, options.data, torchft, options.keep)
+    launcher = Launcher(stored, options.heats, options.data, torchft, options.keep, options.plan)
     last_start_s = time.monotonic() + 60 * options.minutes
     failed = set()
     for row in rows_to_run(stored, options):
@@ -149,6 +152,9 @@ def print_tables(stored: Stored, heats: list[Run]) -> None:
     for run in dict.fromkeys(heat.unchanged for heat in heats):
         if run in stored.results:
             print(link_line(run, stored.results[run]))
+    for run, result in stored.results.items():
+        if "measuring_plan_s" in result and replace(run, system=ALONE, epochs=1, seed=0) in heats:
+            print(plan_line(run, result))
 
 
 def main() -> None:

@@ -46,7 +46,8 @@ def core_speed(result: Result, alone: Result) -> float | None:
     """Return the cores' speed around a run, as a multiple of that in one machine's run."""
     if "micro_batch_cpu_s" not in result:
         return None
-    micro_batch_s = (alone["step_s"] - alone["divided_step_s"]) / (HOSTS - 1)
+    accumulated_s = alone["step_s"] - alone["divided_step_s"]
+    micro_batch_s = alone.get("micro_batch_s", accumulated_s / (HOSTS - 1))
     return float(CORES * micro_batch_s / mean(result["micro_batch_cpu_s"]))
 
 

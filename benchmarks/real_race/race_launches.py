@@ -15,6 +15,7 @@ from queue import SimpleQueue
 from statistics import mean
 
 from core_speed import micro_batch_cpu_s
+from program.train import ACCUMULATIONS
 from race_figures import costs_of, divided_step_s, times_of
 from race_hosts import ENVIRONMENT, RaceHosts, RunFailed, race_hosts
 from race_models import score, write_work_folder
@@ -39,6 +40,11 @@ from gossamer.codec.kernels import LARGE_VALUES, load_kernels
 from harnesses.ssh_hosts import ACTIVATE, Command
 
 _GOSSAMER = (sys.executable, "-m", "gossamer")
+
+
+def _launch_words(hosts: RaceHosts, run: Run) -> list[str]:
+    options = [f"--hosts={','.join(hosts.addresses)}", "--attach", *ACTIVATE]
+    return [*options, "--", "python", *_program(run)]
 
 
 def _program(run: Run) -> list[str]:
@@ -77,6 +83,7 @@ class Launcher:
         banking: the folder with Banking77.
         torchft: the interpreter that has torchft.
         keeps_files: a run's folder stays also after a success.
+        plans: the measuring plan comes before each of Gossamer's runs.
     """
 
     stored: Stored
@@ -84,12 +91,14 @@ class Launcher:
     banking: Path
     torchft: str | None = None
     keeps_files: bool = False
+    plans: bool = False
 
     def make(self, run: Run) -> None:
         """Make and store a run; with one machine, also its other ones. Raises `RunFailed`."""
         root = Path(tempfile.mkdtemp(prefix="real-race-"))
         print(f"in {root}: {run}", file=sys.stderr, flush=True)
         launch = {ALONE: self._alone, GOSSAMER: self._gossamer}.get(run.system, self._rival)
+        planned = self._plan(root / "plan", run) if self.plans and run.system == GOSSAMER else {}
         with race_hosts(root, run) as hosts:
             jobs = self._jobs_on_link_of(run) if run.system == ALONE else [run.job]
             write_work_folder(jobs, hosts.ssh.work, self.banking)
@@ -99,11 +108,29 @@ class Launcher:
                 if made.system != ALONE:  # whose own steps show the cores' speed
                     result["micro_batch_cpu_s"] = [before_s, micro_batch_cpu_s(run.job, data)]
                 if made not in self.stored.results:
-                    self.stored.add(made, result)
+                    self.stored.add(made, result | planned)
                 outcome = f"{result['seconds']:.0f} s, loss {result['loss']}"
                 print(f"{made}: {outcome}", file=sys.stderr, flush=True)
         if not self.keeps_files:
             shutil.rmtree(root)
+
+    def _plan(self, root: Path, run: Run) -> Result:
+        """Run the measuring plan on hosts of its own, so that the run's costs lack the plan's."""
+        root.mkdir()
+        answer = root / "plan.json"
+        load_kernels(LARGE_VALUES)
+        with race_hosts(root, run) as hosts:
+            write_work_folder([run.job], hosts.ssh.work, self.banking)
+            words = [*_GOSSAMER, "plan", "--json", "--fine-tuning", *_launch_words(hosts, run)]
+            began_s = time.time()
+            command = hosts.start("sh", "-c", 'exec "$@" > "$0"', str(answer), *words)
+            (ended_s,) = hosts.wait([command], {})
+        plan = json.loads(answer.read_text())
+        return {
+            "measuring_plan_s": round(plan["total_s"], 1),
+            "measuring_took_s": round(ended_s - began_s, 1),
+            "measuring_plan": {key: value for key, value in plan.items() if key != "command"},
+        }
 
     def _alone(self, hosts: RaceHosts, run: Run) -> Iterator[tuple[Run, Result]]:
         """Make one machine's missing runs on all hosts, which keeps the cores about as busy."""
@@ -120,7 +147,11 @@ class Launcher:
             (ended_s,) = hosts.wait([command], {})
             marks = hosts.marks(host)
             free_hosts.put(host)
-            return times_of([marks], began_s, ended_s) | {"divided_step_s": divided_step_s(marks)}
+            times = times_of([marks], began_s, ended_s)
+            if ACCUMULATIONS[run.job] > 1:
+                return times | {"divided_step_s": divided_step_s(marks)}
+            step_s = times["step_s"]  # whose parts cannot be timed
+            return times | {"divided_step_s": step_s / HOSTS, "micro_batch_s": step_s}
 
         with ThreadPool(HOSTS) as pool:
             times = pool.map(train, runs, chunksize=1)
@@ -139,10 +170,9 @@ class Launcher:
         yield run, times | _score(hosts, run, "model-0")
 
     def _gossamer(self, hosts: RaceHosts, run: Run) -> Iterator[tuple[Run, Result]]:
-        options = [f"--hosts={','.join(hosts.addresses)}", "--attach", "--out=run", *ACTIVATE]
         load_kernels(LARGE_VALUES)  # fills the cache that hosts have from their second run on
         began_s = time.time()
-        command = hosts.start(*_GOSSAMER, "launch", *options, "--", "python", *_program(run))
+        command = hosts.start(*_GOSSAMER, "launch", "--out=run", *_launch_words(hosts, run))
         (ended_s,) = hosts.wait([command], _kills(run))
         marks = [hosts.marks(host) for host in range(HOSTS)]
         result = times_of(marks, began_s, ended_s) | _score(hosts, run, "run/model")

@@ -29,7 +29,7 @@ def write_work_folder(jobs: Sequence[str], folder: Path, banking: Path) -> None:
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
     for job in jobs:
-        if job == "minilm":
+        if job in train.CLASSIFIERS:
             _write_queries(data, banking)
         else:
             _write_plays(data)
@@ -52,7 +52,7 @@ def _write_plays(data: Path) -> None:
 
 
 def _load(job: str, folder: Path) -> torch.nn.Module:
-    if job == "minilm":
+    if job in train.CLASSIFIERS:
         return transformers.AutoModelForSequenceClassification.from_pretrained(folder)
     if job == "gpt2":
         return transformers.AutoModelForCausalLM.from_pretrained(folder)
@@ -72,7 +72,7 @@ def score(job: str, folder: Path, data: Path) -> Result:
         batch = tokenizer.pad(examples[first : first + _BATCH], return_tensors="pt")
         targets = batch.pop("labels")
         logits = model(**batch).logits
-        if job != "minilm":  # each token predicts the next
+        if job not in train.CLASSIFIERS:  # each token predicts the next
             logits = logits[:, :-1].flatten(0, 1)
             targets = targets[:, 1:].flatten()
         losses.append(functional.cross_entropy(logits, targets, reduction="none"))

@@ -37,7 +37,8 @@ class Job(NamedTuple):
     Attributes:
         epochs: those of the unchanged program.
         mbit: each host's link, each way.
-        sizes: the rivals' grids of `Run.size`, with the likeliest winner first.
+        sizes: the rivals' grids of `Run.size`, with the likeliest winner first. Without any, no
+            rival runs the job.
         seeds: those of Gossamer on steady hosts; the other rows have the first.
     """
 
@@ -50,6 +51,7 @@ class Job(NamedTuple):
 
 JOBS = {
     "minilm": Job(2, 10, {POWER_SGD: (2, 4), TORCHFT: (64, 32)}, (STEADY, DISTURBED), (0, 1, 2)),
+    "minilm_whole": Job(2, 10, {}),  # the rivals' program divides only an accumulation
     "gpt2": Job(1, 16, {POWER_SGD: (4, 2), TORCHFT: (64, 32)}),
     "lora": Job(1, 16, {POWER_SGD: (4, 2), TORCHFT: (16, 8)}),
 }

@@ -166,6 +166,16 @@ def link_line(run: Run, alone: Result) -> str:
     return line
 
 
+def plan_line(run: Run, result: Result) -> str:
+    """Return a sentence that compares the measuring plan with the run that followed it."""
+    planned_s = result["measuring_plan_s"]
+    return (
+        f"{run.job}, {run.condition}, {run.epochs:g} times the epochs, seed {run.seed}: after "
+        f"{result['measuring_took_s']:.0f} s the measuring plan said {planned_s:.0f} s, and the "
+        f"run took {result['seconds']:.0f} s ({planned_s / result['seconds'] - 1:+.0%})."
+    )
+
+
 def markdown(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     lines = [f"| {' | '.join(cells)} |" for cells in (columns, *rows)]
     lines.insert(1, "|---" * len(columns) + "|")

@@ -1,6 +1,6 @@
 """The program of the real race: a plain Hugging Face Trainer, which knows of no other host.
 
-    python train.py minilm|gpt2|lora EPOCHS SEED
+    python train.py minilm|minilm_whole|gpt2|lora EPOCHS SEED
 
 It reads the folder `data`, and saves its model in `out/final`.
 """
@@ -21,9 +21,10 @@ MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 GPT2 = "distilbert/distilgpt2"
 QUERY_TOKENS = 24
 PIECE_TOKENS = 32
-ACCUMULATION = 4
-MICRO_BATCHES = {"minilm": 16, "gpt2": 4, "lora": 4}
-LEARNING_RATES = {"minilm": 3e-4, "gpt2": 5e-5, "lora": 2e-4}
+CLASSIFIERS = ("minilm", "minilm_whole")
+ACCUMULATIONS = {"minilm": 4, "minilm_whole": 1, "gpt2": 4, "lora": 4}
+MICRO_BATCHES = {"minilm": 16, "minilm_whole": 64, "gpt2": 4, "lora": 4}
+LEARNING_RATES = {"minilm": 3e-4, "minilm_whole": 3e-4, "gpt2": 5e-5, "lora": 2e-4}
 
 Example = dict[str, Any]
 
@@ -73,14 +74,14 @@ def _intents(data: Path) -> list[str]:
 
 
 def tokenizer_of(job: str) -> Any:
-    if job == "minilm":
+    if job in CLASSIFIERS:
         return AutoTokenizer.from_pretrained(MINILM)
     return AutoTokenizer.from_pretrained(GPT2, pad_token="<|endoftext|>")
 
 
 def examples_of(job: str, tokenizer: Any, data: Path, part: str) -> list[Example]:
     """Return the examples of the part "train" or "test"."""
-    if job == "minilm":
+    if job in CLASSIFIERS:
         intents = _intents(data)
         rows = _rows(data / f"{part}.csv")
         texts = [row["text"] for row in rows]
@@ -96,7 +97,7 @@ def examples_of(job: str, tokenizer: Any, data: Path, part: str) -> list[Example
 
 
 def first_model(job: str, data: Path) -> Any:
-    if job == "minilm":
+    if job in CLASSIFIERS:
         classifier = transformers.AutoModelForSequenceClassification
         return classifier.from_pretrained(MINILM, num_labels=len(_intents(data)))
     model = transformers.AutoModelForCausalLM.from_pretrained(GPT2)
@@ -118,7 +119,7 @@ def main(job: str, epochs: float, seed: int) -> None:
         "out",
         num_train_epochs=epochs,
         per_device_train_batch_size=MICRO_BATCHES[job],
-        gradient_accumulation_steps=ACCUMULATION,
+        gradient_accumulation_steps=ACCUMULATIONS[job],
         learning_rate=LEARNING_RATES[job],
         warmup_steps=0.1,
         weight_decay=0.01,
