@@ -15,6 +15,7 @@ from gossamer.notices import DETAIL_CODES_VARIABLE, notify
 
 _FIGURES = "trial.json"  # in the coordinator's folder
 _POLL_S = 0.5
+_NOTHING_KEPT = "But a plan keeps no log and nothing to resume: mend the cause, and plan again"
 _SUPERSEDED = " expected_time expected_epochs"  # notices; the plan's answer also counts the start
 
 
@@ -106,4 +107,4 @@ def _result(nodes: list[Node], name: str, *, shows_output: bool) -> str:
                     if state not in processes.FAILED or not said:
                         said = "has ended before anything was measured"
                     kind = ConfigError if state == "refused" else RunFailed
-                    raise kind(f"{node.label}: {said}")
+                    raise kind(f"{node.label}: {said}. {_NOTHING_KEPT}")
