@@ -403,3 +403,67 @@ def test_a_finished_run_is_not_joined_with_another_model(
     monkeypatch.setenv("GOSSAMER_COORDINATOR", address)  # as by a launcher, whose run has ended
     with pytest.raises(ConfigError, match="already finished"):
         gm.join(model=layer(3))
+
+
+class ScheduleFree(torch.optim.SGD):
+    """An optimizer whose evaluation weights are twice its training weights."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__(model.parameters(), 0.1)
+        self.param_groups[0]["train_mode"] = True
+
+    def eval(self) -> None:
+        self._switch(trains=False, factor=2.0)
+
+    def train(self) -> None:
+        self._switch(trains=True, factor=0.5001)  # as its rounding would
+
+    def _switch(self, *, trains: bool, factor: float) -> None:
+        (group,) = self.param_groups
+        for parameter in group["params"] if group["train_mode"] != trains else ():
+            parameter.data.mul_(factor)
+        group["train_mode"] = trains
+
+
+@pytest.mark.extended
+def test_the_first_site_saves_its_evaluation_weights(tmp_path: Path, exits: Exits) -> None:
+    def program(join: Callable[..., Any], worker: int) -> State:
+        model = layer(0)
+        optimizer = ScheduleFree(model)
+        with join(model=model, optimizer=optimizer) as run:
+            while not run.over:
+                descend(optimizer, model(torch.eye(3)) - worker)
+                run.step(1.0 + worker)
+        return model.state_dict()
+
+    first, second = at_two_sites(tmp_path, DILOCO, program)
+    end(exits)
+    export_run(tmp_path, tmp_path / "exported")
+    assert are_equal(first, second)
+    assert are_equal(saved(tmp_path / "exported"), {name: 2 * own for name, own in first.items()})
+
+
+@pytest.mark.parametrize(
+    ("then", "warnings"),
+    [
+        (lambda *_: None, 0),
+        (lambda _, own: own.eval(), 0),
+        (lambda model, _: model.reset_parameters(), 1),
+    ],
+)
+def test_a_schedule_free_optimizers_evaluation_weights_are_the_model(
+    then: Any, warnings: int, tmp_path: Path, exits: Exits, notices: Any
+) -> None:
+    model = nn.Linear(3, 3)
+    optimizer = ScheduleFree(model)
+    run = gm.join(model=model, optimizer=optimizer, folder=tmp_path)
+    for _ in run.steps(2):
+        descend(optimizer, model(torch.eye(3)) - 1)
+        last = copy.deepcopy(model.state_dict())
+        run.step(1.0)
+    assert are_equal(model.state_dict(), last) and optimizer.param_groups[0]["train_mode"]
+    then(model, optimizer)
+    end(exits)
+    doubled = {name: 2 * values for name, values in last.items()}
+    assert are_equal(saved(tmp_path / "worker-000/model"), doubled)
+    assert len(notices.problems) == warnings

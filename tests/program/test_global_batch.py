@@ -533,6 +533,39 @@ def test_a_loop_that_has_not_asked_keeps_its_batch_and_is_told(tmp_path, notices
     assert "`run.accumulation(2)` would keep more" in notices.texts("steps_and_batch")[0]
 
 
+def warming_up(site, out, *, time):
+    run, optimizer = site.run, torch.optim.SGD(site.parameters(), 0.1)
+    run.use(site, optimizer=optimizer)
+    accumulate = run.accumulation(site.accumulate)
+    loader = run.prepare(DataLoader(range(48), 2))
+    for _ in run.epochs(1):
+        for number, _ in enumerate(loader):
+            if number % accumulate == accumulate - 1:
+                optimizer.param_groups[0]["lr"] = 0.1 * time(run, loader, len(site.steps))
+                site.steps.append(optimizer.param_groups[0]["lr"])
+                run.step(1.0 + run.worker)
+
+
+@pytest.mark.extended
+def test_a_rate_by_the_loops_own_count_is_refused_where_it_would_lag(tmp_path):
+    with pytest.raises(ConfigError, match=r"takes only 50% of them.*run\.progress"):
+        together(tmp_path, warming_up, [Site(1), Site(1)], time=lambda _, __, count: count / 24)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("accumulate", "time"),
+    [
+        (2, lambda run, loader, count: count / 12),  # the sites keep the program's steps
+        (1, lambda run, loader, count: run.progress),
+        (1, lambda run, loader, count: count / len(loader)),
+    ],
+)
+def test_a_rate_that_the_loop_computes_in_time_is_left_to_it(tmp_path, accumulate, time):
+    rates = together(tmp_path, warming_up, [Site(accumulate), Site(accumulate)], time=time)
+    assert rates == pytest.approx([0.1 * step / 12 for step in range(12)] * 2)
+
+
 def steps_without_loader(site, out):
     site.run.use(site, optimizer=site.optimizer)
     for _ in site.run.steps(3):

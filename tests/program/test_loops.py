@@ -135,10 +135,10 @@ def test_a_trainer_that_fails_leaves_the_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-def test_a_callback_that_comes_too_late_to_set_the_steps_is_refused(tmp_path: Path) -> None:
+def test_a_callback_that_is_added_to_a_trainer_sets_its_steps(tmp_path: Path) -> None:
     log = tmp_path / "log.txt"
     method = gm.DiLoCo(inner_steps=4)
     with coordinator(tmp_path, method, workers=1, rounds=3) as address:  # for `run.worker`
         process = fork(run_trainer, address, tmp_path, False, True, log=log)
         process.wait(PATIENCE_S)
-    assert process.returncode == 1 and "ConfigError: the Trainer has planned its" in log.read_text()
+    assert process.returncode == 0 and found_in(log, r"^ended after (.*)$") == "12 of 12"

@@ -43,12 +43,12 @@ def train(folder, loaders, epochs, **options):
 
 @pytest.mark.standard
 @pytest.mark.slow
-def test_an_epoch_is_the_sum_of_own_datasets_and_each_site_reads_on(tmp_path, notices):
+def test_an_epoch_is_a_pass_over_the_largest_own_dataset_and_each_site_reads_on(tmp_path, notices):
     loaders = [DataLoader(range(size), 2) for size in (10, 38, 12)]
     first = train(tmp_path, loaders, 1, shard=False)
-    assert first == [[n % size for n in range(20)] for size in (10, 38, 12)]
+    assert first == [[n % size for n in range(38)] for size in (10, 38, 12)]
     second = train(tmp_path, loaders[:2], 2, shard=False)
-    assert second == [[n % size for n in range(20, 44)] for size in (10, 38)]
+    assert second == [[n % size for n in range(38, 76)] for size in (10, 38)]
     assert not {"state_unchanged", "own_data_behind", "shards_changed"} & {*notices.codes}
     label = read_label(max(complete(worker_folder(tmp_path, 0)).values()))
     assert len(json.dumps(label["schedule"]["order"])) < 1000

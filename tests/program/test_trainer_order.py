@@ -72,16 +72,19 @@ class Site(pl.LightningModule):
 
 
 def hugging_face(
-    run, site, out, *, data=DATA, epochs=2, steps=-1, resumes=None, more=(), **options
+    run, site, out, *, data=DATA, epochs=2, steps=-1, resumes=None, more=(), adds=False, **options
 ):
+    options = {"learning_rate": 0.1} | options
     with _building:
         arguments = TrainingArguments(
             str(out), num_train_epochs=epochs, max_steps=steps, per_device_train_batch_size=2,
-            gradient_accumulation_steps=2, learning_rate=0.1, save_steps=3, logging_steps=3,
+            gradient_accumulation_steps=2, save_steps=3, logging_steps=3,
             eval_strategy="epoch", report_to="none", disable_tqdm=True, use_cpu=True, **options,
         )  # fmt: skip
-        callbacks = [GossamerCallback(run), *more] if run else []
+        callbacks = [GossamerCallback(run), *more] if run and not adds else []
         trainer = Trainer(site, arguments, None, data, DATA[:1], callbacks=callbacks)
+        if adds:
+            trainer.add_callback(GossamerCallback(run))
     site.wait_for_others()  # their `TrainingArguments` reset that state
     site.position = lambda: (trainer.state.global_step, trainer.state.epoch, trainer.optimizer)
     result = trainer.train(resumes and str(out / f"checkpoint-{resumes}"))
@@ -89,7 +92,7 @@ def hugging_face(
     site.logged = [(own["step"], own["loss"]) for own in trainer.state.log_history if "loss" in own]
 
 
-def lightning(run, site, out, *, data=DATA, epochs=2, steps=-1, resumes=None):
+def lightning(run, site, out, *, data=DATA, epochs=2, steps=-1, resumes=None, load=None, **options):
     class Logger(pl.loggers.logger.DummyLogger):
         def log_metrics(self, metrics, step):
             site.logged.append((step + 1, metrics["loss"]))
@@ -102,8 +105,9 @@ def lightning(run, site, out, *, data=DATA, epochs=2, steps=-1, resumes=None):
         accelerator="cpu", max_epochs=epochs, max_steps=steps, accumulate_grad_batches=2,
         logger=Logger(), log_every_n_steps=3, enable_progress_bar=False, num_sanity_val_steps=0,
         enable_model_summary=False, callbacks=[saving, *([LightningCallback(run)] if run else [])],
+        **options,
     )  # fmt: skip
-    loader = DataLoader(data, 2, shuffle=isinstance(data, list))
+    loader = load() if load else DataLoader(data, 2, shuffle=isinstance(data, list))
     checkpoint = resumes and out / f"checkpoint-{resumes}.ckpt"
     trainer.fit(site, loader, DataLoader(DATA[:1]), ckpt_path=checkpoint)
 
@@ -111,11 +115,12 @@ def lightning(run, site, out, *, data=DATA, epochs=2, steps=-1, resumes=None):
 both = pytest.mark.parametrize("fit", [hugging_face, lightning])
 
 
-def together(folder, fit, sites, *, method=METHOD, rounds=None, shards=None, **options):
+def together(
+    folder, fit, sites, *, method=METHOD, rounds=None, shards=None, by_index=False, **options
+):
     def train(worker):
         run = gm.join(address, worker=worker, folder=folder / "run")
-        assert (run.worker, run.num_workers) == (worker, len(sites))  # which shards nothing
-        own = {"data": shards[worker]} if shards else {}
+        own = {"data": shards[run.worker if by_index else worker]} if shards else {}
         sites[worker].wait_for_others = built.wait
         with suppress(MemoryError):
             fit(run, sites[worker], folder / "out", **own, **options)
@@ -179,9 +184,62 @@ def test_a_restarted_trainer_goes_on_as_an_uninterrupted_one(tmp_path, fit, resu
 @pytest.mark.parametrize("rounds", [None, 9])
 def test_shards_by_hand_are_not_divided_again(tmp_path, fit, rounds, notices):
     shards = [DATA[::2], DATA[1::2]]
-    a, b = together(tmp_path, fit, [Site(), Site()], shards=shards, rounds=rounds)
+    a, b = together(
+        tmp_path, fit, [Site(), Site()], shards=shards, rounds=rounds, by_index=not rounds
+    )
     assert seen(a, b) == dict.fromkeys(range(72), 4 if rounds else 2)
     assert "each other's test rows" in notices.texts("own_data")[0]
+
+
+@both
+def test_copies_of_a_dataset_with_other_splits_are_refused(tmp_path, fit):
+    sites = [Site(), Site()]
+    with pytest.raises(gm.ConfigError, match=r"may be copies of one dataset.*data_weights=size"):
+        together(tmp_path, fit, sites, shards=[DATA[:64], DATA[6:]])
+    assert not seen(*sites)
+
+
+def test_a_callback_that_is_added_later_divides_the_epochs(tmp_path):
+    a, b = together(tmp_path, hugging_face, [Site(), Site()], adds=True)
+    assert seen(a, b) == dict.fromkeys(range(72), 2)
+    check_rates(a, 18)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("limit", [12, 1 / 3])
+def test_epochs_that_lightning_limits_are_divided(tmp_path, limit):
+    options = {"load": lambda: DataLoader(DATA, 2), "limit_train_batches": limit}
+    a, b = together(tmp_path, lightning, [Site(), Site()], **options)
+    assert seen(a, b) == dict.fromkeys(range(24), 2) and a.evaluated == [3, 6]
+    check_rates(a, 6)
+
+
+def test_loaders_that_lightning_combines_are_divided(tmp_path):
+    class Paired(Site):
+        def training_step(self, batch):
+            labels = torch.cat([batch[name]["labels"] for name in ("long", "short")])
+            return super().training_step({"labels": labels})
+
+    def load():
+        return {"long": DataLoader(DATA[:48], 2), "short": DataLoader(DATA[48:], 2)}
+
+    a, b = together(tmp_path, lightning, [Paired(), Paired()], load=load)
+    assert seen(a, b) == {number: 2 if number < 48 else 4 for number in range(72)}
+
+
+def test_a_loader_that_cannot_be_divided_needs_a_length_in_steps(tmp_path):
+    reloaded = partial(lightning, reload_dataloaders_every_n_epochs=1)
+    with pytest.raises(gm.ConfigError, match=r"is reloaded.*2 times the Trainer's epochs"):
+        together(tmp_path, reloaded, [Site(), Site()])
+    a, b = together(tmp_path, reloaded, [Site(), Site()], steps=5)
+    assert len(a.notes) == len(b.notes) == 2 * 5
+
+
+def test_an_edited_rate_counts_although_the_trainer_resumes_its_own_checkpoint(tmp_path):
+    together(tmp_path, hugging_face, [Site(fails_at=23)])
+    (again,) = together(tmp_path, hugging_face, [Site()], resumes=21, learning_rate=0.01)
+    rates = [rate / (1 - step / 36) for step, _, rate, _ in again.notes]
+    assert rates and rates == pytest.approx([0.01] * len(rates))
 
 
 @pytest.mark.matrix

@@ -25,7 +25,7 @@ def attach_to(trainer_class: Any) -> None:
             )
         has_joined = True
         callback = GossamerCallback(join())
-        trainer.add_callback(callback)
+        callbacks.append(callback)  # `add_callback` would wrap `train`, which is under way
         try:
             return callback._train(trainer, partial(train, trainer), *given, **named)
         finally:

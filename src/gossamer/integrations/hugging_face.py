@@ -5,9 +5,10 @@ import inspect
 import math
 import sys
 from collections.abc import Callable, Mapping, Sized
-from functools import partial
+from functools import cache, partial, wraps
 from importlib import import_module
 from typing import Any, NoReturn
+from weakref import WeakSet
 
 from torch import nn
 from torch.utils.data import IterableDataset
@@ -75,23 +76,31 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         self, run: Run, *, pause_at_most: float | str = "1h", shard: bool | None = None
     ) -> None:
         with needs_extra("hf", "GossamerCallback"):
-            import_module("transformers.trainer_callback")
+            _hook_add_callback(import_module("transformers.trainer_callback").CallbackHandler)
         if not run.is_alone:
             check_versions("transformers", "accelerate")
         self._run = run
         self._part = TrainerRun(run, pause_at_most, shard, "resume_from_checkpoint")
         self._figures = StepFigures()
+        self._followed = WeakSet[Any]()  # Trainers
         self._default_steps: int | None = None  # that stand in `max_steps` for none
         self._wanted: tuple[int, float | None] | None = None  # the program's last step and epochs
         self._own_values: dict[str, Any] = {}  # before the Trainer has loaded its checkpoint
 
     def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Follow the Trainer that was made with this callback."""
+        self._follow(_calling_trainer())
+
+    def _follow(self, trainer: Any) -> None:
         """Wrap the Trainer's `train`, which calls no callback while it plans, or when it raises."""
+        if trainer in self._followed:
+            return
+        self._followed.add(trainer)
+        args = trainer.args
         steps = self._part.given_steps if args.max_steps <= 0 else None
         if steps:
             args.max_steps = steps  # for a schedule that the program makes
             self._default_steps = steps
-        trainer = _calling_trainer()
         wrap(trainer, "train", partial(self._train, trainer))
         wrap(trainer, "hyperparameter_search", refuse_search)
 
@@ -219,9 +228,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         """Join, after the Trainer has moved and wrapped the model.
 
-        Raises `ConfigError` where it trains with more processes than the run's site has, where
-        this callback was added too late to count the epochs, and where a checkpoint has left the
-        schedule too few steps for a new run.
+        Raises `ConfigError` where this callback was added too late to divide the data, and where a
+        checkpoint has left the schedule too few steps for a new run.
         """
         run = self._run
         part = self._part
@@ -236,8 +244,11 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if self._wanted is not None:
             state.num_train_epochs = self._num_epochs
         elif not run.is_alone:
-            self._begin_late(args, state)
-        if part.first_step and not run.is_alone:  # a late callback knows only the arguments
+            raise ConfigError(
+                "the Trainer has planned its steps without this run: give the GossamerCallback to "
+                "`Trainer(..., callbacks=[...])`, or to `add_callback` before `train`"
+            )
+        if part.first_step and not run.is_alone:
             wanted = self._own_values or {"optimizer.lr": args.learning_rate}
             warn_of_restored("resume_from_checkpoint", wanted, values_in([optimizer], lr_scheduler))
         compares = trainer.processing_class is not None
@@ -270,18 +281,6 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if args.eval_on_start:
             part.announce("evaluation")
 
-    def _begin_late(self, args: Any, state: Any) -> None:
-        """Accept a callback that was added to a Trainer, if the Trainer's plan can stay."""
-        if args.max_steps <= 0 or self._run.tokens is not None:
-            raise ConfigError(
-                "the Trainer has planned its steps without this run: give the GossamerCallback to "
-                "`Trainer(..., callbacks=[...])` instead of adding it later"
-            )
-        part = self._part
-        part.check_new(args.world_size, "make the TrainingArguments first")
-        part.resume(state.global_step, state.stateful_callbacks.get(MARK))
-        part.data.warn_of_own_order("the callback was not given to `Trainer(callbacks=[...])`")
-
     def on_step_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """End the announced evaluation or checkpoint."""
         self._part.end_pause()
@@ -308,8 +307,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Leave the run, with a warning if it is not over.
 
-        Raises `RunFailed` if the callback was added late, and the Trainer has no epochs left for
-        the rest of the run. After the error `gossamer launch` starts the program again.
+        Raises `RunFailed` if the Trainer has no epochs left for the rest of the run. After the
+        error `gossamer launch` starts the program again.
         """
         run = self._run
         if run.is_alone and args.load_best_model_at_end:  # which the Trainer has loaded by now
@@ -318,8 +317,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             self._part.leave()
             return
         error = RunFailed(
-            f"the Trainer has run out of epochs after {self._part.position}. Start this program "
-            f"again, and give the GossamerCallback to `Trainer(..., callbacks=[...])`"
+            f"the Trainer has run out of epochs after {self._part.position}; start it again"
         )
         self._part.leave(error)
         raise error
@@ -330,6 +328,21 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             self._part.announce("evaluation")
         elif control.should_save:
             self._part.announce("saving a checkpoint")
+
+
+@cache
+def _hook_add_callback(handler_class: Any) -> None:
+    """Let a `GossamerCallback` follow a Trainer that gets it by `add_callback`."""
+    add = handler_class.add_callback
+
+    @wraps(add)
+    def add_and_follow(handler: Any, callback: Any) -> None:
+        add(handler, callback)
+        trainer = _innermost_trainer() if isinstance(callback, GossamerCallback) else None
+        if getattr(trainer, "callback_handler", None) is handler:  # not yet in its constructor
+            callback._follow(trainer)
+
+    handler_class.add_callback = add_and_follow
 
 
 def refuse_search(*given: Any, **named: Any) -> NoReturn:
@@ -343,13 +356,21 @@ def refuse_search(*given: Any, **named: Any) -> NoReturn:
 
 def _calling_trainer() -> Any:
     """Return the Hugging Face Trainer that has called a callback, which is not given it."""
+    trainer = _innermost_trainer()
+    if trainer is None:
+        raise ConfigError("GossamerCallback: only a `transformers.Trainer` can call it")
+    return trainer
+
+
+def _innermost_trainer() -> Any:
+    """Return the Trainer whose method is the nearest on the stack; None if there is none."""
     kind = getattr(sys.modules.get("transformers.trainer"), "Trainer", ())
     frame = inspect.currentframe()
     while frame is not None:
         frame = frame.f_back
         if frame is not None and isinstance(frame.f_locals.get("self"), kind):
             return frame.f_locals["self"]
-    raise ConfigError("GossamerCallback: only a `transformers.Trainer` can call it")
+    return None
 
 
 def _monitored(args: Any) -> str:

@@ -20,6 +20,7 @@ from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import tokens_of, wrapped
 from gossamer.integrations.lightning_batch import train_on_trial
 from gossamer.integrations.lightning_finetuning import Finetuning, finetuning_callbacks
+from gossamer.integrations.lightning_loaders import as_one_loader
 from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
 from gossamer.integrations.lightning_weights import (
     averages_of,
@@ -102,6 +103,8 @@ class LightningCallback:
             if part.has_started:
                 return loader
             obstacle = _obstacle(trainer)
+            if not obstacle:
+                loader, obstacle = as_one_loader(part, trainer, loader)
             adds_sampler = trainer._data_connector._requires_distributed_sampler
             if isinstance(loader, DataLoader) and adds_sampler(loader):
                 part.data.divide_over_ranks()
@@ -335,11 +338,10 @@ def _prepared_with_accumulation(
 
 def _obstacle(trainer: Any) -> str | None:
     """Return the setting by which a Trainer's steps are no fixed parts of one loader's epochs."""
-    limit = trainer.limit_train_batches
     is_manual = not trainer.lightning_module.automatic_optimization
     ranks = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size)
     found = {
-        "`limit_train_batches` is set": isinstance(limit, int) or limit < 1,
+        "`overfit_batches` is set": trainer.overfit_batches > 0,
         "the loader is reloaded": trainer.reload_dataloaders_every_n_epochs,
         "`max_steps` counts a manual optimization": is_manual and trainer.max_steps >= 0,
         "the accumulation has a schedule": any(

@@ -413,6 +413,8 @@ class Declaration(Message):
     worker: Index
     stage: Stage
     sample: DataSample | None = None  # at `Stage.DATASET`, and of shared data at `Stage.START`
+    size: Counter | None = None  # of its dataset, at `Stage.DATASET`
+    may_shard: bool = False  # at `Stage.DATASET`: its program may have chosen a shard by itself
     data: SiteData | None = None
     length: Length | None = None
     yields_to_rounds: bool = False  # with --rounds it may differ from the others

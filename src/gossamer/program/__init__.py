@@ -5,6 +5,7 @@
 coordinator. A run is made of parts:
 
 - In both, `preparing` fits the loader and the batch, and `loop` has the epoch and step loops.
+  `step_numbers` counts the latter at a site that has its own pace.
 - Before a site's start, `given` keeps the program's objects, `reservation` gets the worker index,
   and `registration` agrees with the other sites. Alone, `alone_site` takes their place.
 - While a site trains, `worker_thread` runs the worker, to which `job` describes the run. `held_out`

@@ -1,8 +1,9 @@
 """Saves the weights that a program chooses after its loop as the run's model.
 
 A run writes its model in the last `run.step`, and the program goes on. Only `run.keep_model()` at
-the run's first site replaces that model; `cluster.storage.selection` says how. A program that
-changes its weights without the call is told so at its exit.
+the run's first site replaces that model, and a Schedule-Free optimizer's evaluation weights do;
+`cluster.storage.selection` says how. A program that changes its weights without the call is told
+so at its exit.
 """
 
 import os
@@ -20,6 +21,7 @@ from gossamer.program.job import save_user_model
 from gossamer.program.loop_exit import call_at_exit
 from gossamer.program.ranks.site import named_parameters
 from gossamer.program.revision import Destination, Revision
+from gossamer.program.schedule.schedule_free import evaluation_weights, schedule_free_in
 from gossamer.program.state.held_weights import HeldWeights, Reading, is_shard
 from gossamer.program.state.models import models_by_folder, tensors_to_save
 from gossamer.program.state.module_changes import ModuleChange, ModuleWatch
@@ -27,6 +29,7 @@ from gossamer.utils.run_files import PROGRAM_MODEL, UNREVISED_MODEL
 from gossamer.utils.tensors import is_finite
 
 _KEPT = "the program has chosen its weights with `run.keep_model()`"
+_AVERAGED = "a Schedule-Free optimizer has evaluation weights"
 _NOT_KEPT = (
     "the program has changed its weights after its loop, and these were not saved: the run's model "
     "is that of the loop's end. To keep others, as of a best epoch, call `run.keep_model()`"
@@ -73,6 +76,8 @@ class AfterLoop:
         self._rank = rank
         self._on_end = on_end
         self._held: HeldWeights | None = HeldWeights(model, trained)
+        self._trained = trained
+        self._averaged: HeldWeights | None = None  # the weights of `keep_evaluation_weights`
         self._placements = self._held.placements
         self._num_ranks = num_ranks if self._placements else 1
         self._has_changed = False
@@ -97,6 +102,7 @@ class AfterLoop:
         for watch in self._modules:
             watch.close()
         self._held = None
+        self._averaged = None
         self._modules = []
         with suppress(ValueError):
             _watches.remove(self)
@@ -117,6 +123,14 @@ class AfterLoop:
             except CheckpointError as error:
                 raise ConfigError(f"run.keep_model cannot save the weights: {error}") from None
         self.has_choice = True
+
+    def keep_evaluation_weights(self, model: nn.Module, optimizers: object) -> None:
+        """Save the weights of Schedule-Free optimizers' `eval()`, and leave the model as it is."""
+        found = schedule_free_in(optimizers, model)
+        if found and not self._destination.refusal:
+            with evaluation_weights(found):
+                self._averaged = HeldWeights(model, self._trained)
+                self._save(self._averaged.read({}), _AVERAGED)
 
     def _save_choice(self, held: HeldWeights, model: nn.Module, tokenizer: object) -> None:
         replaced = self._module_changes()
@@ -170,7 +184,8 @@ class AfterLoop:
         """Compare the weights for the last time, and free their memory."""
         could_be_kept = not (self._rank or self._destination.refusal or self.has_choice)
         if self._held is not None and could_be_kept:
-            self._has_changed = self._held.has_changed()
+            saved = filter(None, (self._held, self._averaged))
+            self._has_changed = all(held.has_changed() for held in saved)
         self._release()
 
     # -------------------------------------------------------------------------------------- helpers
@@ -178,7 +193,7 @@ class AfterLoop:
     def _module_changes(self) -> list[ModuleChange]:
         return [change for watch in self._modules for change in watch.changes()]
 
-    def _save(self, reading: Reading) -> None:
+    def _save(self, reading: Reading, cause: str = _KEPT) -> None:
         revision = Revision(
             destination=self._destination,
             number=self._num_revisions,
@@ -190,16 +205,16 @@ class AfterLoop:
         )
         self._num_revisions += 1
         if revision.save():
-            self._publish()
+            self._publish(cause)
 
-    def _publish(self) -> None:
+    def _publish(self, cause: str = _KEPT) -> None:
         home = self._destination.home
         upload_results(home)
         self._is_revised = True
         name = home.folder.name  # the user may read this on another machine, which fetches files
         notify(
             "model_revised",
-            f"{_KEPT}, and these are now the run's model, in {name}/{PROGRAM_MODEL}; "
+            f"{cause}, and these are now the run's model, in {name}/{PROGRAM_MODEL}; "
             f"{name}/{UNREVISED_MODEL} has those from the loop's end",
             severity="info",
         )

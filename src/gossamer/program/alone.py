@@ -354,6 +354,8 @@ class AloneRun(Run):
                 self._rates.close()
             self._sum([0.0])  # a barrier, as any rank may read the folder after the loop
             self._watch_weights()
+            if self._after_loop is not None and not self.inputs.has_trainer:
+                self._after_loop.keep_evaluation_weights(self._whole_model(), self._optimizers)
 
     def _whole_model(self) -> nn.Module:
         outside = outside_parameters(self.sites.model or self._model, self._optimizers)

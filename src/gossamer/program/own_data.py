@@ -1,14 +1,12 @@
 """Lets sites with datasets of their own be weighted by size (`train.data_weights = "size"`).
 
-The functions count a site's examples, describe them to the coordinator, and warn if training would
-leave part of them unread.
+The functions count a site's examples, and describe them to the coordinator.
 """
 
-import math
 from collections.abc import Sequence
 
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import Length, OwnData, SiteData
+from gossamer.membership.protocol import OwnData
 from gossamer.methods.base import Method
 from gossamer.program.loaders.streams import length_of
 from gossamer.training.data_shares import DataWeights
@@ -17,7 +15,6 @@ _SIZE_UNKNOWN = (
     "the size of this site's data is unknown; give `run.prepare` or `state=` one loader whose "
     'dataset has a `len`, or set train.data_weights to "equal" or a list such as [3, 1]'
 )
-_READ_LEAST = 0.9  # a site that reads a smaller fraction of its examples gets a warning
 
 
 def examples_in(loaders: Sequence[object], *, ranks: int) -> int | None:
@@ -49,21 +46,3 @@ def described(
     is_assumed = is_implied and not examples
     text = f"this site gets an average share of the model, as {_SIZE_UNKNOWN}"
     return OwnData(examples=examples, implies_size=is_implied), text if is_assumed else None
-
-
-def unread_warning(data: SiteData | None, length: Length | None) -> str | None:
-    """Return a warning if the planned epochs leave much of this site's own dataset unread.
-
-    An epoch counts the examples of all sites together, so a large site may not get through its own.
-    """
-    if not (data and data.examples and length and length.epochs) or data.is_shared:
-        return None
-    fraction_read = length.steps * data.batch * data.accumulate / data.examples
-    if length.epochs < 1 or fraction_read >= _READ_LEAST:
-        return None
-    return (
-        f"an epoch is the sum of the sites' examples, so in {length} this site reads about "
-        f"{fraction_read:.0%} of its {data.examples}; to read all, train "
-        f"{math.ceil(length.epochs / fraction_read)} epochs, "
-        f"or give the sites batches in proportion to their data"
-    )

@@ -46,6 +46,13 @@ class ProgramInputs:
     trainer_files: TrainerFiles | None = None
     has_trainer: bool = False  # which owns the loop, and evaluates and saves after its last step
     adds_groups: AddsGroups | None = None
+    has_asked_index: bool = False  # the program has read `Run.worker`, and may shard by it
+    has_asked_length: bool = False  # it has read a value that tells it a site's share of the steps
+
+    def knows_length(self) -> bool:
+        """Return whether the program may have learnt how many steps this site takes."""
+        has_read_loader = self.loader is not None and self.loader.has_told_length
+        return self.has_trainer or self.has_asked_length or has_read_loader
 
 
 class Sites(Protocol):

@@ -14,6 +14,7 @@ from gossamer.cluster.process.position import ENDLESS, DataPlan, Position, reads
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import (
+    DataSample,
     Declaration,
     Length,
     OwnData,
@@ -234,7 +235,7 @@ class Registration:
         return self.has_data_weights or self._inputs.declares_own_data or reads_unshared
 
     def describe_own_data(self, saved: Sequence[object]) -> OwnData:
-        """Return the size of this site's dataset, and warn if it cannot be weighted or fully read.
+        """Return the size of this site's dataset, and warn if it cannot be weighted.
 
         `saved` are the data loaders that the program has passed in `state=`.
         """
@@ -252,10 +253,6 @@ class Registration:
         )
         if warning and self.num_workers > 1:
             notify_of_site(self._site, "data_not_weighted", warning)
-        if weights or is_implied:
-            unread = own_data.unread_warning(data, self._agreed)
-            if unread:
-                notify_of_site(self._site, "data_left_unread", unread)
         return described
 
     @property
@@ -309,6 +306,26 @@ class Registration:
         declaration = Declaration(worker=self.worker, stage=stage, data=data)
         return self._reservation.declare(declaration).agreement.sites
 
+    @property
+    def may_shard_by_hand(self) -> bool:
+        """True if the program may have chosen this site's data itself. All ranks must ask."""
+        return self.has_given_rounds or any(self.of_all_ranks(self._inputs.has_asked_index))
+
+    def has_one_dataset(self, sample: DataSample, size: int | None) -> bool | None:
+        """Wait for the other sites, and return whether all have this dataset; None without any.
+
+        Raises `ConfigError` if their data may differ by accident.
+        """
+        declaration = Declaration(
+            worker=self.worker,
+            stage=Stage.DATASET,
+            sample=sample,
+            size=size,
+            may_shard=self.may_shard_by_hand,
+        )
+        agreement = self._reservation.declare(declaration).agreement
+        return agreement.sites[0].is_shared if agreement.sites else agreement.has_one_dataset
+
     def _declare_program(self) -> None:
         """Under `launch` or `start`, send only the program's fingerprint, and wait for no site."""
         if self._site.broadcast(lambda: {"sends": PROGRAM_VARIABLE in os.environ})["sends"]:
@@ -360,8 +377,12 @@ class Registration:
         if self._inputs.vouches_for_data:
             notify_of_site(self._site, "datasets_differ", difference)
             return
-        self._reservation.release()  # a corrected attempt needs it
+        self.withdraw()
         raise ConfigError(f"{difference}; if only their augmentation differs, `shard=True`")
+
+    def withdraw(self) -> None:
+        """Give back the index of a site that is refused, as a corrected attempt needs it."""
+        self._reservation.release()
 
     def _lengthen_rounds(self, divisor: int) -> None:
         """Give rounds that follow from the program's length as many examples as whole batches."""

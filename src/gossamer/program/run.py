@@ -4,6 +4,7 @@
 """
 
 import contextlib
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
 from types import TracebackType
@@ -36,6 +37,11 @@ from gossamer.program.state.models import (
     Models,
 )
 from gossamer.program.state.user_state import Stateful
+
+
+def is_read_by_program() -> bool:
+    """Return whether the calling property of `Run` is read by code outside Gossamer."""
+    return not sys._getframe(2).f_globals.get("__name__", "").startswith("gossamer.")
 
 
 class Run(ABC):
@@ -183,7 +189,8 @@ class Run(ABC):
 
         The number measures the progress of all sites together. So a site that makes up for a
         missing site gets some numbers twice. A slow site skips some, and so do all sites after new
-        ones have joined.
+        ones have joined. The default method spares round numbers, so that `step % 100 == 0` and
+        `(step + 1) % 100 == 0` each hold once in 100 steps of the run.
 
         Args:
             count: training steps for each planned site.
@@ -327,6 +334,7 @@ class Run(ABC):
         the index for an hour, or until this process ends. A reservation alone does not make the
         other workers wait for this one.
         """
+        self._inputs.has_asked_index |= is_read_by_program()
         return self._preparation.sites.worker
 
     @property

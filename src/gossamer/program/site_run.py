@@ -66,7 +66,7 @@ from gossamer.program.ranks.site import Site
 from gossamer.program.ranks.tensor_parallel import ranks_per_batch
 from gossamer.program.registration import Registration
 from gossamer.program.reservation import Reservation
-from gossamer.program.run import Run
+from gossamer.program.run import Run, is_read_by_program
 from gossamer.program.schedule.added_groups import AddedGroups
 from gossamer.program.schedule.metric_agreement import MetricAgreement
 from gossamer.program.schedule.pooled_metrics import PooledMetrics
@@ -86,6 +86,7 @@ from gossamer.program.state.zero_engines import (
     micro_batch_of,
     optimizer_and_scheduler,
 )
+from gossamer.program.step_numbers import StepNumbers
 from gossamer.program.watchdog.watchdog import NetworkThread, RankWatchdog
 from gossamer.program.worker_thread import WorkerThread
 from gossamer.runtime.memory import free_bytes
@@ -190,6 +191,7 @@ class SiteRun(Run):
         self.held_out_copy = HeldOutCopy(site, self.network)
         self._made_engine: UserEngine | None = None  # from the start on
         self._step_timer = StepTimer()  # rank 0 replaces it at the start
+        self._step_numbers = StepNumbers()
         self._after_leaving = contextlib.ExitStack()
         # The thread that called `start`, or last called `step`; None if `with` started the run.
         self._started_in: threading.Thread | None = None
@@ -295,6 +297,7 @@ class SiteRun(Run):
             called_model=self.given.model if has_peers else None,
             tokenizer=self.inputs.tokenizer if self.inputs.compares_tokenizer else None,
             lacks_outside=self.given.lacks_outside,
+            knows_length=self.inputs.knows_length,
         )
         if self.sites.method.makes_own_steps:
             return ClosureEngine(setup, self.sites.method)
@@ -477,6 +480,8 @@ class SiteRun(Run):
             self._after_loop = self._final_watch.begin(
                 summary, self._process, self.sites.asked_length
             )
+            if self._after_loop is not None and summary.get("best") is None:
+                self._after_loop.keep_evaluation_weights(self._whole_model(), self.given.optimizer)
 
     def _check_not_finished(self) -> None:
         model = self.given.model
@@ -751,10 +756,12 @@ class SiteRun(Run):
 
     @property
     def num_workers(self) -> int:
+        self.inputs.has_asked_length |= is_read_by_program()
         return self.sites.num_workers
 
     @property
     def num_rounds(self) -> int:
+        self.inputs.has_asked_length |= is_read_by_program()
         return self.sites.num_rounds
 
     @property
@@ -767,6 +774,7 @@ class SiteRun(Run):
 
     @property
     def num_steps(self) -> int:
+        self.inputs.has_asked_length |= is_read_by_program()
         engine = self._made_engine
         if engine is None:
             return self.sites.planned_steps
@@ -786,6 +794,7 @@ class SiteRun(Run):
 
     @property
     def progress(self) -> float:
+        self.inputs.has_asked_length |= is_read_by_program()
         self.given.program.rates.drift.is_over = True
         self.given.program.rates.reads_progress = True
         share = None if self._made_engine is None else self._made_engine.state.share_of_run
@@ -871,7 +880,11 @@ class SiteRun(Run):
         if self.engine.setup.position is None:  # `with` has started the run, without a step queue
             return None if self.over else self.steps_completed
         queue = self.step_queue()
-        return None if queue is None else queue.step
+        if queue is None:
+            return None
+        if not self.engine.setup.position.data_plan.is_asynchronous:
+            return queue.step
+        return self._step_numbers.next(queue.step, queue.settings.last_step - 1)
 
     def step_queue(self) -> StepQueue | None:
         engine = self._made_engine

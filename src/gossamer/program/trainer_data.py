@@ -1,13 +1,13 @@
 """Divides the data of a framework's Trainer among the sites, and keeps its epochs in step.
 
 Where possible the Trainer's loader is replaced by one that reads the data order shared by all
-sites. Any other loader stays as it is, and is only reseeded.
+sites. Any other loader stays as it is, and is only reseeded; it cannot give the run its epochs.
 
 Without `shard=`, the sites compare samples of their data to find out whether they have the same
 dataset. Programs that shard their data by hand rely on that.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from functools import partial
 from typing import Any, cast
@@ -16,9 +16,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import Declaration, Stage
 from gossamer.program.alone import AloneRun
-from gossamer.program.declaring import declare
 from gossamer.program.loaders.batch_division import BatchDivision, MicroBatchLimit
 from gossamer.program.loaders.comparison import sample_of, sample_of_loader
 from gossamer.program.loaders.coupling import TrainingPass, micro_batch_limit
@@ -87,15 +85,15 @@ class TrainerData:
                 obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
             try:
                 user_loader = UserLoader(loader)
-                is_unsupported = user_loader.is_plain and (not _reads_one_loader(loader))
+                is_unsupported = user_loader.is_plain and not _reads_loaders(loader)
             except ConfigError:
                 is_unsupported = True
             if is_unsupported:
-                obstacle = obstacle or f"a {type(loader).__name__} is no single, plain DataLoader"
+                obstacle = obstacle or f"a {type(loader).__name__} is no plain DataLoader"
             if obstacle:
                 run.inputs.unprepared = loader
                 run.inputs.implies_size = self._shard is False
-                self.warn_of_own_order(obstacle)
+                self._check_undivided(obstacle, by_epochs=bool(by_epochs))
                 return None
             is_declared = self._shard is not None or run.sites.has_data_weights
             shard = self._shard if is_declared else self._has_shared(user_loader)
@@ -182,15 +180,36 @@ class TrainerData:
         """
         self._run.inputs.compares_ranks = False
 
-    def warn_of_own_order(self, obstacle: str) -> None:
-        """Warn that the run cannot divide the Trainer's data among the sites, due to `obstacle`."""
-        if is_site(self._run) and self._run.num_workers > 1:
-            notify_of_site(
-                self._run.site,
-                "order_not_guaranteed",
-                f"{obstacle}, so the run does not divide the data: each site reads all that it is "
-                f"given, and examples may be skipped and repeated when a site is lost",
+    def _check_undivided(self, obstacle: str, *, by_epochs: bool) -> None:
+        """Warn that the run cannot divide the Trainer's data among the sites, due to `obstacle`.
+
+        Raises `ConfigError` if each site would then train all epochs of one dataset.
+        """
+        run = self._run
+        if not is_site(run) or run.num_workers == 1:
+            return
+        is_own = self.is_per_site or run.sites.may_shard_by_hand
+        if by_epochs and run.tokens is None and not is_own:
+            run.sites.withdraw()
+            raise ConfigError(
+                f"{obstacle}, so the run cannot divide the data, and would train "
+                f"{run.num_workers} times the Trainer's epochs. Change that, or give the steps of "
+                f"each site as `max_steps`; if each has data of its own, give the callback "
+                f"`shard=False`"
             )
+        notify_of_site(
+            run.site,
+            "order_not_guaranteed",
+            f"{obstacle}, so the run does not divide the data: each site reads all that it is "
+            f"given, and examples may be skipped and repeated when a site is lost",
+        )
+
+    def may_divide(self, loaders: list[Any]) -> bool:
+        """Return whether the sites may share these loaders, and the run is to set their order."""
+        run = self._run
+        if not is_site(run) or self.is_ordered or self.is_per_site or self._shard is False:
+            return False
+        return not any(map(run.given.state.has_position_of, loaders))
 
     @property
     def is_ordered(self) -> bool:
@@ -234,12 +253,13 @@ class TrainerData:
         return self.steps_in_epoch + 1 == self.epoch_steps
 
 
-def _reads_one_loader(given: object) -> bool:
-    """Return True if an iterable wraps exactly one `DataLoader`, as a batch dispatcher does."""
-    loaders = [
-        part for part in getattr(given, "__dict__", {}).values() if isinstance(part, DataLoader)
-    ]
-    return len(loaders) == 1 and not isinstance(given, Iterator)
+def _reads_loaders(given: object) -> bool:
+    """Return True if an iterable wraps `DataLoader`s, as a batch dispatcher or a mixture does."""
+    parts: list[object] = []
+    for held in getattr(given, "__dict__", {}).values():
+        several = list(held.values()) if isinstance(held, Mapping) else held
+        parts += several if isinstance(several, list | tuple) else [held]
+    return any(isinstance(part, DataLoader) for part in parts) and not isinstance(given, Iterator)
 
 
 def _group_ranks(run: SiteRun, loader: UserLoader) -> None:
@@ -257,7 +277,8 @@ def is_shared(run: SiteRun, user: UserLoader) -> bool | None:
     """Compare data samples with the other sites, and return True if all have the same dataset.
 
     Returns None if no site is there to compare with, and the program may have a shard of its own.
-    This waits for the other sites, and warns unless the result is True.
+    This waits for the other sites, and warns unless the result is True. Raises `ConfigError` if
+    the data may differ by accident.
     """
     if run.num_workers == 1:
         return True
@@ -265,11 +286,8 @@ def is_shared(run: SiteRun, user: UserLoader) -> bool | None:
         sample = sample_of(lambda: user.given)
     else:
         sample = sample_of_loader(user)
-    declaration = Declaration(worker=run.worker, stage=Stage.DATASET, sample=sample)
-    agreement = declare(declaration, run.options, run.site).agreement
-    is_same = agreement.has_one_dataset
-    if agreement.sites:
-        is_same = agreement.sites[0].is_shared
+    size = length_of(user.given if user.is_plain else user.dataset)
+    is_same = run.sites.has_one_dataset(sample, size)
     cause = "the sites' training data differs"
     if is_same is None:  # with --rounds, a program may have its own shard
         is_same = None if run.sites.has_given_rounds else True

@@ -13,10 +13,10 @@ from gossamer.cluster.changes import check_changes
 from gossamer.cluster.coordinator.site_sizes import SiteSizes
 from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import JoinRequest, Length, OwnData, SiteData
+from gossamer.membership.protocol import JoinRequest, OwnData
 from gossamer.membership.spec import EventRefused
 from gossamer.membership.state_machine import Membership
-from gossamer.program.own_data import described, examples_in, unread_warning
+from gossamer.program.own_data import described, examples_in
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
 
@@ -86,13 +86,6 @@ def test_the_size_of_an_unprepared_loader_is_what_its_site_reads():
         described(examples_in([iter(())], ranks=1), "size", gm.DiLoCo(), is_implied=False)
     own, warning = described(None, None, gm.DiLoCo(), is_implied=True)
     assert own.implies_size and "a list such as" in warning
-
-
-def test_a_large_site_is_told_that_one_epoch_leaves_half_of_it_unread():
-    length = Length(steps=505, epochs=1, inner_steps=50)
-    large, small = (SiteData(batch=200, examples=n, is_shared=False) for n in (200_000, 2000))
-    assert "train 2 epochs" in unread_warning(large, length)
-    assert unread_warning(small, length) is None
 
 
 @pytest.mark.extended

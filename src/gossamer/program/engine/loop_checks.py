@@ -5,6 +5,7 @@ import warnings
 from gossamer.program.engine.setup import EngineSetup
 from gossamer.program.engine.step_check import StepCheck
 from gossamer.program.ranks.site import notify_of_site
+from gossamer.program.schedule.rate_checks import OwnCounterCheck
 from gossamer.program.schedule.run_length import TokenCheck
 from gossamer.program.schedule.unpassed import StraySchedulers
 
@@ -19,6 +20,7 @@ class LoopChecks:
         self._site = setup.program.site
         self._steps: StepCheck | None = None  # from `begin` on
         self._strays: StraySchedulers | None = None
+        self._own_counter: OwnCounterCheck | None = None
         self._tokens = TokenCheck()
         self._num_over_reads = 0  # since the last step
 
@@ -30,6 +32,9 @@ class LoopChecks:
         if program.optimizer is not None:
             state = self._setup.user_state.objects.values()
             self._strays = StraySchedulers(program.optimizer.optimizers, state, program.rates)
+            if program.rates.schedule is None:
+                ratio = float(self._setup.plan.step_ratio)
+                self._own_counter = OwnCounterCheck(program.optimizer, ratio)
 
     def close(self) -> None:
         """Remove the hooks."""
@@ -55,6 +60,8 @@ class LoopChecks:
         self._num_over_reads = 0
         if self._strays is not None:
             self._strays.check()
+        if self._own_counter is not None and not self._setup.knows_length():
+            self._own_counter.check()
         if self._steps is not None and self._steps.called():
             notify_of_site(
                 self._site,

@@ -103,6 +103,7 @@ class EngineSetup:
         called_model: the model with its wrappers, as the loop calls it; None in a run of one site.
         tokenizer: a Trainer's tokenizer, whose vocabulary the workers compare.
         lacks_outside: the run has begun without the parameters outside the model.
+        knows_length: returns whether the program may know how many steps this site takes.
     """
 
     program: UserProgram
@@ -121,6 +122,7 @@ class EngineSetup:
     called_model: nn.Module | None = None
     tokenizer: object = None
     lacks_outside: bool = False
+    knows_length: Callable[[], bool] = lambda: True
 
 
 def _as_tuple[T](given: T | Sequence[T] | None) -> tuple[T, ...]:

@@ -148,7 +148,7 @@ class KeyedLoader(PreparedLoader):
     def _load(self, keys: Iterator[Any]) -> Iterator[Any]:
         """Yield one batch for each key (a sampler's output), from a copy of the user's loader."""
         if not self._idle:
-            given, seed = _GivenKeys(length_of(self) or 0), self._run.site << 16 | self._run.rank
+            given, seed = _GivenKeys(self._length()), self._run.site << 16 | self._run.rank
             self._idle.append((self._copy(given, seed), given))
         loader, given = self._idle.pop()
         given.keys, given.has_ended = keys, False

@@ -9,7 +9,7 @@ import itertools
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
@@ -66,6 +66,18 @@ class LoaderRun:
     part: int = 0
     num_parts: int = 1
     compares_ranks: bool = True
+
+
+def _epoch_of_own_data(counts: Sequence[int | None], sizes: Sequence[int]) -> int | None:
+    """Return the examples that all sites train until each has read its own; None without an end.
+
+    Args:
+        counts, sizes: the examples in each site's dataset, and in its step.
+    """
+    if None in counts:
+        return None
+    pairs = zip(counts, sizes, strict=True)
+    return max(-(-(count or 0) * sum(sizes) // size) for count, size in pairs)
 
 
 class PreparedLoader(DataLoader[Any], ABC):
@@ -130,7 +142,9 @@ class PreparedLoader(DataLoader[Any], ABC):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        is_inner = name in vars(self._user.loader) and not hasattr(self._user.given, name)
+        # Lightning reads properties of any `DataLoader`, such as `multiprocessing_context`.
+        is_of_loader = name in vars(self._user.loader) or hasattr(DataLoader, name)
+        is_inner = is_of_loader and not hasattr(self._user.given, name)
         return getattr(self._user.loader if is_inner else self._user.given, name)
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -144,11 +158,17 @@ class PreparedLoader(DataLoader[Any], ABC):
     def __len__(self) -> int:
         if self._examples is None:
             raise TypeError("this loader reads a stream, which has no len()")
+        self.has_told_length |= self.shown_length is None and not self._is_whole
+        return self._length()
+
+    def _length(self) -> int:
+        """Return `len`, or 0 for a stream, without noting that the program knows it."""
+        if self._examples is None:
+            return 0
         if self.shown_length is not None:
             return self.shown_length
         if self._is_whole:
             return self._whole_length(self._examples)
-        self.has_told_length = True
         return self.batching(is_final=True in self._sites).epoch_steps * self.accumulate
 
     def _whole_length(self, examples: int) -> int:
@@ -252,10 +272,10 @@ class PreparedLoader(DataLoader[Any], ABC):
             for site in self._sites[is_final]
         ]
         sizes = tuple(site.batch * count for site, count in sites)
-        counts = [site.examples for site, _ in sites]
-        if self._is_shared:
-            counts = [self._examples]
-        examples = min(ENDLESS, sum(ENDLESS if count is None else count for count in counts))
+        examples = self._examples
+        if not self._is_shared:
+            examples = _epoch_of_own_data([site.examples for site, _ in sites], sizes)
+        examples = ENDLESS if examples is None else min(ENDLESS, examples)
         if examples == ENDLESS and self._is_by_epochs:
             raise ConfigError(
                 "run.epochs: a stream has no length; give it `__len__`, or use `run.steps(n)`"

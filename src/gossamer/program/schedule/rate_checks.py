@@ -1,4 +1,4 @@
-"""Warns of learning-rate schedules that do not follow the run.
+"""Finds learning-rate schedules that do not follow the run.
 
 A schedule that counts only the site's steps drifts from the run's, which would go unnoticed.
 """
@@ -8,12 +8,16 @@ from collections.abc import Callable
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from gossamer.errors import ConfigError
 from gossamer.program.schedule.run_length import RunLength
 from gossamer.program.schedule.schedule_pacing import PacedSchedule
 from gossamer.program.state.optimizer import UserOptimizer
 from gossamer.training.optimizer_state import layers_of
+from gossamer.training.weight_points import is_pytorchs
 
 DRIFT_SHARE = 0.1  # of the run; a schedule that is further off gets a warning
+_STEPS_COMPARED = 4
+_STEP_RATIO_REFUSED = 1.25  # a ratio nearer to 1 may come from rounding the accumulation
 
 
 def call_before_steps(optimizer: UserOptimizer, call: Callable[[], None]) -> list[RemovableHandle]:
@@ -34,6 +38,37 @@ def call_before_steps(optimizer: UserOptimizer, call: Callable[[], None]) -> lis
 def _has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
     # `initial_lr` is no sign of one: loops that compute their rates set it too.
     return hasattr(optimizer.step, "_wrapped_by_lr_sched")
+
+
+class OwnCounterCheck:
+    """Refuses a loop that sets a new learning rate in each step, as if it took all of them.
+
+    It is for a program that has neither given the run a scheduler, nor asked for its length.
+
+    Args:
+        step_ratio: the steps of the program alone, divided by those of a site.
+    """
+
+    def __init__(self, optimizer: UserOptimizer, step_ratio: float) -> None:
+        self._optimizer = optimizer
+        self._step_ratio = step_ratio
+        self._rates: list[object] = []
+        # Other optimizers may adapt their `lr` themselves.
+        is_constant = is_pytorchs(layers_of(optimizer.optimizers[0])[0])
+        self._applies = is_constant and step_ratio >= _STEP_RATIO_REFUSED
+
+    def check(self) -> None:
+        """Look at the rate after a step. Raises `ConfigError` in the loop's first steps."""
+        if not self._applies or len(self._rates) == _STEPS_COMPARED:
+            return
+        self._rates.append(float(self._optimizer.learning_rate))
+        if len(set(self._rates)) == _STEPS_COMPARED:
+            raise ConfigError(
+                f"this loop sets its learning rate by its own count of steps, and a site takes "
+                f"only {1 / self._step_ratio:.0%} of them, so the schedule would lag. Compute it "
+                f"from `step = run.progress * total`, where `total` is the steps of the program "
+                f"alone"
+            )
 
 
 class DriftCheck:
