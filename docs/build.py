@@ -40,10 +40,20 @@ LINK_ALONE = re.compile(r"^\[(examples/\S+)\]\(\S+\)$", flags=re.MULTILINE)
 STYLES_FILE = "styles.css"
 # The theme's column has room for about 80 characters of code, and hides the rest of a line.
 STYLES = ".md-typeset pre > code { white-space: pre-wrap; overflow-wrap: anywhere; }\n"
+GUIDE_STEPS = (
+    *("trainer", "own-loop", "plan", "ssh"),
+    *("watch-a-run", "manage-a-run", "export", "troubleshooting"),
+)
 NAVIGATION = {
     "Contents": ("docs/index.md",),
-    "Tutorial": ("docs/tutorial/*.md",),
-    "How to": ("docs/how-to/*.md",),
+    "Guide": (
+        "docs/tutorial/1-your-program.md",
+        *(f"docs/how-to/{name}.md" for name in GUIDE_STEPS),
+        "docs/explanation/default-method.md",
+        f"{REFERENCE}/what-works.md",
+        f"{REFERENCE}/api.md",
+    ),
+    "How to": ("docs/tutorial/*.md", "docs/how-to/*.md"),
     "Explanation": ("docs/explanation/*.md", "ARCHITECTURE.md"),
     "Methods": (f"{METHOD_PAGES}/*.md",),
     "Reference": (f"{REFERENCE}/*.md", "docs/glossary.md"),
@@ -87,14 +97,12 @@ def with_examples(page: str) -> str:
 
 def configuration(pages: Path) -> dict[str, Any]:
     """Return the settings of the site's builder, with every page in the navigation."""
-    found = {
-        title: [
-            path.relative_to(pages).as_posix()
-            for pattern in patterns
-            for path in sorted(pages.glob(pattern), key=lambda path: (path.stem != "index", path))
-        ]
-        for title, patterns in NAVIGATION.items()
-    }
+    titles: dict[str, str] = {}  # by page: the first section that has it
+    for title, patterns in NAVIGATION.items():
+        for pattern in patterns:
+            for path in sorted(pages.glob(pattern), key=lambda path: (path.stem != "index", path)):
+                titles.setdefault(path.relative_to(pages).as_posix(), title)
+    found = {title: [page for page in titles if titles[page] == title] for title in NAVIGATION}
     python = {
         "paths": [str(ROOT / "src")],
         "options": {

@@ -101,4 +101,4 @@ groups:
           and on (job, instance) gossamer_run_active == 1
         labels: {severity: warning}
         annotations:
-          summary: "Renew the certificate of {{ $labels.holder }}; see docs/how-to/certificates.md."
+          summary: "Renew the certificate of {{ $labels.holder }}; see docs/how-to/cluster.md."

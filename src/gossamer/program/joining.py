@@ -160,8 +160,8 @@ def join(
         folder: folder for checkpoints and results; None: none are written. With a URL, such as
             "s3://bucket/run", files are written to runs/s3/bucket/run and copied to the URL, from
             which a new machine continues. The trained model is in worker-NNN/model, in the form
-            that `from_pretrained` loads. If the first site changes its weights after the loop,
-            they replace that model at its exit.
+            that `from_pretrained` loads. To replace it with weights that the program sets after
+            its loop, call `Run.keep_model`.
         rate: bandwidth of this worker's link, such as "100Mbit/s" or bytes per second. The worker
             sends no faster, and divides it evenly between its peers; None: no limit.
         checkpoint_every: rounds or time between checkpoints; 0: only at a stop; None: the run's.
