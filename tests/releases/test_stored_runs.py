@@ -266,7 +266,8 @@ def test_the_default_method_goes_on_with_a_prepared_loader(
     for name in ("sites", kept):
         copy(release, name, tmp_path)
     start = ["gossamer", "start", "--out", "stopped", "--coordinator", reserve_address()]
-    program = ["--", "python", str(STORED.parent / "released_prepared.py"), "0.02"]
+    # Its steps are shorter than those of the stored run, which makes it a changed program.
+    program = ["--resume", "--", "python", str(STORED.parent / "released_prepared.py"), "0.02"]
     with ExitStack() as stack:
         processes = []
         for name, words in ("site-0", program), ("site-1", program), ("coordinator", []):
@@ -335,12 +336,13 @@ def test_a_run_on_hosts_goes_on(release: str, tmp_path: Path) -> None:
     assert load_file(run / "model/model.safetensors").keys() == {"weight", "bias"}
 
 
-def test_a_program_is_compared_with_its_record() -> None:
+@pytest.mark.parametrize("key", [b"", b"a site's key"])
+def test_a_program_is_compared_with_its_record(key: bytes) -> None:
     recorded = recorded_program(STORED / "6e5ac9aa/stopped/site-0/worker-0.outcome")
     assert recorded is not None and "released_prepared.py" in recorded.files
 
     def changes(argument: str) -> str:
-        program = of_command(["python", "released_prepared.py", argument], STORED.parent)
+        program = of_command(["python", "released_prepared.py", argument], STORED.parent, key)
         return changes_since({0: recorded}, 0, program)
 
     assert changes("0.4") == ""

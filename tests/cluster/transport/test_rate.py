@@ -178,6 +178,7 @@ async def _exchange(rate: float, delay_s: float, num_bytes: int) -> Exchange:
     async with connected(rate=rate, delay_s=delay_s) as ends:
         for worker, end in enumerate(ends):  # connect first
             await end.send(1 - worker, Tag("warm", 0), payload[:1]).delivered()
+        await asyncio.sleep(0.15)  # or the limiter goes on where it was, before the clock starts
         loop, before = asyncio.get_running_loop(), waits_for_a_core_s()
         begun = loop.time()
         transfers = [end.send(1 - worker, tag, payload) for worker, end in enumerate(ends)]
