@@ -22,6 +22,7 @@ def test_the_cause_of_a_death_is_its_exceptions_first_line() -> None:
 
 @pytest.mark.extended
 @pytest.mark.processes
+@pytest.mark.scheduled
 def test_a_trainer_that_fills_its_device_returns_with_the_state_on_the_host(tmp_path: Path) -> None:
     (tmp_path / "full-1").touch()
     command = [sys.executable, "-m", "gossamer", "launch", "--workers=2", "--attach", "--out=run"]

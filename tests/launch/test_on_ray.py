@@ -87,6 +87,7 @@ def test_programs_have_a_node_each_and_come_back_from_one_that_is_killed(
 
 
 @pytest.mark.processes
+@pytest.mark.scheduled
 def test_the_runs_of_a_lost_node_start_again(tmp_path: Path, environment: dict[str, str]) -> None:
     """All come back with the bits of runs on this machine; two nodes are left by now."""
     (tmp_path / "r.toml").write_text(RECIPE, encoding="utf-8")

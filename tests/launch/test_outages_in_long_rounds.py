@@ -140,6 +140,7 @@ def test_a_killed_run_resumes_from_near_the_trainers_last_save(
 
 
 @pytest.mark.skipif(bool(missing()), reason=str(missing()))
+@pytest.mark.scheduled
 def test_a_second_ctrl_c_over_ssh_loses_no_more(tmp_path: Path) -> None:
     with ssh_hosts(tmp_path) as hosts:
         lost_hosts.check_namespace(hosts)

@@ -187,6 +187,7 @@ def test_the_runs_key_is_gone_after_ctrl_c_and_after_the_clean_up_of_a_crash(
 
 @pytest.mark.extended
 @pytest.mark.processes
+@pytest.mark.scheduled
 def test_a_run_needs_only_ssh_and_mends_its_tunnel_without_a_launcher(hosts: SshHosts) -> None:
     hosts.rent(python_with(hosts.root / "python", ["pip", *own_wheel.requirements(["cluster"])]))
     put_wheel(hosts.work / "wheels", "helper", "1", "mean = lambda x: sum(map(int, x)) / len(x)")

@@ -174,6 +174,7 @@ def test_lines_from_before_a_resume_are_few_and_marked(nodes: list[Node], capsys
 
 @pytest.mark.extended
 @pytest.mark.processes
+@pytest.mark.scheduled
 def test_no_line_appears_twice_in_a_healthy_run_on_three_hosts(tmp_path: Path) -> None:
     if reason := missing():
         pytest.skip(reason)
