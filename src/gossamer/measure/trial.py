@@ -8,7 +8,7 @@ TRIAL_VARIABLE = "GOSSAMER_TRIAL"  # at all of a trial's processes: the coordina
 
 
 class Trial(BaseModel):
-    """What the coordinator has measured.
+    """The size and pace of a run, as its coordinator has measured them.
 
     Args:
         parameters: the trained ones.

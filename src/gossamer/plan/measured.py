@@ -33,7 +33,7 @@ class Choice(NamedTuple):
 
     @property
     def pays(self) -> bool | None:
-        """Whether they are sooner than one machine; None if that is unknown."""
+        """True if these hosts finish before one machine; None if that is unknown."""
         pays = self.alone.pays(self.total_s)
         return None if pays and self.factor is None else pays
 

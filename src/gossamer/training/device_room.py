@@ -5,7 +5,7 @@ shown their peak, the GPU may still have room for a few fragments. Those are the
 which takes no CPU time, and the same functions run there. A fragment without room takes the CPU.
 
 A site's ranks exchange values in host memory, so each takes only its own part of a pass to its GPU.
-The results have the same bits either way, and so the ranks need not agree on their room.
+An update gives the same bits there as on the CPU, so the ranks need not agree on their room.
 """
 
 import math

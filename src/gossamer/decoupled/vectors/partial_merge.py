@@ -317,7 +317,7 @@ def _encode_on_ranks(  # noqa: PLR0917
         borrowed(group, [base], target) as (runs,),
         nullcontext() if room is None else room.lent(numel, torch.float32) as lent,
     ):
-        like = weights.local if lent is None else lent
+        like = weights.local if lent is None else lent  # the loan only reserves the batches' room
         olds = list(compress(split_runs(runs, held_sizes(tiles, target, group.rank)), is_own))
 
         def write_change(batch: Batch, memory: Tensor) -> None:
