@@ -16,7 +16,14 @@ import pytest
 from gossamer import __version__, cli
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh import login, own_wheel, requirements, startup, supplies
-from gossamer.launch.ssh.host import code_copy, environment, folders, project, setup_log
+from gossamer.launch.ssh.host import (
+    code_copy,
+    environment,
+    folders,
+    package_sources,
+    project,
+    setup_log,
+)
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.python_search import VERSIONS
@@ -227,6 +234,17 @@ def test_pip_does_not_install_a_package_whose_source_only_uv_knows(
     """It would take the package of that name from the usual index."""
     put(work, pyproject("trl", more=more))
     assert project.needs_of(work)["is_for_uv"] == is_for_uv
+
+
+@pytest.mark.parametrize("no_index", ["0", "1"])
+def test_a_password_in_pips_settings_is_in_no_command_line(no_index: str) -> None:
+    places = ["https://me:secret@mirror.invalid/wheels", "/wheels"]
+    of_pip = {"PIP_FIND_LINKS": "\n".join(places), "PIP_INDEX_URL": places[0]}
+    options, variables = package_sources.for_uv(
+        of_pip | {"PIP_NO_INDEX": no_index, "PIP_CONFIG_FILE": os.devnull}
+    )
+    assert options == ["--no-index"] * int(no_index)
+    assert variables["UV_FIND_LINKS"].split(",") == places
 
 
 PINS = {"requirements.txt": "trl\n-c pins.txt"}

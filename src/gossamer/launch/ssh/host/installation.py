@@ -48,7 +48,7 @@ def by_uv(environment: Path, log: SetupLog, wanted: Installation, wheel: Path) -
         "UV_CACHE_DIR": str(environment.with_name(CACHE)),  # on one disk, files are only linked
         "UV_PYTHON_INSTALL_DIR": str(root() / TOOLS / PYTHONS),
     }
-    log.variables = defaults | sources | log.variables
+    log.variables = defaults | log.variables | sources
     python = f"--python={wanted['python'] or sys.executable}"
     log.run("making the environment", uv, "venv", "--no-project", python, str(environment))
     log.variables["UV_PYTHON"] = str(environment / "bin" / "python")

@@ -26,14 +26,17 @@ def for_pip() -> dict[str, str]:
 
 
 def for_uv(variables: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
-    """Return the options and the further variables with which uv looks where pip would."""
+    """Return the options and the further variables with which uv looks where pip would.
+
+    No address is an option: it may have a password, which `ps` would show.
+    """
     settings = _settings_of_pip(variables)
-    options = [f"--find-links={place}" for place in settings.get("find-links", "").split()]
+    places = settings.get("find-links", "").split()
+    links = {"UV_FIND_LINKS": ",".join(places)} if places else {}
     if settings.get("no-index", "").lower() in ("1", "true", "yes", "on"):
-        return [*options, "--no-index"], {}
+        return ["--no-index"], links
     named = {own: settings[name] for name, own in _UV_NAMES.items() if settings.get(name)}
-    # Not as options: an address may have a password, which `ps` would show.
-    return options, {
+    return [], links | {
         name: " ".join(v.split()) for name, v in named.items() if name not in variables
     }
 
