@@ -514,7 +514,8 @@ def test_clean_removes_ended_runs_but_no_model_that_was_not_fetched(
 @needs_rsync
 @pytest.mark.extended
 @pytest.mark.processes
-def test_clean_first_fetches_the_files_that_only_a_host_has(work: Path) -> None:
+@pytest.mark.parametrize("options", [[], ["--drop-checkpoints"]])
+def test_clean_first_fetches_the_files_that_only_a_host_has(options: list[str], work: Path) -> None:
     there = stored_run("done", "0", has_model_here=True)
     events = "tensorboard/events.out.tfevents.1.a"
     put(Path("runs/done"), {"files/scores.csv": "first", "files/same": "a", events: "begun"})
@@ -522,10 +523,12 @@ def test_clean_first_fetches_the_files_that_only_a_host_has(work: Path) -> None:
     put(there / "site-1/code", {"scores.csv": "other", "same": "a", "logs/own": "b"})
     put(there / "superseded/site-2/code", {"scores.csv": "former"})
     put(there / "coordinator/run", {events: "begun and ended"})
-    assert cli.run(["clean"]) == 0
+    put(there / "site-0/code/checkpoint-5", {"trainer_state.json": "{}", "weights": "of step 5"})
+    assert cli.run(["clean", *options]) == 0
     assert not there.exists()
     files = (path for path in Path("runs/done").rglob("*") if path.is_file())
     here = {str(p.relative_to("runs/done")): p.read_text() for p in files if p.suffix != ".json"}
+    assert here.pop("files/checkpoint-5/weights", None) == (None if options else "of step 5")
     assert here == {
         "model/model.safetensors": "",
         "files/scores.csv": "first",

@@ -1,12 +1,16 @@
 """A run's forecast of its end and of one machine's, against the sums of their steps."""
 
+from pathlib import Path
+
 import pytest
 
 from gossamer.cluster.coordinator.forecasts import TimeForecast
+from gossamer.cluster.coordinator.trial_figures import TrialFigures
 from gossamer.measure.costs import RunCosts, SiteCosts, Tally, Workload
 from gossamer.measure.pace import Pace
+from gossamer.measure.trial import TRIAL_VARIABLE, Trial
 from gossamer.membership.goodput import Accounts
-from gossamer.membership.protocol import Effort
+from gossamer.membership.protocol import Effort, ModelSize
 from harnesses.notices import Notices
 
 STEPS, SITES, START_S = 1200, 3, 60
@@ -96,3 +100,20 @@ def test_it_is_told_again_if_later_waits_take_the_gain(notices: Notices) -> None
     first, *later = notices.texts("expected_time")
     assert "sites pay" in first and 1 <= len(later) <= 3
     assert all("will not pay" in text for text in later)
+
+
+@pytest.mark.parametrize("has_own_data", [False, True])
+def test_a_trial_has_the_figures_of_the_whole_run(
+    has_own_data: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(TRIAL_VARIABLE, str(tmp_path / "trial"))
+    forecast = PacedForecast()
+    for steps in range(1, 101):
+        forecast.see(run := costs(steps, whole_s=2.0))
+    outlook = None if has_own_data else forecast.outlook
+    size = ModelSize(numel=5, num_bytes=20)
+    TrialFigures().look(run, [], size, outlook, STEPS - 100, has_own_data=has_own_data)
+    trial = Trial.model_validate_json((tmp_path / "trial").read_bytes())
+    assert (trial.steps, trial.step_times_s) == (STEPS, [1] * SITES)
+    assert (trial.elapsed_s, trial.time_s) == pytest.approx((START_S + 100, START_S + STEPS))
+    assert trial.alone.estimate_s == pytest.approx(0 if has_own_data else 2 * STEPS)
