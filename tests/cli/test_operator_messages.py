@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.coordinator.store import peek_state
+from gossamer.launch.ssh.record import HostsRecord
 from gossamer.measure.remedies import Facts, remedy_for
 from gossamer.membership import persistence
 from gossamer.membership.drain import drain
@@ -111,6 +112,27 @@ def test_status_reads_a_finished_run_from_its_folders(gossamer: Any) -> None:
     )
     outcome = gossamer("status", "site")
     assert outcome.code == 3 and "spoilt" not in outcome.error_line
+
+
+@pytest.mark.parametrize("command", ["status", "stop"])
+def test_a_launched_run_that_is_not_training_names_its_resume(gossamer: Any, command: str) -> None:
+    shutil.copytree(FINISHED, "run")
+    Path("run/summary.json").unlink()
+    advice = gossamer(command, "run").error_line
+    assert "is not training" in advice and "gossamer launch --resume run" in advice
+    assert "HOST:PORT" not in advice
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_status_of_a_stopped_run_over_ssh_names_a_resume_until_it_is_cleaned(
+    gossamer: Any, monkeypatch: pytest.MonkeyPatch, is_removed: bool
+) -> None:
+    monkeypatch.setattr("gossamer.launch.ssh.access.reach", lambda folder, **_: folder)
+    Path("run").mkdir()
+    HostsRecord(directory=Path(), hosts=[], is_removed=is_removed).write(Path("run"))
+    advice = gossamer("status", "run").error_line
+    assert "is not training" in advice and "gossamer report run" in advice
+    assert ("gossamer launch --resume run" in advice) != is_removed
 
 
 def test_status_of_a_site_file_reads_the_bucket(gossamer: Any) -> None:

@@ -84,6 +84,13 @@ def test_a_step_that_does_not_shrink_is_the_cost_of_a_run_that_does_not_pay() ->
     )
 
 
+def test_the_gain_by_the_whole_time_says_that_one_machine_is_charged_no_start() -> None:
+    verdict = verdict_of(Program().together(2))
+    billed = verdict.model_copy(update={"total_s": 3 * verdict.alone_s, "total_machine_hours": 1})
+    (gain,) = (line for line in billed.lines() if line.startswith("gain"))
+    assert gain.endswith("the sites pay; 3.0 times as slow if only they need setup and start")
+
+
 def test_whole_batches_save_what_they_do_at_the_fastest_site() -> None:
     fast = Program(fixed_s=0.3)
     run = fast.together(2)

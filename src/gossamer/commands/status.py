@@ -18,7 +18,7 @@ from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.report.event_lines import event_line, is_routine
-from gossamer.utils.files import HOSTS_JSON, PROGRAM_JSON
+from gossamer.utils.files import HOSTS_JSON, PROGRAM_JSON, is_launched_folder
 from gossamer.utils.shell import gossamer_command, printable
 from gossamer.utils.text_files import parse_toml, read_text
 
@@ -258,6 +258,8 @@ def _address_of(run: Path) -> str:
 
     found = run.glob(f"*{ADDRESS_SUFFIX}") if run.is_dir() else [address_file(run)]
     files = [file for file in found if file.is_file()]
+    if not files and (is_launched_folder(run) or (run / HOSTS_JSON).is_file()):
+        raise _not_training(run)
     if len(files) != 1:
         report = gossamer_command("report", run)
         number = f"{len(files)} coordinators run" if files else "no coordinator runs"
@@ -266,6 +268,18 @@ def _address_of(run: Path) -> str:
             f"run that has ended: {report}"
         )
     return reachable(files[0].read_text(encoding="utf-8"))
+
+
+def _not_training(folder: Path) -> ConfigError:
+    """Return the refusal for a launched run without a coordinator, with what its user can do."""
+    from gossamer.launch.ssh.record import HostsRecord
+
+    text = f"the run in {str(folder)!r} is not training; for its results: "
+    text += gossamer_command("report", folder)
+    if os.access(folder / HOSTS_JSON, os.R_OK) and HostsRecord.read(folder).is_removed:
+        return ConfigError(text)
+    resume = gossamer_command("launch", "--resume", folder)
+    return ConfigError(f"{text}. If it was stopped or has failed, continue with: {resume}")
 
 
 def _certificates_of(folder: Path) -> Path | None:

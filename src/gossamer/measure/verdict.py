@@ -105,7 +105,7 @@ class Verdict(BaseModel):
             return f"unknown{self._why_unknown()}"
         text = f"{alone.gain(self.time_s)}, so the sites {'pay' if pays else 'do not pay'}"
         if pays and self.total_s is not None:
-            text += f"; by the whole time, {alone.gain(self.total_s)}"
+            text += f"; {alone.gain(self.total_s)} if only they need setup and start"
         return text if alone.is_known else f"{text}; not exact{self._why_unknown()}"
 
     def _total_line(self, total: str) -> str:

@@ -58,8 +58,8 @@ def test_both_kinds_are_told_once_with_their_times(told: list[str]) -> None:
     (line,) = told
     assert "1.20 to 1.88 times its epochs if you fine-tune, and 1.60 to 2.50 times" in line
     assert "the program's epochs (2) are those for one machine" in line
-    assert "set 2.4 to 3.8 (7.0 to 10.4 min, which still pays)" in line
-    assert "from scratch 3.2 to 5 (9.0 to 13.5 min, which still pays)" in line
+    assert "train for 2.4 to 3.8 epochs (7.0 to 10.4 min, which still pays)" in line
+    assert "from scratch 3.2 to 5 epochs (9.0 to 13.5 min, which still pays)" in line
 
 
 def test_early_steps_own_data_and_other_methods_get_no_forecast(told: list[str]) -> None:

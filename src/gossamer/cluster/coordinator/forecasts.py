@@ -244,13 +244,13 @@ def _epochs_line(
     def raised(factors: Range) -> str:
         times = factors.times(outlook.total_s).plus(last_merge_s)
         counts = format_span(*map(_format_count, factors.times(count)))
-        return f"{counts} ({format_durations(times)}{_comparison(times, outlook.alone)})"
+        return f"{counts} {unit} ({format_durations(times)}{_comparison(times, outlook.alone)})"
 
     return (
         f"forecast: to reach one machine's loss, these sites probably need "
         f"{format_factors(tuning)} times its {unit} if you fine-tune, and "
         f"{format_factors(scratch)} times from scratch. The run adds none. If the program's "
-        f"{unit} ({_format_count(count)}) are those for one machine, set "
+        f"{unit} ({_format_count(count)}) are those for one machine, train for "
         f"{raised(tuning)}, or from scratch {raised(scratch)}"
     )
 
