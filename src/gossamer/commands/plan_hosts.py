@@ -50,7 +50,7 @@ def answer_by_trial(
     """
     record = _checked_record(values, options, program)
     with redirect_stdout(sys.stderr), _supplied(record, options) as nodes:
-        print_note("measuring the links")
+        print_note("measuring the links, host after host; slow ones can take minutes")
         first_host = trial.measure_links(nodes)
         print_note("measuring the program's first steps, which are then discarded")
         figures, starting_s = trial.measure_steps(nodes)

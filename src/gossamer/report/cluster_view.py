@@ -160,6 +160,8 @@ def newest_events(status: Status) -> list[Mapping[str, Any]]:
     outdated = [event for event in status["events"] if event["kind"] == "disagreement"][:-1]
     counted = {problem["fields"]["message"] for problem in status["problems"]}
     outdated += [event for event in status["events"] if event["fields"].get("message") in counted]
+    if not status["note"]:  # a wait that is over would read like a present one
+        outdated += [event for event in status["events"] if event["kind"] == "waiting"]
     recent = [event for event in status["events"] if event not in outdated]
     return sorted([*earlier, *recent, *status["problems"]], key=lambda event: -event["age_s"])
 

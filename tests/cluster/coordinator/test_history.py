@@ -269,7 +269,9 @@ def test_a_store_with_a_history_changes_only_its_version(
         assert store.query("PRAGMA user_version") == [(7,)]
 
 
-def test_status_lists_only_the_newest_disagreement() -> None:
-    kinds = ["disagreement", "lost", "disagreement", "joined"]
+def test_status_lists_only_the_newest_disagreement_and_no_wait_that_is_over() -> None:
+    kinds = ["disagreement", "lost", "disagreement", "joined", "waiting"]
     events = [{"kind": kind, "age_s": 9 - at, "fields": {}} for at, kind in enumerate(kinds)]
-    assert newest_events({"incidents": [], "problems": [], "events": events}) == events[1:]
+    status = {"incidents": [], "problems": [], "events": events}
+    assert newest_events(status | {"note": "waiting for worker 1"}) == events[1:]
+    assert newest_events(status | {"note": ""}) == events[1:-1]
