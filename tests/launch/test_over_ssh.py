@@ -280,6 +280,8 @@ class ScriptedNode(Node):
             return self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
         if function is processes.outcome:
             return self.outcome
+        if function is processes.news:
+            return processes.News(state=self.now, outcome=self.outcome, lines=[], offset=0)
         if function is processes.send_signal:
             self.now = "stopped"
         return self.now if function is processes.state else ([], 0)

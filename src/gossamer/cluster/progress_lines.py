@@ -20,7 +20,7 @@ LINE_EVERY_S = 5.0
 WITHIN_ROUND_EVERY_S = 30.0  # only the step is new in these lines
 TROUBLES_SHOWN = 3
 BRIEF_S = 2.0  # younger troubles may be part of an orderly change
-LOOK_EVERY_S = 0.5
+LOOK_EVERY_S = 1.0  # as often as processes report
 LINE_WIDTH = 91  # and a time before it
 _ABSENCES = ("lost", "silent")
 

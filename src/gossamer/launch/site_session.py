@@ -75,8 +75,8 @@ from gossamer.utils.run_files import worker_folder
 from gossamer.utils.signals import signals_call
 
 MAIN = 0
-POLL_S = 0.1
 LOOK_S = 1.0  # between two looks at the coordinator's file, or at a coordinator that restarts
+_DIAL_EVERY_S = 0.2
 ASK_S = 20.0  # until files may tell a run's end; a coordinator needs about half of it to start
 LINGER_S = 10.0  # in which syncers end by themselves after `gossamer stop`; not after a drain
 GRACE_S = 120.0  # for saving, unless a user or a scheduler has asked, who can cut it short
@@ -209,6 +209,7 @@ class SiteSession:
         self._missed_end: Outcome | None = None  # which the main process was not there to see
         self._failure: Exception | None = None  # the first
         self._held: dict[int, str] = {}  # by process: an error that this command may end with
+        self._changed = asyncio.Event()  # set with all that `_until` waits for
         self._has_begun = asyncio.Event()  # the main process was started
         self._loads = asyncio.Event()  # the worker has died or was started, and has yet to join
         self._before: Status | None = None  # the status at that start
@@ -228,6 +229,7 @@ class SiteSession:
             severity="info",
         )
         self._running = asyncio.create_task(self._supervisor.run())
+        self._running.add_done_callback(lambda _: self._changed.set())
         tasks = [self._running, asyncio.create_task(self._follow_file())]
         for watch in self._watch_loading, self._watch_run:
             tasks.append(asyncio.create_task(self._ending_with(watch)))
@@ -338,15 +340,23 @@ class SiteSession:
             supervisor.end([late], at_once=True)
 
     async def _until(self, is_so: Callable[[], object], timeout_s: float = math.inf) -> None:
-        loop = asyncio.get_running_loop()
-        due_s = loop.time() + timeout_s
-        while not (is_so() or self._running.done() or loop.time() >= due_s):
-            await asyncio.wait([self._running], timeout=POLL_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s if timeout_s < math.inf else None):
+                while not (is_so() or self._running.done()):
+                    self._changed.clear()
+                    await self._changed.wait()
+
+    async def _stay_unstarted(self, number: int) -> None:
+        """Note that a process is not needed any more, and wait for the session's end."""
+        self._syncer_has_ended |= number != MAIN
+        self._changed.set()
+        await asyncio.wait([self._running])
 
     def _interrupt(self, *, is_by_user: bool = False) -> None:
         self._is_by_user |= is_by_user
         if not self._is_interrupted:
             self._is_interrupted = True
+            self._changed.set()
             self._supervisor.stop_restarting()
             again = " (Ctrl-C again stops at once)" if os.isatty(0) else ""
             notify(
@@ -384,8 +394,7 @@ class SiteSession:
         if prepared is not None:
             if prepared.stop and number in self._started_with:  # it came between two attempts
                 self._outcome = self._outcome or (Outcome("stopped") if number == MAIN else None)
-                self._syncer_has_ended |= number != MAIN
-                await asyncio.wait([self._running])
+                await self._stay_unstarted(number)
             self._started_with[number] = prepared.fingerprint
             site.file = following(site.file, prepared)
         self._tell_overrides(prepared.changes if prepared else ())
@@ -416,6 +425,7 @@ class SiteSession:
 
     async def _on_end(self, number: int, child: StartedProcess, code: int) -> bool:
         """Return whether a process is started again at once; else note what its end means."""
+        self._changed.set()  # it is no longer alive
         outcome, was_asked = child.outcome, self._is_interrupted or self._is_ending
         if was_asked and code == REFUSED:  # of a shell or a parser that the signal has interrupted
             outcome = None
@@ -478,6 +488,7 @@ class SiteSession:
                 advice = NOT_ATTACHED if self._site.options.attach else advice
                 failure = RunFailed(f"the program of {name} has ended before the run; {advice}")
         self._failure = self._failure or failure
+        self._changed.set()
         late = outcome.message if outcome and outcome.ending == "late" else ""
         held = self._held.pop(number, "")
         if held.removeprefix("error: ") not in str(self._failure or late):
@@ -507,6 +518,7 @@ class SiteSession:
             line = DEATH_LINES[kind].format(**fields)
             log = self._program(number).log
             self._failure = RunFailed(f"{name} {line}; see {log}; {_CONTINUES}")
+            self._changed.set()
 
     # ------------------------------------------------------------------------------ the coordinator
 
@@ -551,8 +563,7 @@ class SiteSession:
         if end:
             if number == MAIN:
                 self._outcome = self._missed_end = end
-            self._syncer_has_ended |= number != MAIN
-            await asyncio.wait([self._running])
+            await self._stay_unstarted(number)
         return status or await self._status()
 
     async def _run_end(self, status: Status | None, looks: int = NEW_RUN_LOOKS) -> Outcome | None:
@@ -571,12 +582,13 @@ class SiteSession:
             await watch()
         except (LaterRun, ConfigError) as error:
             self._failure = self._failure or error
+            self._changed.set()
 
     async def _watch_run(self) -> None:
         """Look for a later run whenever a process that trains meets another coordinator."""
         paths = [program.outcome for program in self._site.by_name().values() if program.outcome]
         while not self._is_coordinator:
-            await asyncio.sleep(2 * POLL_S)
+            await asyncio.sleep(LOOK_S / 2)
             if any(map(has_met_other_run, paths)):
                 with suppress(RunFailed):  # the worker reports a coordinator that it cannot reach
                     await self._status_if_there()
@@ -586,7 +598,7 @@ class SiteSession:
         worker, now = self._site.file.worker, asyncio.get_running_loop().time
         began_s = now()
         while await self._loads.wait():
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(LOOK_S)  # a stopped coordinator answers only for a moment
             before, status = self._before, None
             with suppress(RunFailed):  # the worker reports a coordinator that it cannot reach
                 status = await self._status_if_there()
@@ -612,6 +624,7 @@ class SiteSession:
                 self._outcome, self._is_ending = self._missed_end or Outcome("stopped"), True
                 self._supervisor.stop_restarting()
                 self._supervisor.end([MAIN])
+                self._changed.set()
                 return
 
     async def _continues(self) -> bool:
@@ -623,7 +636,7 @@ class SiteSession:
         """Wait until a syncer is needed; for ever if the coordinator's run has ended before."""
         address = self._site.coordinator
         while await dial(address, ASK_S) != "accepted" or not await self._continues():
-            await asyncio.wait([self._running], timeout=2 * POLL_S)
+            await asyncio.wait([self._running], timeout=_DIAL_EVERY_S)
 
     async def _ask_for_restart(self) -> None:
         """Have the run save and restart, unless it is stopping already."""
@@ -638,10 +651,12 @@ class SiteSession:
         """Give a running coordinator the settings and revocations in a new version of its file."""
         known, trouble = self._site.file.certificates.get(REVOKED_FILE), ""
         seen = prepared_of(self._site.file)
+        content: bytes | None = None
         while self._is_coordinator:
             await asyncio.sleep(LOOK_S)
             try:
-                file = read_site_file(self._path, may_be_expired=True)
+                if (newest := self._path.read_bytes()) != content:  # checking it takes far longer
+                    file, content = read_site_file(self._path, may_be_expired=True), newest
                 if (listed := file.certificates.get(REVOKED_FILE)) and listed != known:
                     write_atomically(self._site.certificates / REVOKED_FILE, listed)
                     known = listed

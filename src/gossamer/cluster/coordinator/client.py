@@ -31,6 +31,7 @@ from gossamer.cluster.net.keepalive import Keepalive, growing_timeout
 from gossamer.cluster.net.local_users import is_foreign_server
 from gossamer.cluster.net.proxy import checked_proxy, exemption_of
 from gossamer.cluster.net.revocations import REVOKED
+from gossamer.cluster.net.silence import stop_watching
 from gossamer.cluster.net.tls_diagnosis import tls_fault
 from gossamer.cluster.outcome import report_other_run
 from gossamer.errors import (
@@ -261,6 +262,7 @@ class Client:
 
     async def close(self) -> None:
         """Close the connection."""
+        stop_watching(self._channel)
         await self._channel.close()
 
     # ------------------------------------------------------------------------------------ requests

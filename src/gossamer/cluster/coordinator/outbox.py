@@ -5,7 +5,7 @@ import threading
 import time
 import uuid
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -27,9 +27,14 @@ class _Queued(NamedTuple):
 
 
 class Outbox:
-    """A bounded queue of numbered events. By the numbers the coordinator finds repeats and gaps."""
+    """A bounded queue of numbered events. By the numbers the coordinator finds repeats and gaps.
+
+    Attributes:
+        on_event: called after each event is queued, in the thread that has queued it.
+    """
 
     def __init__(self) -> None:
+        self.on_event: Callable[[], object] = lambda: None
         self.name = uuid.uuid4().hex
         self._queue: deque[_Queued] = deque(maxlen=EVENTS_KEPT)
         self._lock = threading.Lock()  # a user's loop emits events too
@@ -47,6 +52,7 @@ class Outbox:
         with self._lock:
             self._number += 1
             self._queue.append(_Queued(self._number, at_s, kind, generation, kept))
+        self.on_event()
 
     def _of_round(self, fields: Mapping[str, Any]) -> dict[str, Any] | None:
         """Return the figures of the round before a boundary; None if this process begins there."""
@@ -63,6 +69,11 @@ class Outbox:
             "sent_to": activity["sent_to"][:PEERS_SHOWN],
             "tokens_per_s": added["samples"] / round_s if fields["samples"] and round_s else None,
         }
+
+    @property
+    def is_empty(self) -> bool:
+        """True if the coordinator has all events."""
+        return not self._queue
 
     def oldest(self) -> tuple[SentEvent, ...]:
         """Return the oldest events, as many as fit into a message; they stay until `confirm`."""

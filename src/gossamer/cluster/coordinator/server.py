@@ -5,6 +5,7 @@ Payloads pass through it only between sites that accept no connection, encrypted
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Callable
 from datetime import datetime
 from typing import Any
@@ -164,6 +165,7 @@ class Coordinator(HostedRun):
     async def _tick(self) -> None:
         """Advance the membership's time periodically, which ends the leases that run out."""
         every_s = min(0.25, self.plan.deadline_s / 8)
+        reviewed_s = -math.inf
         while True:
             await self.clock.sleep(every_s)
             self.keepalive.note_delay(Keepalive.longest_delay_s, self.clock.now())
@@ -171,16 +173,22 @@ class Coordinator(HostedRun):
             self.membership.tick(self.clock.now())
             self.end_futile_wait()
             self.commit()
-            self.predict()
-            self.history.note_ages(self.status, self.membership.generation)
             if self.relaying is not None:
                 self.relaying.tick()
-            self.complete_rounds()
-            self.notices.flush_if_due()
-            self.adviser.look(self.membership.seats)
+            if self.clock.now() >= reviewed_s + self.plan.report_every_s - every_s / 2:
+                reviewed_s = self.clock.now()
+                self._review()
             self.trouble_watch.look(self.membership, self.note_with_expiry(), self.clock.now())
             if note := self.notes.due(self.waiting_note, self.clock.now()):
                 self.emit("waiting", {"message": note})
+
+    def _review(self) -> None:
+        """Draw the conclusions from the processes' reports; more often than they come is futile."""
+        self.predict()
+        self.history.note_ages(self.status, self.membership.generation)
+        self.complete_rounds()
+        self.notices.flush_if_due()
+        self.adviser.look(self.membership.seats)
 
     async def _list_for_resumes(self, bucket: RunBucket) -> None:
         """Tell the membership of the bucket's checkpoints, whenever the run is to begin."""

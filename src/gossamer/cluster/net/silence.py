@@ -155,6 +155,10 @@ class _Watch:
             self._is_looking = True
             self._look_in(0.0)
 
+    def remove(self, owner: object) -> None:
+        """Forget a closed channel."""
+        self._owners.pop(owner, None)
+
     def _look_in(self, pause_s: float) -> None:
         loop = asyncio.get_running_loop()
         due_s = loop.time() + pause_s
@@ -202,3 +206,9 @@ def watch_silence(owner: object, mark: int, rule: SilenceRule) -> None:
     """
     if can_read_sockets():
         _watches.setdefault(asyncio.get_running_loop(), _Watch()).add(owner, mark, rule)
+
+
+def stop_watching(owner: object) -> None:
+    """Forget a closed channel; an idle process may not collect it for hours, and look in vain."""
+    if watch := _watches.get(asyncio.get_running_loop()):
+        watch.remove(owner)

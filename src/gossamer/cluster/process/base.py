@@ -75,7 +75,7 @@ from gossamer.membership.settings import FIRST_STEP_S
 from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.membership.views import Notes
 from gossamer.methods.auto_outer import is_auto
-from gossamer.notices import Channel, NoticeRecord, notify
+from gossamer.notices import FLUSH_EVERY_S, Channel, NoticeRecord, notify
 from gossamer.outer.rule import OuterValues
 from gossamer.runtime.compiling import prepare_kernels
 from gossamer.runtime.context import WorkerContext
@@ -782,11 +782,24 @@ class Process(Participant):
             self._client.outbox.put(*notice.shortened().event(), generation)
 
     async def _send_events(self) -> None:
-        """Periodically send queued events to the coordinator, for the run's history.
+        """Send queued events to the coordinator, for the run's history, soon after they occur.
 
         They travel separately from the progress reports, which other workers may be waiting for.
         """
+        loop = asyncio.get_running_loop()
+        has_events = asyncio.Event()
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(has_events.set)
+
+        self._client.outbox.on_event = wake
         while True:
+            has_events.clear()
+            if self._client.outbox.is_empty:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(FLUSH_EVERY_S / 2):
+                        await has_events.wait()
             await asyncio.sleep(EVENTS_EVERY_S)
             if self._client.connected:  # else the counts would crowd the outbox
                 self.notices.flush_if_due()

@@ -258,7 +258,8 @@ class Monitor:
                     node.call(processes.send_signal, wanted.number, wanted.spares_ended)
                     sent = wanted
                 self.states[node] = state
-                time.sleep(POLL_S)
+                is_awaited = self._has_loop_ended or self._is_ending()
+                time.sleep(POLL_S if is_awaited else 2 * POLL_S)
             except RunFailed as error:
                 told = self._troubles.get(node.host)
                 self._troubles[node.host] = type(error)
@@ -277,13 +278,15 @@ class Monitor:
                 return "unreachable"
             if self._troubles.pop(node.host, None):
                 notify("host_back", f"{node.host}: connected again", severity="info")
-        state = node.state()
-        self._show_output(node, state)
-        if node is not self._first and state == "running":
-            self._note_loop_end(node)
+        news = node.call(processes.news, node.offset)
+        state = news["state"]
+        ending = results.ending_in(news["outcome"])
+        self._show_output(node, news)
+        if node is not self._first and state == "running" and ending == "finished":
+            self._has_loop_ended = True  # a site says so only after the delivery of its model
         if node is self._first and state == "failed" and results.has_finished([node]):
             return "finished"
-        is_stranded = state == "failed" and results.ending_of(node) == "stranded"
+        is_stranded = state == "failed" and ending == "stranded"
         if (state != "killed" and not is_stranded) or not self._may_start():
             return state
         if is_stranded and self.states[self._first] != "running":
@@ -297,21 +300,15 @@ class Monitor:
         time.sleep(RECONNECT_S)
         return "running"
 
-    def _note_loop_end(self, site: Node) -> None:
-        """Note if a site has finished, which it says only after the delivery of its model."""
-        is_awaited = self._after_loop is not None and not self._has_loop_ended
-        if is_awaited and results.ending_of(site) == "finished":
-            self._has_loop_ended = True
-
     def _may_start(self) -> bool:
         is_over = self._is_interrupted or self._is_ending() or self._is_done
         return not is_over and self._pending_change() is None
 
-    def _show_output(self, node: Node, state: State) -> None:
+    def _show_output(self, node: Node, news: processes.News) -> None:
         is_new = node.offset is not None
-        lines, node.offset = node.call(processes.read_log, node.offset)
+        lines, node.offset = news["lines"], news["offset"]
         if not is_new:
-            self._console.show_earlier(node, lines, has_failed=state in FAILED)
+            self._console.show_earlier(node, lines, has_failed=news["state"] in FAILED)
             return
         well = (site for site in self._sites if self.states[site] in ("running", "finished"))
         self._console.show(node, lines, leads=node in (self._first, next(well, node)))

@@ -30,7 +30,12 @@ _POLL_S = 1.0
 
 def ending_of(node: Node) -> Ending | None:
     """Return how a node's main process has ended; None if it has not, has crashed or restarts."""
-    outcome = Outcome.parse(node.call(processes.outcome))
+    return ending_in(node.call(processes.outcome))
+
+
+def ending_in(line: str) -> Ending | None:
+    """Return `ending_of` for a node's line of outcome."""
+    outcome = Outcome.parse(line)
     return outcome.ending if outcome and outcome.reason != "restart" else None
 
 

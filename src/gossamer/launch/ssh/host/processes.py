@@ -78,6 +78,15 @@ class Command(TypedDict):
     module: NotRequired[str]
 
 
+class News(TypedDict):
+    """A node's `state` and `outcome`, and the result of `read_log`."""
+
+    state: State
+    outcome: str
+    lines: list[str]
+    offset: int
+
+
 def start(folder: Path, command: Command) -> int:
     """Run `gossamer start` detached; return the offset of its output in the log."""
     code = folder.with_name(command["site"]) / CODE
@@ -237,6 +246,13 @@ def read_log(folder: Path, offset: int | None) -> tuple[list[str], int]:
         lines = [line for line in log if line.endswith(b"\n")]
     texts = [line[:-1].decode(errors="replace") for line in lines]
     return texts, offset + sum(map(len, lines))
+
+
+def news(folder: Path, offset: int | None) -> News:
+    """Return all that a console follows, in one request: each costs the host CPU time."""
+    now = state(folder)  # first, so that a node that has ended has no further lines
+    lines, offset = read_log(folder, offset)
+    return News(state=now, outcome=outcome(folder), lines=lines, offset=offset)
 
 
 def send_signal(folder: Path, number: int, spares_ended: bool = False) -> None:
