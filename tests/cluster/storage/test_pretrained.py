@@ -1,12 +1,14 @@
 """The search for a program's tensor in the folder of its saved models."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
 from safetensors.torch import save_file
 
-from gossamer.cluster.storage.pretrained import saved_tensor
+from gossamer.cluster.storage import pretrained
+from gossamer.cluster.storage.pretrained import saved_places, saved_tensor
 from gossamer.errors import CheckpointError
 from gossamer.utils.run_files import EMA_WEIGHTS
 
@@ -22,3 +24,14 @@ def test_a_tensor_is_the_models_and_never_its_emas(tmp_path: Path, part: str) ->
     assert saved_tensor(tmp_path, f"{prefix}weight").tolist() == [1, 1]
     with pytest.raises(CheckpointError, match="has no tensor"):
         saved_tensor(tmp_path, f"{prefix}bias")
+
+
+def test_a_list_of_parameters_is_found_in_one_search(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tensors = {str(index): torch.ones(1) for index in range(10)}
+    save_file(tensors, tmp_path / "model.safetensors")
+    search = Mock(wraps=pretrained.tensor_files)
+    monkeypatch.setattr(pretrained, "tensor_files", search)
+    assert saved_places(tmp_path, tensors).keys() == tensors.keys()
+    search.assert_called_once()

@@ -45,7 +45,9 @@ def saved_tensor(model: Path, name: str) -> torch.Tensor:
 def saved_places(model: Path, names: Collection[str]) -> dict[str, tuple[StoredTensors, str]]:
     """Return the file and the stored name of each of a program's tensors that its folder has."""
     places: dict[str, tuple[StoredTensors, str]] = {}
-    parts = sorted({name.partition(".")[0] for name in names})
+    # Each part costs a pass over all names, and a list of parameters has as many parts as names.
+    folders = {path.name for path in model.glob("*/")}
+    parts = sorted(folders.intersection(name.partition(".")[0] for name in names))
     for part in (*parts, ""):  # one of several models, or not
         prefix = f"{part}." if part else ""
         wanted = {name.removeprefix(prefix) for name in names if name.startswith(prefix)}
