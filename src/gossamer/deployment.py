@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.job import Job
-from gossamer.cluster.settings import USER_TASK, CoordinatorSettings, known_rate
+from gossamer.cluster.net.link_options import known_rate
+from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import DEADLINE_S, SharedSettings
 from gossamer.methods.auto_outer import is_auto, outer_note

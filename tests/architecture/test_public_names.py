@@ -37,6 +37,25 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 
 
 @pytest.mark.processes
-def test_help_usage_errors_and_access_to_hosts_do_not_wait_for_torch() -> None:
-    code = "import sys, gossamer.cli, gossamer.launch.ssh.access; sys.exit('torch' in sys.modules)"
+def test_processes_without_tensors_do_not_import_torch() -> None:
+    modules = (
+        "cli",  # for help and usage errors
+        "commands.launch_hosts",  # until it has begun to log in
+        "launch.ssh.access",
+        "launch.ssh.host.agent",
+        "launch.reaper",
+        "launch.site_session",
+        "cluster.relay_process",
+    )
+    code = f"""
+import sys, {", ".join(f"gossamer.{name}" for name in modules)}
+from pathlib import Path
+from unittest.mock import Mock
+from gossamer.launch.site_programs import SiteOptions, SitePrograms
+
+site = Mock(is_relay=False, worker=0, changes=None, coordinator="127.0.0.1:1", bucket=None, run="a")
+site.name = "site-0"
+options = SiteOptions(words=("true",), rate="1Mbit/s", out="memory://run")
+SitePrograms(Path(), site, options)
+sys.exit("torch" in sys.modules)"""
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

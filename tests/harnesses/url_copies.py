@@ -3,7 +3,8 @@
 import asyncio
 from pathlib import Path
 
-from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.storage.home import Home
+from gossamer.cluster.storage.remote import UrlCopy
 
 
 def copy_of(folder: Path, url: str) -> UrlCopy:

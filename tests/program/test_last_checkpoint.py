@@ -22,7 +22,7 @@ from gossamer.cluster.process import last_checkpoint, late_sites
 from gossamer.cluster.process.ending import Ending
 from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
 from gossamer.cluster.storage import checkpoint, host_copies
-from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.home import Home
 from gossamer.errors import RunFailed
 from gossamer.utils.checkpoint_folders import complete, read_sealed
 from gossamer.utils.run_files import FINAL

@@ -19,7 +19,7 @@ from gossamer.cluster.net.sealing import opened
 from gossamer.cluster.process.state_copies import CopiesAtCoordinator
 from gossamer.cluster.process.state_source import load_from_bucket
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
-from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.state_dicts import encode_state
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.cluster.storage.user_state import USER_FILE

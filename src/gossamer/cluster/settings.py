@@ -1,6 +1,5 @@
 """Settings of a run between real processes: a recipe's `[cluster]`, and its coordinator."""
 
-import math
 from pathlib import Path
 from typing import Annotated, Any, Self
 
@@ -20,7 +19,7 @@ from gossamer.tracking import TrackerName
 from gossamer.utils.fingerprint import first_difference
 from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
 from gossamer.utils.text_files import find_file
-from gossamer.utils.units import Duration, parse_rate
+from gossamer.utils.units import Duration
 
 COORDINATOR_PORT = 7700
 USER_TASK = {"name": "own"}
@@ -30,20 +29,6 @@ _PREPARE_WITHOUT_ROUNDS = (
     "take --rounds back: remove coordinator.json where you prepared or launched the run, and give "
     "all its other settings again"
 )
-
-
-def known_rate(rate: float | str | None) -> float | None:
-    """Return the rate of a link in bytes/s, or None if it was not given.
-
-    Raises `ConfigError` for an invalid rate.
-    """
-    try:
-        known = None if rate is None else parse_rate(rate)
-    except ValueError as error:
-        raise ConfigError(f"rate: {error}") from None
-    if known is not None and not 0 < known < math.inf:
-        raise ConfigError(f"rate: more than 0 is needed, such as 100Mbit/s; got {rate}")
-    return known
 
 
 def inner_steps_in(configuration: dict[str, Any]) -> int:

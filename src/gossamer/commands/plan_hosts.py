@@ -10,7 +10,7 @@ from typing import Any
 
 import typer
 
-from gossamer.cluster.settings import known_rate
+from gossamer.cluster.net.link_options import known_rate
 from gossamer.commands.hosts_start import Start
 from gossamer.commands.options import print_json
 from gossamer.commands.plan_short import as_json, check_count, comparison_lines, needs_lines

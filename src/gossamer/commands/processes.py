@@ -485,7 +485,7 @@ def worker(
     require_cluster_extra()
     with large_imports():
         from gossamer.cluster.process.worker import WorkerProcess
-        from gossamer.cluster.storage.remote import Home
+        from gossamer.cluster.storage.home import Home
         from gossamer.deployment import job_of
         from gossamer.training.devices import auto_note
 

@@ -110,7 +110,7 @@ def syncer(
     with large_imports():
         from gossamer.cluster.process.syncer import SyncerProcess
         from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
-        from gossamer.cluster.storage.remote import Home
+        from gossamer.cluster.storage.home import Home
         from gossamer.deployment import job_of, settings_of
 
     give_name(name)

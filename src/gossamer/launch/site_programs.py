@@ -15,10 +15,11 @@ from gossamer.cluster.net.addresses import (
     reachable,
     split_address,
 )
-from gossamer.cluster.net.link_options import LinkOptions
+from gossamer.cluster.net.link_options import LinkOptions, known_rate
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.program_fingerprint import of_command
+from gossamer.cluster.storage.home import Home
 from gossamer.errors import ConfigError
 from gossamer.launch.later_runs import run_folder, run_name, stamp_in
 from gossamer.launch.programs import SiteProgram
@@ -248,10 +249,6 @@ def following(file: SiteFile, prepared: PreparedRun) -> SiteFile:
 def _local_folder(out: str) -> Path:
     if "{run}" in out:
         raise ConfigError("--out: {run} is not replaced here; the default has the run's name in it")
-    if "://" not in out:
-        return Path(out)
-    from gossamer.cluster.storage.remote import Home  # only here, as it imports PyTorch
-
     return Home.of(out).folder
 
 
@@ -312,7 +309,4 @@ def _check_network(path: Path, file: SiteFile, options: SiteOptions) -> None:
     if options.listen is not None:
         split_address(options.listen)
     checked_proxy(options.proxy)
-    if options.rate is not None:
-        from gossamer.cluster.settings import known_rate  # only here, as it imports PyTorch
-
-        known_rate(options.rate)
+    known_rate(options.rate)

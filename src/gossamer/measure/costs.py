@@ -19,7 +19,7 @@ class Setup(BaseModel):
     model_config = ConfigDict(frozen=True)
 
     merges_fragments: bool = False
-    without_waits: Annotated[str, Field(pattern=r"^[\w=,:]{0,64}$")] = ""
+    without_waits: Annotated[str, Field(max_length=64, pattern=r"^[\w=,:]*$")] = ""
     is_mostly_frozen: bool = False
 
 
@@ -58,7 +58,7 @@ class Workload(BaseModel):
     shared_steps: _Amount = 0
     epochs: _Amount = 0
     has_imitated_steps: bool = False
-    why_untimed: Annotated[str, Field(pattern=r"^[\w ,'%]{0,120}$")] = ""
+    why_untimed: Annotated[str, Field(max_length=120, pattern=r"^[\w ,'%]*$")] = ""
     setup: Setup = Setup()
 
     def with_setup(self, setup: Setup) -> Workload:

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.evaluation import report_held_out
 from gossamer.cluster.process.logged import LoggedValues
-from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.cluster.storage.revised_model import upload_results
 from gossamer.cluster.storage.url_store import UrlStore

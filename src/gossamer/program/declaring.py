@@ -12,7 +12,7 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.outcome import OUTCOME_VARIABLE, Outcome, report_outcome
 from gossamer.cluster.program_fingerprint import of_this_process, record_program, recorded_program
 from gossamer.cluster.storage.abandoned import read_rollbacks
-from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.selection import read_label
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.membership.length import rounds_for

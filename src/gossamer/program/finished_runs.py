@@ -11,7 +11,7 @@ from torch import nn
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Status

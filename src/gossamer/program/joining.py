@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
-from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.home import Home
 from gossamer.membership.settings import Interval, StateOn
 from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method

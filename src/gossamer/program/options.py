@@ -19,10 +19,9 @@ from gossamer.cluster.coordinator.run_settings import method_of
 from gossamer.cluster.environment import PREFIX, WorkerEnvironment, sign_of_launcher
 from gossamer.cluster.net.addresses import checked_data_port, join_address
 from gossamer.cluster.net.certs import own_credentials
-from gossamer.cluster.net.link_options import LinkOptions
+from gossamer.cluster.net.link_options import LinkOptions, known_rate
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import is_supervised
-from gossamer.cluster.settings import known_rate
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import LONGEST_BUSY_S, Message, RunSettings
 from gossamer.membership.settings import Interval, StateOn, parse_interval

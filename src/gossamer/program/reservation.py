@@ -8,7 +8,7 @@ from typing import Any, cast
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import reserve_index
 from gossamer.cluster.net.certs import Credentials, own_credentials
-from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.selection import read_label
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.membership.protocol import (

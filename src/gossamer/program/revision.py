@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.export import by_folder
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.pretrained import saved_tensor
-from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_summary, unrevised_in
 from gossamer.cluster.storage.revised_model import write_revised
 from gossamer.cluster.storage.tensor_file import write_tensors

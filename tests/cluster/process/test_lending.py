@@ -8,7 +8,7 @@ from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.process.state_source import load_from_bucket
 from gossamer.cluster.process.syncer_model import replica_of
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
-from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.home import Home
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.runtime.remainder import remainder_of, with_remainder
 from gossamer.training.layout import ParameterLayout, Slot

@@ -8,7 +8,8 @@ import pytest
 
 from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.storage.home import Home
+from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.membership.lineage import Retention, series_of
 from gossamer.membership.protocol import Rollback

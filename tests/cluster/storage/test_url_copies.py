@@ -18,8 +18,9 @@ from fsspec.implementations.memory import MemoryFileSystem
 import gossamer as gm
 from gossamer.cluster.storage import downloads, remote
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.mirror import BucketMirror
-from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.comm import transfers
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion

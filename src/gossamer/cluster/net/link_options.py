@@ -1,7 +1,11 @@
 """The network options of one process, on their way from a command line or `gm.join` to it."""
 
+import math
 from dataclasses import dataclass, field, fields
 from typing import Any
+
+from gossamer.errors import ConfigError
+from gossamer.utils.units import parse_rate
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,3 +31,17 @@ class LinkOptions:
     def link_options(self) -> dict[str, Any]:
         """Return these options by name, without the fields of a subclass."""
         return {each.name: getattr(self, each.name) for each in fields(LinkOptions)}
+
+
+def known_rate(rate: float | str | None) -> float | None:
+    """Return the rate of a link in bytes/s, or None if it was not given.
+
+    Raises `ConfigError` for an invalid rate.
+    """
+    try:
+        known = None if rate is None else parse_rate(rate)
+    except ValueError as error:
+        raise ConfigError(f"rate: {error}") from None
+    if known is not None and not 0 < known < math.inf:
+        raise ConfigError(f"rate: more than 0 is needed, such as 100Mbit/s; got {rate}")
+    return known

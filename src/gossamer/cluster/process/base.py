@@ -44,9 +44,10 @@ from gossamer.cluster.progress_lines import ProgressPoint, showing_progress
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.site_name import site_name
 from gossamer.cluster.storage.folder_settings import restart_warning
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.owner import Claim
-from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import supersede_results
 from gossamer.cluster.storage.update_files import UpdateFiles
 from gossamer.cluster.transport.copier import Copier

@@ -17,8 +17,9 @@ from gossamer.cluster.storage.checkpoint import (
     Checkpoints,
 )
 from gossamer.cluster.storage.disk_room import DiskRoom
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.journal import Journal
-from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.cluster.storage.update_files import UpdateFiles
 from gossamer.membership.protocol import (

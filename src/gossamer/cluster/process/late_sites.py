@@ -22,8 +22,8 @@ from gossamer.cluster.outcome import report_outcome
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.run_end import finished_workers
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.mirror import BucketMirror
-from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import model_files_of, read_final, read_summary
 from gossamer.cluster.storage.selection import read_label
 from gossamer.comm.context import MethodState

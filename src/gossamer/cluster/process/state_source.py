@@ -20,7 +20,8 @@ from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.process.state_copies import CopyStore
 from gossamer.cluster.storage.checkpoint import WEIGHTS_ONLY, SavedMoments, WorkerCheckpoints
-from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.storage.home import Home
+from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.comm.context import MethodState

@@ -48,7 +48,7 @@ from gossamer.cluster.storage.checkpoint import (
     Snapshot,
     SyncerCheckpoints,
 )
-from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.results import write_summary
 from gossamer.cluster.storage.syncer_copies import SyncerCopies
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds

@@ -64,7 +64,7 @@ from gossamer.cluster.process.state_source import SavedStates, StateFetcher, pac
 from gossamer.cluster.process.stranding import unless_stranded
 from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.cluster.storage.checkpoint import SMALL_BYTES, SavedMoments, WorkerCheckpoints
-from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.home import Home
 from gossamer.comm.context import MethodState
 from gossamer.comm.tasks import in_background
 from gossamer.decoupled.messages import RoundPassed

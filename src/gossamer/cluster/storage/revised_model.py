@@ -11,8 +11,8 @@ from pathlib import Path
 
 from torch import Tensor
 
+from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.pretrained import complete_in_place
-from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_summary, unrevised_in, write_summary
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.url_store import UrlStore

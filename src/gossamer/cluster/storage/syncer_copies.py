@@ -6,7 +6,8 @@ Merges follow each other within steps, so copying each would fill the link for t
 from collections.abc import Sequence
 
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
-from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.storage.home import Home
+from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.membership.lineage import Retention
 from gossamer.membership.protocol import Rollback

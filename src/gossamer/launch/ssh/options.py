@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.net.addresses import split_address
+from gossamer.cluster.net.link_options import known_rate
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh import address, data_paths
 from gossamer.launch.ssh.host_list import parse_hosts
@@ -94,13 +95,10 @@ def _check_addresses(record: HostsRecord) -> None:
 
 
 def _check_rate_and_bucket(given: dict[str, Any]) -> None:
-    if "rate" not in given and "bucket" not in given:
-        return
-    from gossamer.cluster.settings import known_rate  # only now, as these import PyTorch
-    from gossamer.launch.preparation import check_bucket
-
     known_rate(given.get("rate"))
     if given.get("bucket"):
+        from gossamer.launch.preparation import check_bucket  # only now, as it imports PyTorch
+
         check_bucket(given["bucket"])
 
 
