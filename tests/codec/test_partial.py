@@ -1,16 +1,19 @@
 """Partial payloads: their tiles, their size, and what their factors and slices hold."""
 
+from itertools import chain
+from unittest.mock import patch
+
 import pytest
 import torch
 from torch import Tensor
 
 from gossamer.codec import decoded, encoded
-from gossamer.codec.factor_fit import fitted_terms
+from gossamer.codec.factor_fit import Matrices, fitted_terms
 from gossamer.codec.factors import decode_factors, encode_factors, factor_bytes
 from gossamer.codec.partial import DENSE, PartialCodec, PartialFormat, TileCodec, format_for
 from gossamer.codec.registry import unshortened
 from gossamer.codec.slices import decode_slices, encode_slices
-from gossamer.codec.tile_values import TileBatch, TileMasks
+from gossamer.codec.tile_values import TileBatch, TileMasks, TileValues, encode_batches
 from gossamer.codec.tiles import Tile, TileKind, tiles_of
 from gossamer.errors import EncodingError
 
@@ -24,7 +27,7 @@ def normal(*shape: int, seed: int = 0) -> Tensor:
 def product(matrix: Tensor, rank: int) -> Tensor:
     """Return the decoded factors' product, of one matrix or a batch."""
     shape = matrix.shape[-2:]
-    payloads, sent = encode_factors(fitted_terms(matrix.view(-1, *shape), rank))
+    payloads, sent = encode_factors(*fitted_terms([Matrices(matrix.view(-1, *shape), rank)]))
     assert payloads.shape[1] == factor_bytes(*shape, rank)
     left, right = decode_factors(payloads, *shape, rank)
     assert torch.equal(left, sent.left) and torch.equal(right, sent.right)
@@ -32,7 +35,9 @@ def product(matrix: Tensor, rank: int) -> Tensor:
 
 
 def encoded_batch(codec: TileCodec, values: Tensor) -> TileBatch:
-    return TileBatch.encode(codec, values, TileMasks(codec, [b""] * len(values)), None)
+    return encode_batches([TileValues(codec, values, TileMasks(codec, [b""] * len(values)), None)])[
+        0
+    ]
 
 
 @pytest.mark.parametrize("scale", [1e-25, 1, 1e15])
@@ -79,13 +84,37 @@ def test_a_matrix_gets_its_factors_whatever_the_others_in_its_batch() -> None:
         assert (found - matrix).square().sum() < 0.25 * matrix.square().sum()
 
 
-@pytest.mark.parametrize("numel", [0, 1, 7, 318, 320, 333, 961])
-def test_slices_in_a_batch_have_the_bytes_of_the_codec(numel: int) -> None:
-    values = normal(3, numel)
-    payloads = torch.cat(encode_slices(values), 1)
-    for own, payload, found in zip(values, payloads, decode_slices(payloads, numel), strict=True):
+def test_matrices_of_several_shapes_get_factors_as_good_as_alone() -> None:
+    shapes = (3, 200, 301, 3), (1, 330, 120, 7), (2, 129, 400, 5), (4, 90, 70, 1)
+    batches = []
+    for seed, (count, rows, columns, rank) in enumerate(shapes):
+        signals = normal(count, rows, 2, seed=seed) @ normal(count, 2, columns, seed=9)
+        batches.append(Matrices(10.0**seed * (signals + normal(count, rows, columns)), rank))
+    with patch.object(torch.linalg, "cholesky_ex", wraps=torch.linalg.cholesky_ex) as decompose:
+        together = fitted_terms(batches)
+    assert decompose.call_count == 2  # as for one batch
+    for batch, terms in zip(batches, together, strict=True):
+        (alone,) = fitted_terms([batch])
+        assert [field.shape for field in terms] == [field.shape for field in alone]
+        found, expected = ((each.scales * each.left).mT @ each.right for each in (terms, alone))
+        error, allowed = ((each - batch.values).norm(dim=(1, 2)) for each in (found, expected))
+        assert (error <= 1.01 * allowed).all()
+
+
+def test_small_matrices_are_not_padded_to_the_shape_of_a_large_one() -> None:
+    small, large = Matrices(normal(200, 70, 70), 2), Matrices(normal(1, 600, 600), 19)
+    for factor in fitted_terms([small, large])[0][1:]:
+        assert factor.untyped_storage().nbytes() == factor.nbytes
+
+
+@pytest.mark.parametrize("numels", [(0,), (320,), (333,), (1, 961, 0, 7, 318, 320, 333)])
+def test_slices_in_batches_have_the_bytes_of_the_codec(numels: tuple[int, ...]) -> None:
+    batches = [normal(2 + index % 3, numel, seed=index) for index, numel in enumerate(numels)]
+    payloads = [torch.cat(halves, 1) for halves in encode_slices(batches)]
+    by_slice = map(chain.from_iterable, (batches, payloads, decode_slices(payloads, numels)))
+    for own, payload, found in zip(*by_slice, strict=True):
         assert torch.equal(payload, DENSE.encode(own))
-        assert torch.equal(found, decoded(payload, "ternary", numel=numel, like=own))
+        assert torch.equal(found, decoded(payload, "ternary", numel=len(own), like=own))
 
 
 @pytest.mark.parametrize("exponent", [0, 120, 255])

@@ -169,7 +169,7 @@ def partial_site(anchor: Tensor, part: Fragment, weights: Tensor) -> None:
     partial_merge.advance_anchor(anchor, part, merged, answer)
 
 
-@pytest.mark.parametrize(("merge", "kernels_max"), [(dense_site, 3_000), (partial_site, 21_000)])
+@pytest.mark.parametrize(("merge", "kernels_max"), [(dense_site, 3_000), (partial_site, 9_900)])
 def test_a_large_models_merge_has_few_kernels_and_moves_only_payloads(
     merge: Callable[..., None], kernels_max: int, fake_mode, waits: list[torch.device]
 ) -> None:

@@ -7,15 +7,19 @@ Three levels are too coarse for a direction that dominates, or whose rows differ
 tokens of a vocabulary do. So a direction can take several terms, each of which rounds what the
 earlier ones have left. The terms go where the most is left.
 
-All functions take a batch of matrices, and read no value on the host. Cholesky's decomposition
-stands in for QR, which a GPU would do matrix by matrix.
+Most operations are on the thin factors, so batches of different shapes share them in a *stack*.
+No value is read on the host. Cholesky's decomposition stands in for QR, which a GPU would do matrix
+by matrix.
 """
 
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn.functional import hardshrink
+from torch.nn.functional import embedding, hardshrink
 
 _THRESHOLD = 0.2  # of a vector's largest magnitude, as in `gossamer.codec.ternary`
 _DIVISOR_LEAST = 2.0**-120
@@ -24,6 +28,7 @@ _RELATIVE_RIDGE = 1e-12  # above the rounding errors of fp64, which could make a
 _DEPENDENT = 1e-5  # that ridge leaves less of a direction which earlier ones span
 _TERMS_MAX = 4  # of one direction; a further scale would be too small for its byte
 _MATRIX = (1, 2)  # the dimensions of each matrix in a batch
+_PADDED_SHARE = 1 / 4  # of a stack's values, that its factors may have; the fit holds six copies
 
 
 class Terms(NamedTuple):
@@ -39,10 +44,92 @@ class Terms(NamedTuple):
     right: Tensor
 
 
-def fitted_terms(matrices: Tensor, rank: int) -> Terms:
-    """Return `rank` terms for each fp32 matrix, whose sum is close to it."""
-    directions = _levels(_leading_directions(matrices, rank))
-    rest = _inverse_gram(directions) @ _projected(matrices, directions).mT
+class Matrices(NamedTuple):
+    """A batch of fp32 matrices [matrices, rows, columns], and the number of terms for each."""
+
+    values: Tensor
+    rank: int
+
+
+@dataclass(frozen=True)
+class _Stack:
+    """Batches whose factors are padded with zeros to one shape; only the products are separate."""
+
+    batches: Sequence[Matrices]
+
+    @cached_property
+    def shape(self) -> tuple[int, int, int, int]:
+        """The number of all matrices, and their largest rank, rows and columns."""
+        counts, rows, columns = zip(*(values.shape for values, _ in self.batches), strict=True)
+        return sum(counts), max(rank for _, rank in self.batches), max(rows), max(columns)
+
+    @property
+    def is_compact(self) -> bool:
+        count, rank, rows, columns = self.shape
+        numel = sum(values.numel() for values, _ in self.batches)
+        return count * rank * (rows + columns) <= _PADDED_SHARE * numel
+
+    def _padded(self, *shape: int) -> Tensor:
+        like = self.batches[0].values
+        return like.new_zeros(shape) if len(self.batches) > 1 else like.new_empty(shape)
+
+    def _with_parts(self, *stacked: Tensor) -> Iterator[tuple[Matrices, tuple[Tensor, ...]]]:
+        counts = [len(values) for values, _ in self.batches]
+        split = (each.split_with_sizes(counts) for each in stacked)
+        parts = zip(*split, strict=True) if len(counts) > 1 else [stacked]
+        return zip(self.batches, parts, strict=True)
+
+    def row_sums(self) -> Tensor:
+        """Return [matrices, rank, columns], in which each row of a matrix is added once."""
+        count, rank, _, columns = self.shape
+        sums = self._padded(count, rank, columns)
+        for (values, own_rank), (part,) in self._with_parts(sums):
+            num_summed, num_left = divmod(values.shape[1], own_rank)
+            out = part[:, :own_rank, : values.shape[2]]
+            torch.sum(torch.unflatten(values[:, num_left:], 1, (num_summed, own_rank)), 1, out=out)
+            if num_left:
+                out[:, :num_left].add_(values[:, :num_left])
+        return sums
+
+    def projected(self, directions: Tensor) -> Tensor:
+        """Return `matrices @ directions.mT`."""
+        count, rank, rows, _ = self.shape
+        products = self._padded(count, rows, rank)
+        right = directions.mT.contiguous()  # a third faster than with the transposed view
+        for (values, _), (own, out) in self._with_parts(right, products):
+            torch.bmm(values, own[:, : values.shape[2]], out=out[:, : values.shape[1]])
+        return products
+
+    def combined(self, left: Tensor) -> Tensor:
+        """Return `left.mT @ matrices`."""
+        count, rank, _, columns = self.shape
+        products = self._padded(count, rank, columns)
+        for (values, _), (own, out) in self._with_parts(left, products):
+            torch.bmm(own[:, : values.shape[1]].mT, values, out=out[:, :, : values.shape[2]])
+        return products
+
+    def unpadded(self, terms: Terms) -> Iterator[Terms]:
+        """Yield each batch's part of terms that are in the order of their worth."""
+        for (values, rank), (scales, left, right) in self._with_parts(*terms):
+            _, rows, columns = values.shape
+            yield Terms(scales[:, :rank], left[:, :rank, :rows], right[:, :rank, :columns])
+
+
+def fitted_terms(batches: Sequence[Matrices]) -> list[Terms]:
+    """Return terms for each batch, whose sums are close to its matrices."""
+    stacks: list[_Stack] = []
+    for batch in batches:
+        if stacks and (joined := _Stack([*stacks[-1].batches, batch])).is_compact:
+            stacks[-1] = joined
+        else:
+            stacks.append(_Stack([batch]))
+    return [terms for stack in stacks for terms in stack.unpadded(_padded_terms(stack))]
+
+
+def _padded_terms(stack: _Stack) -> Terms:
+    directions = _levels(_leading_directions(stack))
+    rank = directions.shape[1]
+    rest = _inverse_gram(directions) @ stack.projected(directions).mT
     unit = _largest(rest, _MATRIX)
     rest /= unit  # squares could overflow or vanish
     lengths = torch.linalg.vector_norm(directions, dim=2, keepdim=True)
@@ -54,32 +141,25 @@ def fitted_terms(matrices: Tensor, rank: int) -> Terms:
         levels = _levels(rest)
         scales = _best_scales(rest, levels)
         candidates.append((error, scales, levels, directions[:, :count]))
-        rest.addcmul_(levels, scales, value=-1)
+        if num_terms < _TERMS_MAX:
+            rest.addcmul_(levels, scales, value=-1)
     errors, *fields = (torch.cat(field, 1) for field in zip(*candidates, strict=True))
-    chosen = errors.topk(rank, 1).indices
-    scales, left, right = (
-        field.gather(1, chosen.expand(-1, -1, field.shape[2])) for field in fields
-    )
+    firsts = torch.arange(0, errors.numel(), errors.shape[1], device=errors.device)
+    chosen = errors.squeeze(2).topk(rank).indices.add_(firsts.unsqueeze(1))
+    scales, left, right = (embedding(chosen, field.flatten(0, 1)) for field in fields)
     return Terms(scales * unit, left, right)
 
 
-def _leading_directions(matrices: Tensor, rank: int) -> Tensor:
+def _leading_directions(stack: _Stack) -> Tensor:
     """Return an estimate of the leading right singular vectors, as [matrices, rank, columns]."""
-    # Sums of rows are as good a start as a random product, at half its cost.
-    num_summed, num_left = divmod(matrices.shape[1], rank)
-    start = torch.unflatten(matrices[:, num_left:], 1, (num_summed, rank)).sum(1)
-    start[:, :num_left] += matrices[:, :num_left]
+    start = stack.row_sums()  # as good a start as a random product, at half its cost
     start /= _largest(start, _MATRIX)  # each product multiplies by the matrix's scale
-    left = _projected(matrices, start)
+    left = stack.projected(start)
     left /= _largest(left, _MATRIX)
-    guess = (left.mT @ matrices).double()
+    guess = stack.combined(left).double()
     gram = guess @ guess.mT
     gram.diagonal(dim1=1, dim2=2).mul_(1 + _RELATIVE_RIDGE).add_(_DIVISOR_LEAST**2)
     return hardshrink((_whitener(gram) @ guess).float(), _DEPENDENT)
-
-
-def _projected(matrices: Tensor, directions: Tensor) -> Tensor:
-    return matrices @ directions.mT.contiguous()  # a third faster than with the transposed view
 
 
 def _whitener(gram: Tensor) -> Tensor:

@@ -93,6 +93,10 @@ class TileCodec:
         saved_bytes = max(0, DENSE.num_bytes(self.tile.numel) - self.num_bytes)
         return min(max(self.num_bytes // 2, _MASK_BYTES_LEAST), saved_bytes // 2)
 
+    def dense_in(self, span: slice) -> range:
+        """Return the positions of its dense values within a range of the tile."""
+        return range(max(span.start, self.dense.start), min(span.stop, self.dense.stop))
+
     def is_finite(self, body: NDArray[np.uint8]) -> bool:
         """Return whether a tile's bytes were encoded from finite values, and decode to such."""
         if self.rank and body[0] > FIRST_BYTE_MAX:

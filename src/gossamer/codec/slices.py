@@ -1,10 +1,11 @@
-"""The dense slices of a batch of tiles: one `ternary` payload for each, in one call of the codec.
+"""The dense slices of batches of tiles: one `ternary` payload for each, in one call of the codec.
 
 Each slice is padded with zeros to whole blocks. A shorter last block has its digits closer together
 (`TernaryCodec`), so they are first moved to their places in a whole one.
 """
 
 import math
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -15,33 +16,29 @@ from gossamer.codec.partial import DENSE
 from gossamer.codec.ternary import DIGITS
 
 _WIDTH = DENSE.block // DIGITS
+_SCALE_BYTES = DENSE.scale_dtype.itemsize
 
 
 class _Sizes(NamedTuple):
-    """The layout of one slice.
+    """The layout of a batch of slices.
 
     Args:
-        whole, rest: the values in whole blocks, and those in a shorter last one.
+        num_blocks: of each.
+        whole, rest: its values in whole blocks, and those in a shorter last one.
         rest_width: the bytes of the latter.
     """
 
+    num_slices: int
     num_blocks: int
     whole: int
     rest: int
     rest_width: int
 
     @classmethod
-    def of(cls, numel: int) -> _Sizes:
+    def of(cls, count: int, numel: int) -> _Sizes:
         rest = numel % DENSE.block
-        return cls(math.ceil(numel / DENSE.block), numel - rest, rest, math.ceil(rest / DIGITS))
-
-    @property
-    def scale_bytes(self) -> int:
-        return self.num_blocks * DENSE.scale_dtype.itemsize
-
-    @property
-    def code_bytes(self) -> int:
-        return self.whole // DIGITS + self.rest_width
+        num_blocks = math.ceil(numel / DENSE.block)
+        return cls(count, num_blocks, numel - rest, rest, math.ceil(rest / DIGITS))
 
     def last_digits(self, padded: Tensor) -> Tensor:
         """Return the last block's places in padded slices, as [slices, 5, `rest_width`]."""
@@ -49,38 +46,58 @@ class _Sizes(NamedTuple):
             :, :, : self.rest_width
         ]
 
-    def sections(self, payload: Tensor, count: int) -> tuple[Tensor, Tensor]:
-        """Return each slice's scales and codes within the payload of `count` padded slices."""
-        scales, codes = payload.tensor_split([count * self.scale_bytes])
-        codes = codes.view(count, self.num_blocks * _WIDTH)
-        return scales.view(count, self.scale_bytes), codes[:, : self.code_bytes]
+
+def _num_blocks(sizes: Sequence[_Sizes]) -> int:
+    return sum(own.num_slices * own.num_blocks for own in sizes)
 
 
-def encode_slices(values: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the two halves of each row's payload: its scales, and its codes.
+def _by_batch(vector: Tensor, sizes: Sequence[_Sizes], width: int) -> Iterator[Tensor]:
+    """Yield each batch's view [slices, items] of a vector with `width` items for each block."""
+    lengths = [own.num_slices * own.num_blocks * width for own in sizes]
+    parts = vector.split_with_sizes(lengths) if len(sizes) > 1 else [vector]
+    for own, part in zip(sizes, parts, strict=True):
+        yield part.view(own.num_slices, own.num_blocks * width)
+
+
+def _sections(payload: Tensor, sizes: Sequence[_Sizes]) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield each batch's scales and codes within the payload of all padded slices."""
+    scales, codes = payload.tensor_split([_num_blocks(sizes) * _SCALE_BYTES])
+    by_batch = _by_batch(scales, sizes, _SCALE_BYTES), _by_batch(codes, sizes, _WIDTH)
+    for own, own_scales, own_codes in zip(sizes, *by_batch, strict=True):
+        yield own_scales, own_codes[:, : own.whole // DIGITS + own.rest_width]
+
+
+def encode_slices(batches: Sequence[Tensor]) -> list[tuple[Tensor, Tensor]]:
+    """Return, for each batch [slices, values], the halves of its rows' payloads: scales and codes.
 
     A value that is not finite gives a scale that is not.
     """
-    count, numel = values.shape
-    sizes = _Sizes.of(numel)
-    padded = pad(values[:, : sizes.whole], (0, DENSE.block if sizes.rest else 0))
-    if sizes.rest:
-        rest = pad(values[:, sizes.whole :], (0, -sizes.rest % DIGITS))
-        sizes.last_digits(padded).copy_(torch.unflatten(rest, 1, (DIGITS, -1)))
-    return sizes.sections(DENSE.encode(padded.flatten(), checks=False), count)
+    sizes = [_Sizes.of(*values.shape) for values in batches]
+    padded = batches[0].new_zeros(_num_blocks(sizes) * DENSE.block)
+    for own, values, part in zip(
+        sizes, batches, _by_batch(padded, sizes, DENSE.block), strict=True
+    ):
+        if own.whole:
+            part[:, : own.whole].copy_(values[:, : own.whole])
+        if own.rest:
+            rest = pad(values[:, own.whole :], (0, -own.rest % DIGITS))
+            own.last_digits(part).copy_(torch.unflatten(rest, 1, (DIGITS, -1)))
+    return list(_sections(DENSE.encode(padded, checks=False), sizes))
 
 
-def decode_slices(payloads: Tensor, numel: int) -> Tensor:
-    """Return the fp32 values [slices, `numel`] of payloads [slices, bytes]."""
-    count = len(payloads)
-    sizes = _Sizes.of(numel)
-    padded = payloads.new_empty(count, sizes.num_blocks * DENSE.block, dtype=torch.float32)
-    joined = payloads.new_zeros(DENSE.num_bytes(padded.numel()))
-    scales, codes = sizes.sections(joined, count)
-    scales.copy_(payloads[:, : sizes.scale_bytes])
-    codes.copy_(payloads[:, sizes.scale_bytes :])
-    DENSE.decode(joined, padded.view(-1))
-    if sizes.rest:
-        rest = sizes.last_digits(padded).clone(memory_format=torch.contiguous_format)
-        padded[:, sizes.whole : numel] = rest.flatten(1)[:, : sizes.rest]
-    return padded[:, :numel]
+def decode_slices(batches: Sequence[Tensor], numels: Sequence[int]) -> list[Tensor]:
+    """Return the fp32 values [slices, numel] of each batch of payloads [slices, bytes]."""
+    sizes = list(map(_Sizes.of, map(len, batches), numels, strict=True))
+    padded = batches[0].new_empty(_num_blocks(sizes) * DENSE.block, dtype=torch.float32)
+    joined = batches[0].new_zeros(DENSE.num_bytes(len(padded)))
+    for payloads, (scales, codes) in zip(batches, _sections(joined, sizes), strict=True):
+        scales.copy_(payloads[:, : scales.shape[1]])
+        codes.copy_(payloads[:, scales.shape[1] :])
+    DENSE.decode(joined, padded)
+    decoded = []
+    for own, numel, part in zip(sizes, numels, _by_batch(padded, sizes, DENSE.block), strict=True):
+        if own.rest:
+            rest = own.last_digits(part).clone(memory_format=torch.contiguous_format)
+            part[:, own.whole : numel] = rest.flatten(1)[:, : own.rest]
+        decoded.append(part[:, :numel])
+    return decoded

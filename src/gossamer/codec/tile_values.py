@@ -7,13 +7,14 @@ alone, with the same bits on all machines. So a site's ranks decode the rows tha
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from gossamer.codec.factor_fit import Terms, fitted_terms
+from gossamer.codec.factor_fit import Matrices, Terms, fitted_terms
 from gossamer.codec.factors import Factors, decode_factors, encode_factors
 from gossamer.codec.masks import NOTHING, Mask
 from gossamer.codec.partial import TileCodec
@@ -80,22 +81,6 @@ class TileBatch:
     body: Tensor
     masks: TileMasks
 
-    @classmethod
-    def encode(cls, codec: TileCodec, values: Tensor, masks: TileMasks, bases: Bases) -> TileBatch:
-        """Encode fp32 values [tiles, values]; `PartialCodec.check` shows if that was possible."""
-        dense = codec.dense
-        if not codec.rank:
-            return cls(codec, torch.cat(encode_slices(values[:, dense]), 1), masks)
-        matrices = torch.unflatten(values, 1, (codec.tile.rows, -1))
-        encoded, factors = encode_factors(_masked_terms(matrices, codec.rank, masks, bases))
-        factors = masks.without_lines(factors)
-        product = _product(factors, dense, values.new_empty(len(values), codec.num_dense))
-        masks.clear(product, lambda index: bases(index)[dense], dense.start)
-        rest = torch.sub(values[:, dense], product, out=product)
-        batch = cls(codec, torch.cat([encoded, *encode_slices(rest)], 1), masks)
-        batch.factors = factors  # saves their decoding
-        return batch
-
     @cached_property
     def factors(self) -> Factors:
         """Those of matrices, with zeros in the masks' rows and columns."""
@@ -107,7 +92,7 @@ class TileBatch:
     @cached_property
     def dense_values(self) -> Tensor:
         """The values that it adds to the factors' product, in the codec's slice."""
-        return decode_slices(self.body[:, self.codec.factor_bytes :], self.codec.num_dense)
+        return _dense_values([self])[0]
 
     def decode(self, span: slice, bases: Bases, out: Tensor) -> Tensor:
         """Write a span's values to the fp32 `out`, and return that; `bases` are the span's."""
@@ -118,12 +103,65 @@ class TileBatch:
         else:
             out.zero_()
         dense = self.codec.dense
-        start = max(span.start, dense.start)
-        stop = min(span.stop, dense.stop)
-        if start < stop:
-            values = self.dense_values[:, start - dense.start : stop - dense.start]
-            out[:, start - span.start : stop - span.start].add_(values)
+        if shared := self.codec.dense_in(span):
+            values = self.dense_values[:, shared.start - dense.start : shared.stop - dense.start]
+            out[:, shared.start - span.start : shared.stop - span.start].add_(values)
         return out
+
+
+class TileValues(NamedTuple):
+    """The fp32 values [tiles, values] of equal tiles, and what their encoding depends on."""
+
+    codec: TileCodec
+    values: Tensor
+    masks: TileMasks
+    bases: Bases
+
+
+def encode_batches(given: Sequence[TileValues]) -> list[TileBatch]:
+    """Encode batches in shared operations; `PartialCodec.check` shows if that was possible."""
+    terms = iter(_masked_terms([each for each in given if each.codec.rank]))
+    factored = [_factored(each, next(terms)) if each.codec.rank else None for each in given]
+    rests = [
+        each.values[:, each.codec.dense] if found is None else found.rest
+        for each, found in zip(given, factored, strict=True)
+    ]
+    batches = []
+    for each, found, halves in zip(given, factored, encode_slices(rests), strict=True):
+        body = torch.cat(halves if found is None else (found.encoded, *halves), 1)
+        batches.append(TileBatch(each.codec, body, each.masks))
+        if found is not None:
+            batches[-1].factors = found.factors  # saves their decoding
+    return batches
+
+
+class _Factored(NamedTuple):
+    """A batch's factors as bytes and as decoded, and what they leave of its slices."""
+
+    encoded: Tensor
+    factors: Factors
+    rest: Tensor
+
+
+def _factored(given: TileValues, terms: Terms) -> _Factored:
+    codec, values, masks, bases = given
+    dense = codec.dense
+    encoded, factors = encode_factors(terms)
+    factors = masks.without_lines(factors)
+    product = _product(factors, dense, values.new_empty(len(values), codec.num_dense))
+    masks.clear(product, lambda index: bases(index)[dense], dense.start)
+    return _Factored(encoded, factors, torch.sub(values[:, dense], product, out=product))
+
+
+def prepare_slices(batches: Sequence[TileBatch]) -> None:
+    """Decode the `dense_values` of several batches in shared operations."""
+    for batch, values in zip(batches, _dense_values(batches) if batches else (), strict=True):
+        batch.dense_values = values
+
+
+def _dense_values(batches: Sequence[TileBatch]) -> list[Tensor]:
+    payloads = [each.body[:, each.codec.factor_bytes :] for each in batches]
+    return decode_slices(payloads, [each.codec.num_dense for each in batches])
 
 
 def add_products(
@@ -146,8 +184,21 @@ def add_products(
         out.add_(room)
 
 
-def _masked_terms(matrices: Tensor, rank: int, masks: TileMasks, bases: Bases) -> Terms:
+def _masked_terms(given: Sequence[TileValues]) -> list[Terms]:
     """Return terms for the values outside the masks: changes that wait there would attract some."""
+    batches = [Matrices(_without_masked(each), each.codec.rank) for each in given]
+    found = fitted_terms(batches)
+    for each, (matrices, _), terms in zip(given, batches, found, strict=True):
+        for index, mask in each.masks.wide():
+            own = Terms(*(field[index] for field in terms))
+            _lengthen(own, matrices[index], mask, each.bases(index))
+    return found
+
+
+def _without_masked(given: TileValues) -> Tensor:
+    """Return the matrices with zeros in the masks' lines, and in all that wide masks cover."""
+    codec, values, masks, bases = given
+    matrices = torch.unflatten(values, 1, (codec.tile.rows, -1))
     free = masks.free_lines(matrices.device)
     wide = list(masks.wide())
     if free is not None:
@@ -156,10 +207,7 @@ def _masked_terms(matrices: Tensor, rank: int, masks: TileMasks, bases: Bases) -
         matrices = matrices.clone()
     for index, mask in wide:
         mask.clear(matrices[index].view(-1), bases(index), 0)
-    terms = fitted_terms(matrices, rank)
-    for index, mask in wide:
-        _lengthen(Terms(*(field[index] for field in terms)), matrices[index], mask, bases(index))
-    return terms
+    return matrices
 
 
 def _lengthen(terms: Terms, matrix: Tensor, mask: Mask, base: Tensor) -> None:

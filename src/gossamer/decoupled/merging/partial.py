@@ -20,11 +20,18 @@ import torch
 from torch import Tensor
 
 from gossamer.codec.kernels import Runs
-from gossamer.codec.mask_search import answer_masks, common_mask
+from gossamer.codec.mask_search import common_mask
 from gossamer.codec.masks import NOTHING
 from gossamer.codec.partial import TileCodec
 from gossamer.codec.tile_passes import take_sent
-from gossamer.codec.tile_values import Bases, TileBatch, TileMasks, add_products
+from gossamer.codec.tile_values import (
+    TileBatch,
+    TileMasks,
+    TileValues,
+    add_products,
+    encode_batches,
+    prepare_slices,
+)
 from gossamer.codec.tiles import TileKind
 from gossamer.decoupled.merging.outer_step import Coefficients
 from gossamer.decoupled.merging.plan import MergePlan
@@ -63,18 +70,6 @@ class MergedTile(NamedTuple):
     body: Tensor
     mask: bytes
     overlap: Overlap | None
-
-
-def encode_tiles(
-    codec: TileCodec, change: Tensor, earlier: Sequence[bytes] | None, bases: Bases
-) -> tuple[Tensor, list[bytes]]:
-    """Return the bytes and the masks of a site's answer C(`change`), for a batch of equal tiles.
-
-    Args:
-        earlier: the masks of its previous answer, if there was one.
-    """
-    masks = answer_masks(codec, earlier, change, bases)
-    return TileBatch.encode(codec, change, TileMasks(codec, masks), bases).body, masks
 
 
 def merge_tile(
@@ -117,7 +112,7 @@ def merge_tile(
     # Without weights any answer's mask serves: it covers at least what no site has changed.
     mask = common_mask(codec, masks, state.weights) if state.has_weights else min(masks, key=len)
     own_masks = decoded.get(mask) or TileMasks(codec, [mask])
-    update = TileBatch.encode(codec, step.unsqueeze(0), own_masks, state.base)
+    (update,) = encode_batches([TileValues(codec, step.unsqueeze(0), own_masks, state.base)])
     update.decode(slice(0, len(step)), state.base, sent.unsqueeze(0))
     take_sent(state.weights, state.error, step, sent)
     return MergedTile(update.body[0], mask, overlap)
@@ -141,6 +136,7 @@ def _add_factors(
 
 
 def _mean_of_slices(answers: Sequence[TileBatch], shares: Sequence[float]) -> Tensor:
+    prepare_slices(answers)
     mean = torch.zeros_like(answers[0].dense_values[0])
     for answer, share in zip(answers, shares, strict=True):
         mean.add_(answer.dense_values[0], alpha=share)

@@ -16,20 +16,22 @@ import torch
 from torch import Tensor
 
 from gossamer.codec.kernels import Runs
+from gossamer.codec.mask_search import answer_masks
 from gossamer.codec.masks import NOTHING, Mask, needs_weights
 from gossamer.codec.partial import PartialCodec, PartialFormat, masks_in, tensor_of_masks
 from gossamer.codec.tile_passes import advance_by, short_difference
-from gossamer.codec.tile_values import Bases, TileBatch, TileMasks
+from gossamer.codec.tile_values import (
+    Bases,
+    TileBatch,
+    TileMasks,
+    TileValues,
+    encode_batches,
+    prepare_slices,
+)
 from gossamer.codec.tiles import Tile, tiles_of
 from gossamer.comm.checks import checksum
 from gossamer.decoupled.merging.outer_step import OuterState
-from gossamer.decoupled.merging.partial import (
-    MergedTile,
-    TileAnswer,
-    TileState,
-    encode_tiles,
-    merge_tile,
-)
+from gossamer.decoupled.merging.partial import MergedTile, TileAnswer, TileState, merge_tile
 from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.merging.relearning import Overlap
 from gossamer.decoupled.vectors.answers import memory_for_update, placement_of
@@ -37,7 +39,7 @@ from gossamer.decoupled.vectors.tile_batches import (
     Batch,
     Piece,
     ScatteredVector,
-    batches_with_memory,
+    groups_with_memory,
     whole_pieces,
 )
 from gossamer.decoupled.vectors.tile_ranks import (
@@ -188,16 +190,18 @@ def _encode(
     """Return the bytes of an answer's tiles, on the device of `like`, and their masks."""
     bodies = [like.new_empty(0, dtype=torch.uint8)] * max(1, len(codec.tiles))
     masks = [NOTHING] * len(codec.tiles)
-    for batch, change in batches_with_memory(codec.tiles, whole_pieces(codec.tiles), like):
-        write_change(batch, change)
-        own_earlier = None if earlier is None else batch.of(earlier)
-        tile_codec = codec.of_tiles[batch.tile_indices[0]]
-        encoded = encode_tiles(
-            tile_codec, change, own_earlier, _among(read_base, batch.tile_indices)
-        )
-        for index, body, mask in zip(batch.tile_indices, *encoded, strict=True):
-            bodies[index] = body
-            masks[index] = mask
+    for group in groups_with_memory(codec.tiles, whole_pieces(codec.tiles), like):
+        given = []
+        for batch, change in group:
+            write_change(batch, change)
+            tile_codec = codec.of_tiles[batch.tile_indices[0]]
+            bases = _among(read_base, batch.tile_indices)
+            own_earlier = None if earlier is None else batch.of(earlier)
+            own_masks = answer_masks(tile_codec, own_earlier, change, bases)
+            batch.put(own_masks, masks)
+            given.append(TileValues(tile_codec, change, TileMasks(tile_codec, own_masks), bases))
+        for (batch, _), encoded in zip(group, encode_batches(given), strict=True):
+            batch.put(encoded.body.unbind(), bodies)
         beat()
     return torch.cat(bodies), masks
 
@@ -233,13 +237,19 @@ def _apply_here(  # noqa: PLR0917
     base = ScatteredVector(runs)
     bodies = codec.split(queue_copy(payload, values.device))
     masks = codec.masks(payload)
-    for batch, decoded in batches_with_memory(codec.tiles, pieces, values):
+
+    def tiles_of_batch(batch: Batch) -> TileBatch:
         tile_codec = codec.of_tiles[batch.tile_indices[0]]
         body = torch.stack(batch.of(bodies))
-        tiles = TileBatch(tile_codec, body, TileMasks(tile_codec, batch.of(masks)))
-        tiles.decode(batch.span, _among(base.read, batch.places), decoded)
-        for views in base.beside(batch, values, decoded):
-            _PASSES[name](*views)
+        return TileBatch(tile_codec, body, TileMasks(tile_codec, batch.of(masks)))
+
+    for group in groups_with_memory(codec.tiles, pieces, values):
+        work = [(tiles_of_batch(batch), batch, decoded) for batch, decoded in group]
+        prepare_slices([tiles for tiles, batch, _ in work if tiles.codec.dense_in(batch.span)])
+        for tiles, batch, decoded in work:
+            tiles.decode(batch.span, _among(base.read, batch.places), decoded)
+            for views in base.beside(batch, values, decoded):
+                _PASSES[name](*views)
         beat()
 
 

@@ -1,9 +1,11 @@
 """The grouping of a fragment's equal tiles into batches, which share their operations.
 
-On a GPU a batch has as many tiles as its scratch memory allows, as each operation is a launch. On a
-CPU it has no more values than one large tile, so that its passes find more of them in the cache.
+On a GPU each operation is a launch. So a batch has as many tiles as its scratch memory allows, and
+batches that fit into it together form a *group*, which shares the operations on factors and slices.
+On a CPU a group is one batch of at most a large tile's values, which its passes find in the cache.
 """
 
+import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
@@ -42,9 +44,18 @@ class Batch(NamedTuple):
     def shape(self) -> tuple[int, int]:
         return len(self.places), self.span.stop - self.span.start
 
+    @property
+    def numel(self) -> int:
+        return math.prod(self.shape)
+
     def of[T](self, by_tile: Sequence[T]) -> list[T]:
         """Return its tiles' items, of those of all tiles."""
         return [by_tile[index] for index in self.tile_indices]
+
+    def put[T](self, items: Sequence[T], by_tile: list[T]) -> None:
+        """Undo `of`."""
+        for index, item in zip(self.tile_indices, items, strict=True):
+            by_tile[index] = item
 
 
 def whole_pieces(tiles: Sequence[Tile]) -> tuple[Piece, ...]:
@@ -52,21 +63,38 @@ def whole_pieces(tiles: Sequence[Tile]) -> tuple[Piece, ...]:
     return tuple(Piece(index, 0, tile.numel) for index, tile in enumerate(tiles))
 
 
-def batches_with_memory(
+def groups_with_memory(
     tiles: tuple[Tile, ...], pieces: tuple[Piece, ...], like: Tensor
-) -> Iterator[tuple[Batch, Tensor]]:
-    """Yield the batches of a vector of `pieces`, each with fp32 memory on the device of `like`.
+) -> Iterator[list[tuple[Batch, Tensor]]]:
+    """Yield the groups of a vector of `pieces`: batches, with fp32 memory on the device of `like`.
 
-    The memory has the batch's shape, and is valid until the next one.
+    The memory has its batch's shape, and is valid until the next group.
     """
-    batches = _batches(tiles, pieces, TILE_VALUES_MAX if like.is_cpu else DEVICE_BLOCK_VALUES)
-    sizes = [torch.Size(batch.shape).numel() for batch in batches]
-    memory = new_like(like.new_empty(()).expand(max(sizes, default=0)), torch.float32)
-    for batch, size in zip(batches, sizes, strict=True):
-        yield batch, memory[:size].view(batch.shape)
+    groups = _groups(tiles, pieces, is_on_cpu=like.is_cpu)
+    sizes = [[batch.numel for batch in group] for group in groups]
+    memory = new_like(like.new_empty(()).expand(max(map(sum, sizes), default=0)), torch.float32)
+    for group, own in zip(groups, sizes, strict=True):
+        parts = memory[: sum(own)].split_with_sizes(own)
+        yield [(batch, part.view(batch.shape)) for batch, part in zip(group, parts, strict=True)]
 
 
 @lru_cache(maxsize=1024)  # each merge of a fragment asks the same
+def _groups(
+    tiles: tuple[Tile, ...], pieces: tuple[Piece, ...], *, is_on_cpu: bool
+) -> list[list[Batch]]:
+    if is_on_cpu:
+        return [[batch] for batch in _batches(tiles, pieces, TILE_VALUES_MAX)]
+    groups: list[list[Batch]] = []
+    room = 0
+    for batch in _batches(tiles, pieces, DEVICE_BLOCK_VALUES):
+        if batch.numel > room or not groups:
+            groups.append([])
+            room = DEVICE_BLOCK_VALUES
+        groups[-1].append(batch)
+        room -= batch.numel
+    return groups
+
+
 def _batches(tiles: tuple[Tile, ...], pieces: tuple[Piece, ...], values_max: int) -> list[Batch]:
     batches = []
     open_batches: dict[tuple[Tile, int, int], Batch] = {}
