@@ -205,9 +205,14 @@ def train(trial: Trial) -> None:
                 yield task.train_batch(run.worker, run.steps_completed)[rank::ranks]
 
     site = dist.group.WORLD if ranks > 1 else None
-    saved = 0 if trial.counts else 1  # a checkpoint copies the whole state
     parts = {} if has_engine else {"optimizer": optimizer, "site": site}
-    run = gm.join(model=model, **parts, checkpoint_every=saved)
+    is_placed = device.type == "toy" or trial.counts  # the toy device measures no peak
+    run = gm.join(
+        model=model,
+        **parts,
+        checkpoint_every=0 if trial.counts else 1,  # a checkpoint copies the whole state
+        state_on="device" if is_placed else "auto",
+    )
     counting, sizes = ExitStack(), None
     for batch in prepared_batches(run, trial, ranks) if trial.prepares else simulated_batches():
         if trial.kills:

@@ -2,9 +2,9 @@
 
     gossamer launch --attach -- python device_trainer.py FOLDER
 
-`train` knows nothing of Gossamer or the device. Each start of site N adds its state's device to
-FOLDER/starts-N and, if it ends well, writes FOLDER/result-N. With a file FOLDER/kill-N the site is
-killed once. With FOLDER/full-N it runs out of memory whenever the state is on the device.
+`train` knows nothing of Gossamer or the device. Each start of site N adds a line to FOLDER/starts-N
+with its state's devices and, if it ends well, writes FOLDER/result-N. A file FOLDER/kill-N has the
+site killed once, and FOLDER/full-N lets it run out of memory, when its state is on the device.
 """
 
 import json
@@ -24,7 +24,6 @@ from torch import Tensor, nn
 
 WIDTH = 192
 STEPS = 100
-FAILING_STEP = 30
 PACE_S = 0.03
 WAITING_PACE_S = 1.0  # or the run would end before a site has returned
 
@@ -102,8 +101,12 @@ def toy_as_accelerator() -> Iterator[Any]:
 def main(folder: Path) -> None:
     sys.path.insert(0, str(Path(__file__).parents[1]))
     site = os.environ["GOSSAMER_WORKER"]
-    places: list[str] = []
+    has_moved = False
     passes = 0
+
+    def note(text: str) -> None:
+        with (folder / f"starts-{site}").open("a") as starts:
+            starts.write(text)
 
     def on_step() -> None:
         nonlocal passes
@@ -111,27 +114,26 @@ def main(folder: Path) -> None:
         time.sleep(WAITING_PACE_S if any(folder.glob("away-*")) else PACE_S)
         if passes == 1:
             (folder / f"away-{site}").unlink(missing_ok=True)
-            with (folder / f"starts-{site}").open("a") as starts:
-                starts.write(f"{places[-1]}\n")
-        if passes == FAILING_STEP:
-            if (folder / f"kill-{site}").exists():
-                (folder / f"kill-{site}").rename(folder / f"away-{site}")
-                os.kill(os.getpid(), signal.SIGKILL)
-            if (folder / f"full-{site}").exists() and places[-1] == "toy":
-                (folder / f"away-{site}").touch()
-                raise torch.OutOfMemoryError("toy out of memory")
+            note("\ncpu")
+        if has_moved and (folder / f"kill-{site}").exists():
+            (folder / f"kill-{site}").rename(folder / f"away-{site}")
+            os.kill(os.getpid(), signal.SIGKILL)
+        if has_moved and (folder / f"full-{site}").exists():
+            (folder / f"away-{site}").touch()
+            raise torch.OutOfMemoryError("toy out of memory")
 
     with toy_as_accelerator() as sanitizer:
-        from gossamer.program.state import parameters
+        from gossamer.program.state.parameters import UserParameters
 
-        def choose(*args: Any, real: Any = parameters.choose_state_device) -> Any:
-            chosen = real(*args)
-            places.append(chosen[0].type)
-            return chosen
+        def move(values: UserParameters, real: Any = UserParameters.move_if_room) -> bool:
+            nonlocal has_moved
+            if has_moved := real(values):
+                note(f">{values.device.type}")
+            return has_moved
 
         torch.manual_seed(0)
         model = Model(on_step)
-        with patch.object(parameters, "choose_state_device", choose):
+        with patch.object(UserParameters, "move_if_room", move):
             train(model, folder / f"out-{site}")
     assert next(model.parameters()).device.type == "toy"
     result = {"sums": sums_of(model), "races": dict(sanitizer.races)}
@@ -139,7 +141,7 @@ def main(folder: Path) -> None:
 
 
 def check_run(folder: Path, model_folder: Path, num_sites: int) -> list[list[str]]:
-    """Check the sites' weights and `model/`; return the state's device at each site's starts."""
+    """Check the sites' weights and `model/`; return the state's devices at each site's starts."""
     from safetensors.torch import load_model
 
     model = Model()

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -47,7 +47,7 @@ class Case:
         fsdp: the ranks shard the model with `fully_shard`; otherwise each has all of it.
         rejoins: site 0 fails in its second round, and joins again with a new model.
         saves: each round has a checkpoint.
-        free_bytes: those of the device; a state that does not fit there streams through them.
+        free_bytes: those of the device; under "auto" the state moves there, or streams through.
         slow_link: merges are partial.
         without: full names of functions that do nothing at site 0.
     """
@@ -87,6 +87,7 @@ class Checked:
         staged: the bytes that each of those calls has copied to pinned memory, for each byte of
             that matrix which it has changed.
         loans: the fragments of a state in host memory that were copied to the device.
+        places: the types of the devices on which the state of that attempt has been, in order.
         weights: the sum of each parameter at the end.
     """
 
@@ -96,6 +97,7 @@ class Checked:
     updates: int
     staged: list[float]
     loans: int
+    places: list[str]
     weights: list[float]
 
     def waits_by_round(self) -> list[tuple[list[str], int]]:
@@ -231,7 +233,7 @@ def _noted_loans() -> list[bool]:
         loans.append(memory is not None)
         return memory
 
-    patch("gossamer.program.engine.turns._SPARE_BYTES_LEAST", 0).start()
+    patch("gossamer.training.device_room._SPARE_BYTES_LEAST", 0).start()
     patch.object(DeviceRoom, "lend", noting).start()
     return loans
 
@@ -240,6 +242,7 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
     steps: list[tuple[int, list[str]]] = []
     updated: list[int] = []  # the numbers of steps
     staged: list[float] = []
+    places: list[str] = []
     options: dict[str, Any] = {"worker": 0, "state_on": case.state_on}
     if case.saves:
         options |= {"folder": folder, "checkpoint_every": 1}
@@ -250,6 +253,7 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
     def attempt(*, fails: bool) -> list[float]:
         def step(run: gm.Run, loss: Any) -> None:
             round_, before = run.rounds_completed, _peek(model)
+            places.append(run.engine.values.device.type)
             toy_device.staged.clear()
             run.step(loss)
             changed = before[before != _peek(model)]
@@ -267,9 +271,8 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
             if (late := len(steps) - max(updated, default=0) - case.inner_steps) > 0:
                 time.sleep(min(0.02 * 2**late, 5.0))
 
-        steps.clear()
-        updated.clear()
-        staged.clear()
+        for noted in (steps, updated, staged, places):
+            noted.clear()
         model = _model().to("toy")
         if case.fsdp:
             _shard(model)
@@ -290,7 +293,8 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
                 attempt(fails=True)
         weights = attempt(fails=False)
     races = dict(sanitizer.races)
-    return Checked(races, len(sanitizer.kernels), steps, len(updated), staged, sum(loans), weights)
+    counts = len(sanitizer.kernels), steps, len(updated), staged, sum(loans)
+    return Checked(races, *counts, [place for place, _ in groupby(places)], weights)
 
 
 if __name__ == "__main__":

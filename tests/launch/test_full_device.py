@@ -34,6 +34,6 @@ def test_a_trainer_that_fills_its_device_returns_with_the_state_on_the_host(tmp_
     assert done.returncode == 0, console
     assert "has died (exit code 1): torch.OutOfMemoryError: toy out of memory" in console
     assert device_trainer.check_run(tmp_path, tmp_path / "run/model", 2) == [
-        ["toy"],
-        ["toy", "cpu"],
+        ["cpu>toy"],
+        ["cpu>toy", "cpu"],
     ]

@@ -11,24 +11,32 @@ pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.usefixtur
 
 THREE_LEVELS = {"fragments": 2, "codec": "ternary", "codec_down": "ternary"}  # the others have int4
 FREQUENT = {"fragments": 2, "outer_learning_rate": 1, "outer_momentum": 0, "merge_every": "auto"}
+PAPER = {"fragments": 2, "quorum": 2, "due_steps": 1}
+STAYS = ("gossamer.program.engine.proxy.EngineProxy.may_move_state",)
+MOVED = {"state_on": "auto", "free_bytes": 1 << 30}
 CASES = {
-    "default, rejoin": Case(rejoins=True, rounds=8),
-    "default, fsdp": Case(settings=THREE_LEVELS, ranks=2, fsdp=True, saves=True),
+    "default, rejoin, moved": Case(rejoins=True, rounds=8, **MOVED),
+    "default, fsdp, moved": Case(settings=THREE_LEVELS, ranks=2, fsdp=True, saves=True, **MOVED),
     "default, host": Case(settings={"fragments": 2}, state_on="host", rounds=8),
     "default, streamed": Case(
-        settings=THREE_LEVELS, state_on="auto", free_bytes=20 << 20, saves=True
+        settings=THREE_LEVELS, state_on="auto", free_bytes=11 << 20, saves=True
     ),
     "default, fsdp, partial, streamed": Case(
-        settings=FREQUENT, ranks=2, fsdp=True, state_on="auto", free_bytes=12 << 20, slow_link=True
+        settings=FREQUENT, ranks=2, fsdp=True, state_on="auto", slow_link=True, without=STAYS
     ),
-    "paper": Case("decoupled_diloco", settings={"fragments": 2, "quorum": 2, "due_steps": 1}),
-    "factored_gossip": Case("factored_gossip", inner_steps=2, rounds=3, ranks=2),
-    "gasloc": Case("gasloc", inner_steps=2, rounds=3, saves=True),
-    "local_mixvr": Case("local_mixvr", inner_steps=2, rounds=3),
+    "paper": Case("decoupled_diloco", settings=PAPER),
+    "factored_gossip, moved": Case("factored_gossip", inner_steps=2, rounds=3, ranks=2, **MOVED),
+    "gasloc, moved": Case("gasloc", inner_steps=2, rounds=3, saves=True, **MOVED),
+    "local_mixvr, moved": Case("local_mixvr", inner_steps=2, rounds=3, **MOVED),
 }
 FURTHER_CASES = {
     "default, two ranks": Case(ranks=2),
+    "default, partial, moved": Case(settings=FREQUENT, slow_link=True, saves=True, **MOVED),
+    "default, fsdp, partial, moved": Case(
+        settings=FREQUENT, ranks=2, fsdp=True, slow_link=True, **MOVED
+    ),
     "default, fsdp, host": Case(ranks=2, fsdp=True, state_on="host", rounds=8),
+    "paper, moved": Case("decoupled_diloco", settings=PAPER, **MOVED),
     "diloco, fsdp, rejoin": Case("diloco", ranks=2, fsdp=True, rejoins=True, rounds=8),
 }
 
@@ -41,7 +49,11 @@ def test_no_streams_race(name: str, tmp_path: Path) -> None:
     for rank in ranks:
         assert not rank.races, "\n".join(rank.races)
         assert rank.streams > 1 or case.state_on == "host"
-        assert (rank.loans > 3) == (case.state_on == "auto")
+        if "moved" in name:
+            assert rank.places == ["cpu", "toy"]
+        else:
+            assert rank.places == ["toy" if case.state_on == "device" else "cpu"]
+            assert (rank.loans > 3) == ("streamed" in name)
         assert rank.updates > 1  # the last may be the final average
         assert rank.weights == of_other_site
         if case.state_on == "host":  # later updates are decoded into pinned memory

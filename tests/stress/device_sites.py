@@ -2,7 +2,7 @@
 
     python tests/stress/device_sites.py    # as root, with openssh-server and rsync
 
-All sites must keep their state on the device, and end with the weights of `model/`.
+All sites must move their state to the device, and end with the weights of `model/`.
 """
 
 import shutil
@@ -31,7 +31,7 @@ def main() -> None:
         program = [warm_python.COLD, device_trainer.__file__, str(root)]
         print(hosts.gossamer(*words, "--", *program).output())
         starts = device_trainer.check_run(root, hosts.work / "run/model", len(NAMES))
-    assert starts == [["toy"], ["toy", "toy"], ["toy"]], starts
+    assert starts == [["cpu>toy"], ["cpu>toy", "cpu>toy"], ["cpu>toy"]], starts
     print("all sites have the weights of model/")
     shutil.rmtree(root)
 

@@ -7,6 +7,8 @@ The device computes with the bits of the CPU, so each run has to give what it gi
 
 import asyncio
 import gc
+import threading
+import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -40,6 +42,7 @@ from gossamer.codec.partial import PartialFormat
 from gossamer.codec.tile_values import TileBatch
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
+from gossamer.comm.state import shared_tensors, tensors_by_name
 from gossamer.comm.tags import Tag
 from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.errors import ConfigError, NonFiniteError
@@ -621,6 +624,7 @@ def test_a_loop_of_ones_own_on_the_device(is_default: bool, tmp_path: Path) -> N
             optimizer=optimizer,
             worker=worker,
             folder=tmp_path / "run",
+            state_on="device",
         ) as run:
             while not run.over:
                 optimizer.zero_grad()
@@ -795,7 +799,7 @@ def joined(folder: Path, method: Method, device: str, **options: Any) -> tuple[T
 def test_a_loop_moves_only_what_it_sends(method: Method, tmp_path: Path) -> None:
     """A model's values leave, and as many arrive. With state on the host it takes twice that."""
     expected, _ = joined(tmp_path / "cpu", method, "cpu")
-    weights, models = joined(tmp_path / "device", method, "toy")
+    weights, models = joined(tmp_path / "device", method, "toy", state_on="device")
     assert torch.equal(weights, expected)
     # One of the two fragments leaves just before or after a boundary, and some scalars cross too.
     assert 1.5 < models < 2.51
@@ -838,32 +842,76 @@ class OwnMethod(gm.DiLoCo):
 
 
 @pytest.mark.parametrize(
-    ("method", "free_models", "state_on", "device", "why"),
+    ("method", "spare_models", "state_on", "places", "why"),
     [
-        (gm.DiLoCo, 53, "auto", "toy", "only payloads"),
-        (gm.DiLoCo, 52, "auto", "cpu", "more than 10%"),  # three of them go to training
-        (partial(build_method, RECOMMENDED, {}), 28, "auto", "toy", "only payloads"),
-        (partial(build_method, RECOMMENDED, {}), 27, "auto", "cpu", "more than 10%"),
-        (gm.DiLoCo, 0, "device", "toy", "only payloads"),
-        (gm.DiLoCo, 1000, "host", "cpu", 'state_on is "host"'),
-        (OwnMethod, 1000, "auto", "cpu", "of your own"),
-        (OwnMethod, 1000, "device", "toy", "only payloads"),
+        (gm.DiLoCo, 20, "auto", ["cpu", "toy"], "only payloads"),
+        (gm.DiLoCo, 19, "auto", ["cpu", "cpu"], "leave it only"),
+        (partial(build_method, RECOMMENDED, {}), 10, "auto", ["cpu", "toy"], "only payloads"),
+        (partial(build_method, RECOMMENDED, {}), 9, "auto", ["cpu", "cpu"], "leave it only"),
+        (gm.DiLoCo, 0, "device", ["toy", "toy"], "only payloads"),
+        (gm.DiLoCo, 1000, "host", ["cpu", "cpu"], 'state_on is "host"'),
+        (OwnMethod, 1000, "auto", ["cpu", "cpu"], "of your own"),
+        (OwnMethod, 1000, "device", ["toy", "toy"], "only payloads"),
     ],
 )
-def test_the_state_is_on_the_device_where_there_is_clearly_room(
+def test_the_state_moves_to_a_device_whose_steps_leave_ample_room(
     monkeypatch: pytest.MonkeyPatch,
     *,
     method: Callable[[], Method],
-    free_models: int,
+    spare_models: int,
     state_on: Any,
-    device: str,
+    places: list[str],
     why: str,
 ) -> None:
-    monkeypatch.setattr(Module, "free_bytes", free_models * MODEL_BYTES)
+    monkeypatch.setattr(Module, "free_bytes", 1 << 40)
+    monkeypatch.setattr("gossamer.training.device_room._SPARE_BYTES_LEAST", 0)
     model = Deep().build().to("toy")
-    own = gm.join("127.0.0.1:1", method=method(), model=model, state_on=state_on).given.program
-    assert own.values.whole.device.type == device
-    assert why in (own.values.device_note or "")
+    joined = gm.join("127.0.0.1:1", method=method(), model=model, state_on=state_on)
+    values = joined.given.program.values
+    first = values.whole.device.type
+    monkeypatch.setattr(Module, "returned_bytes", (1 << 40) - spare_models * MODEL_BYTES)
+    with sanitized():
+        if values.may_move:
+            values.move_if_room()
+    assert [first, values.whole.device.type] == places
+    assert why in (values.device_note or "")
+
+
+@pytest.mark.parametrize("rooms", [(1e9, 1e9), (1e9, 0), (0, 1e9)])
+def test_a_sites_ranks_move_their_state_only_together(
+    rooms: tuple[float, float], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    room_here = threading.local()
+    monkeypatch.setattr("gossamer.program.state.state_device.room_bytes", lambda _: room_here.size)
+
+    def moves(site: ThreadSite, room: float) -> tuple[bool, str]:
+        room_here.size = room
+        values = UserParameters(vectors().to("toy"), None, site)
+        return values.move_if_room(), values.flat.device.type
+
+    sites = thread_sites(2)
+    with sanitized(), ThreadPoolExecutor(2) as two:
+        found = list(two.map(moves, sites, rooms))
+        list(two.map(ThreadSite.close, sites))
+    assert found == [(True, "toy") if all(rooms) else (False, "cpu")] * 2
+
+
+def test_a_payload_that_has_come_before_the_states_move_follows_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    method, move = gm.FactoredGossip(inner_steps=2, mix1="pair"), UserParameters.move_if_room
+    moves = []
+
+    def late(values: UserParameters) -> bool:
+        time.sleep(0.3)  # the other worker begins its next round with Mix1
+        moves.append(move(values))
+        return moves[-1]
+
+    monkeypatch.setattr(UserParameters, "move_if_room", late)
+    with sanitized() as sanitizer:
+        weights, _ = joined(tmp_path / "device", method, "toy")
+    assert moves == [True] and not sanitizer.races
+    assert torch.equal(weights, joined(tmp_path / "cpu", method, "cpu")[0])
 
 
 def test_a_model_on_several_devices_keeps_its_state_on_the_host() -> None:
@@ -874,10 +922,22 @@ def test_a_model_on_several_devices_keeps_its_state_on_the_host() -> None:
         gm.join("127.0.0.1:1", method=gm.DiLoCo(), model=model, state_on="device")
 
 
-@pytest.mark.parametrize("name", ["factored_gossip", "local_mixvr", "async_diloco"])
-def test_a_loop_with_its_state_on_the_device_ends_and_resumes(name: str, tmp_path: Path) -> None:
+def storages_of(run: Any) -> list[torch.UntypedStorage]:
+    """Return the memory of a site's vectors; whoever holds it after their move has stale values."""
+    ctx, state = run.network.process.measurements._running
+    named = tensors_by_name(ctx.replica, shared_tensors(state))
+    return [own.untyped_storage() for own in named.values() if own.is_floating_point()]
+
+
+MOVING = ["factored_gossip", "gasloc", "local_mixvr", "decoupled_diloco"]
+ONLY_IN_RECIPES = {"a2cid2", "ad_psgd", "data_parallel", "dsgd"}
+FURTHER_MOVING = sorted(METHODS.keys() - ONLY_IN_RECIPES - {*MOVING})
+
+
+@pytest.mark.parametrize("name", [*MOVING, *scheduled(*FURTHER_MOVING)])
+def test_a_loop_whose_state_moves_to_the_device_ends_and_resumes(name: str, tmp_path: Path) -> None:
     """Predictions, closures, buffers, checkpoints and the final model, as on the CPU."""
-    method, task = METHODS[name](inner_steps=2, **HYPERPARAMETERS[name]), Words()
+    method, task = METHODS[name](inner_steps=2, **HYPERPARAMETERS.get(name, {})), Words()
 
     def train(device: str, rounds: int) -> dict[str, Tensor]:
         torch.manual_seed(0)
@@ -898,20 +958,30 @@ def test_a_loop_with_its_state_on_the_device_ends_and_resumes(name: str, tmp_pat
             return task.predict(model, moved(task.probe_batch(), torch.device(device)))
 
         with (
+            sanitized() as sanitizer,
             coordinator_and_syncers(folder, method, workers=1, rounds=rounds) as address,
             gm.join(
                 address, method=method, model=model, optimizer=optimizer, predict=predict,
                 folder=folder,
             ) as run,
         ):  # fmt: skip
+            is_watched = device == "toy" and run.rounds_completed == 0
+            on_host = list(map(weakref.ref, storages_of(run))) if is_watched else []
             while not run.over:
                 step = closure if method.makes_own_steps else optimizer.step(closure)
                 run.step(step, num_samples=1)
+                if on_host and run.rounds_completed == 2:  # a round after the move
+                    gc.collect()  # the device's own code has cycles
+                    assert not any(storage() is not None for storage in on_host)
+                    on_host = []
+            assert run.engine.values.flat.device.type == device and not on_host
+        assert not sanitizer.races
         return {key: value.cpu() for key, value in model.state_dict().items()}
 
-    for rounds in (2, 3)[: 1 if method.num_syncers else 2]:
+    for rounds in (3, 5)[: 1 if method.num_syncers else 2]:
         on_toy, on_cpu = train("toy", rounds), train("cpu", rounds)
-        assert all(torch.equal(value, on_cpu[key]) for key, value in on_toy.items())
+        if name != "decoupled_diloco":  # whose merges depend on timing
+            assert all(torch.equal(value, on_cpu[key]) for key, value in on_toy.items())
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -1130,11 +1200,10 @@ def test_a_turns_copies_use_the_room_that_the_steps_leave(
 ) -> None:
     monkeypatch.setattr(Module, "free_bytes", 1 << 40)
     monkeypatch.setattr(Module, "returned_bytes", (1 << 40) - 4 * 4 * room_values)
-    monkeypatch.setattr("gossamer.program.engine.turns._SPARE_BYTES_LEAST", 0)
-    place = ANYWHERE._replace(vectors=1e12)
+    monkeypatch.setattr("gossamer.training.device_room._SPARE_BYTES_LEAST", 0)
     with sanitized() as sanitizer:
-        check_writes_and_copies(vectors(dtype).to("toy"), place=place)
-        with looping(vectors(dtype).to("toy"), place=place) as network:
+        check_writes_and_copies(vectors(dtype).to("toy"))
+        with looping(vectors(dtype).to("toy")) as network:
             reads = [[FIRST], [SECOND], [THIRD]]
             assert all(copy.is_cpu for copy in network.take(Turn(reads=reads, limit=2)))
             for _ in range(2):  # the first copies' room is free again
@@ -1177,25 +1246,28 @@ def test_each_lack_of_memory_leaves_more_of_the_device(
 ) -> None:
     monkeypatch.setenv(MARK_VARIABLE, str(tmp_path / "of-a-rank" / "mark"))
 
-    def use(state_on: Any = "auto") -> tuple[str, bool]:
+    def use() -> tuple[bool, bool]:
         model = Deep().build().to("toy")
-        joined = gm.join("127.0.0.1:1", method=gm.DiLoCo(), model=model, state_on=state_on)
+        joined = gm.join("127.0.0.1:1", method=gm.DiLoCo(), model=model)
         values = joined.given.program.values
         with sanitized():
-            return values.device.type, values.may_stream
+            return values.may_move, values.may_stream
 
     note_full_device(error := torch.OutOfMemoryError(), "device", is_resident=True)
-    assert use() == ("toy", False) and 'state_on="host"' in error.__notes__[0]
+    assert use() == (True, True) and 'state_on="host"' in error.__notes__[0]
     note_full_device(torch.OutOfMemoryError(), "auto", is_resident=True)
-    assert use() == ("cpu", True)
+    assert use() == (False, True)
     note_full_device(torch.OutOfMemoryError(), "auto", is_resident=False)
-    assert use() == ("cpu", False)
-    assert use("device") == ("toy", False)
+    assert use() == (False, False)
+    joined = gm.join(
+        "127.0.0.1:1", method=gm.DiLoCo(), model=Deep().build().to("toy"), state_on="device"
+    )
+    assert joined.given.program.values.device.type == "toy"
 
 
 def test_a_copy_has_the_update_that_found_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
     """The update's exact values reach the host's vector only after the turn has been queued."""
-    monkeypatch.setattr("gossamer.program.engine.turns._SPARE_BYTES_LEAST", 0)
+    monkeypatch.setattr("gossamer.training.device_room._SPARE_BYTES_LEAST", 0)
     lend, asked = DeviceRoom.lend, []
 
     def all_but_the_first(*given: Any) -> Tensor | None:
@@ -1204,7 +1276,7 @@ def test_a_copy_has_the_update_that_found_no_room(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(DeviceRoom, "lend", all_but_the_first)
     with sanitized() as sanitizer:
-        check_writes_and_copies(vectors().to("toy"), place=ANYWHERE._replace(vectors=1e12))
+        check_writes_and_copies(vectors().to("toy"))
     assert len(asked) > 1 and not sanitizer.races
 
 

@@ -273,7 +273,8 @@ class Context(Outlet, Protocol):
     def rounds(self, state: MethodState) -> AsyncIterator[Round]:
         """Yield the remaining rounds. Between rounds a run is saved and measured, and workers join.
 
-        Increments `state.rounds_completed` after each pass of the loop body.
+        Increments `state.rounds_completed` after each pass of the loop body. Between rounds the
+        vectors of the state and the replica may move to a device, unless the method is a user's.
         """
 
     def refresh_members(self, round_: Round, *, to_repeat: bool = False) -> Round:

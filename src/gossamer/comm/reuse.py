@@ -34,12 +34,14 @@ def reusing_memory(
     payloads = peers + (peers > 0 and codec != PLAIN)  # the own one too, if it is encoded
     if isinstance(parameters, ShardedTensor) and numel is None:  # ranks decode whole payloads
         _keep_shards(parameters, kind, vectors + payloads)
+        del parameters  # they may move to a device
         yield  # after an error the ranks may be gone; a restart of the method frees the memory
-        _keep_shards(parameters, kind, 0)
+        _keep_shards(ctx.replica.parameters, kind, 0)
         return
     numel = numel or parameters.numel()
     whole = numel * parameters.dtype.itemsize
     payload = whole if codec == PLAIN else codec_of(codec).num_bytes(numel)
+    del parameters
     with keeping_blocks([whole] * vectors + [payload] * payloads):
         yield
 
@@ -61,13 +63,21 @@ def reusing_fragments(anchor: Tensor, fragments: Sequence[Fragment]) -> Iterator
         yield
     elif isinstance(anchor, ShardedTensor):
         ranges = [[(piece.start, piece.stop) for piece in part.slices] for part in fragments]
-        anchor.group.post(_keep_fragments, anchor, ranges, count)
+        group = anchor.group
+        group.post(_keep_fragments, anchor, ranges, count)
+        del anchor  # it may move to a device
         yield  # after an error the ranks may be gone
-        anchor.group.post(_keep_fragments, anchor, ranges, 0)
+        group.post(_free_fragments)
     else:
-        largest = max(part.numel for part in fragments)
-        with keeping_blocks([largest * anchor.itemsize] * count):
+        largest = max(part.numel for part in fragments) * anchor.itemsize
+        del anchor
+        with keeping_blocks([largest] * count):
             yield
+
+
+@on_ranks
+def _free_fragments(group: ShardGroup) -> None:
+    keep_blocks("fragments", [])
 
 
 @on_ranks

@@ -9,7 +9,8 @@ from torch import Tensor
 
 from gossamer.comm.context import MethodState
 from gossamer.errors import ConfigError
-from gossamer.sharding import ShardedTensor
+from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, on_ranks, posted
+from gossamer.sharding.group import uses_device
 from gossamer.stored.states import open_progress
 from gossamer.training.devices import to_device
 from gossamer.training.replica import Replica
@@ -130,16 +131,31 @@ def make_room(state: MethodState, learners: Iterable[int]) -> None:
 
 
 def settle(state: MethodState, replica: Replica) -> None:
-    """Move the tensors of a state that came from a file or a donor to the replica's device.
+    """Move a state's tensors to the replica's device: after a resume, a join or the replica's move.
 
     Integers are a method's counters, which it reads one by one, and stay in host memory.
     """
-    device = replica.parameters.device
     for name, value in _fields(state).items():
         if isinstance(value, Tensor) and value.is_floating_point():
-            setattr(state, name, to_device(value, device))
+            setattr(state, name, beside_parameters(value, replica))
     for name, residual in state.residuals.items():
-        state.residuals[name] = to_device(residual, device)
+        state.residuals[name] = beside_parameters(residual, replica)
+
+
+def beside_parameters(tensor: Tensor, replica: Replica) -> Tensor:
+    """Return a tensor on the device of the replica's parameters; not copied if it is there."""
+    if not isinstance(tensor, ShardedTensor):
+        return to_device(tensor, replica.parameters.device)
+    if tensor.is_in_host_memory and tensor.group.device.type != "cpu":
+        return posted(tensor.group, shard_to_device, tensor).view(tensor.shape)
+    return tensor
+
+
+@on_ranks
+@uses_device
+def shard_to_device(group: ShardGroup, shard: LocalShard) -> LocalShard:
+    """Return a rank's part of a tensor on that rank's device."""
+    return LocalShard(shard.placement, to_device(shard.local, group.device))
 
 
 def tensors_by_name(replica: Replica, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -83,7 +83,7 @@ class FoundingSettings(Settings):
     state_on: StateOn = Field(
         default="auto",
         description="place of the outer state in programs that give `gm.join` no `state_on`: the "
-        'model\'s "device", the "host", or with "auto" the device if it clearly has room',
+        'model\'s "device", the "host", or with "auto" the device if the first round leaves room',
     )
     keep_checkpoints: int = Field(
         default=CHECKPOINTS_KEPT,

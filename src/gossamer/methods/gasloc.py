@@ -74,6 +74,7 @@ from gossamer.comm.news import News, steps_by_speed
 from gossamer.comm.reuse import reusing_memory
 from gossamer.comm.slice_average import SliceState
 from gossamer.comm.slow_links import TimedMix
+from gossamer.comm.state import beside_parameters
 from gossamer.methods.base import (
     Sends,
     allow_unstable,
@@ -237,6 +238,7 @@ class GASLoC(FittedGossip):
         fit = self._link_fit(ctx, state)
         with reusing_memory(ctx, "mix", peers=peers):
             async for round_ in ctx.rounds(state):
+                point = beside_parameters(point, ctx.replica)
                 if not await fit.takes_round(round_, point):
                     await self._round(ctx, round_, state, point, has_trained=fit.has_trained)
 

@@ -131,9 +131,9 @@ class LocalMixVR(Mu2SGD):
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(DoubleMomentumState, state)
-        w, x = state.iterate, ctx.replica.parameters
-        averaged = (w, x) if self.anytime_averaging else (w,)
         async for round_ in ctx.rounds(state):
+            w, x = state.iterate, ctx.replica.parameters
+            averaged = (w, x) if self.anytime_averaging else (w,)
             points = CommonVectors(ctx, *averaged)
             sync = (round_.index + 1) * (self.local_steps + 1)  # the round's last step
             for t in range(sync - self.local_steps, sync):

@@ -173,8 +173,8 @@ def join(
         events: function that is called in another thread with events: rounds, joins and losses
             of workers, and the end. Its errors are logged.
         state_on: where the flat vector and the method's state are kept: on the model's "device",
-            which is faster, or in "host" memory. "auto": on the device if they take at most a tenth
-            of its free memory, after gradients and optimizer state.
+            which is faster, or in "host" memory. "auto": on the host in the first round, and then
+            on the device if they take at most a quarter of the memory that the steps have left.
         proxy: URL of an HTTP proxy for addresses that cannot be reached directly,
             "http://HOST:PORT".
 

@@ -1020,6 +1020,8 @@ class SiteRun(Run):
             project=proxy.project,
             renew_statistics=proxy.renew_statistics if norm_layers(proxy.model) else None,
             may_revise=lambda: proxy.steps_here > 0 and not self._is_exiting,
+            may_move_state=proxy.may_move_state,
+            move_state=proxy.move_state,
             keep_frozen=proxy.keep_frozen,
             write_template=partial(write_template, proxy, self.inputs.tokenizer),
             await_conclusion=proxy.await_conclusion if self.inputs.has_trainer else None,

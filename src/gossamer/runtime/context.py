@@ -34,7 +34,7 @@ from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Tr
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.points import prepare_differences
 from gossamer.comm.rules import Rules
-from gossamer.comm.state import keep_private
+from gossamer.comm.state import beside_parameters, keep_private
 from gossamer.comm.tags import DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
@@ -66,7 +66,7 @@ from gossamer.runtime.letterbox import LetterKey
 from gossamer.runtime.mailbox import LOOKS, Average, Key
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.progress import Progress
-from gossamer.training.devices import to_device, to_host
+from gossamer.training.devices import to_host
 from gossamer.training.layout import gather
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
@@ -266,6 +266,11 @@ class WorkerContext(Outlet, Mail):
     def guard_updates(self, state: MethodState, judge: Judge | None) -> None:
         """Check all training from now on, before the method sees it; see `UpdateGuard`."""
         self._guard = UpdateGuard(self, self._parts, state, judge)
+
+    def note_moved(self) -> None:
+        """Free the vectors that are kept from round to round, as the replica has moved."""
+        if self._guard is not None:
+            self._guard.drop_copy()
 
     def end_guard(self) -> None:
         """Free the guard's memory, as the method has ended."""
@@ -495,8 +500,7 @@ class WorkerContext(Outlet, Mail):
                 raise
             progress.counter += 1
             progress.in_vain_s.pop((src, tag.phase), None)
-            if self._copies:
-                payload = to_device(payload, self.replica.parameters.device)
+            payload = beside_parameters(payload, self.replica)  # which may have moved since it came
         try:
             if isinstance(read, ShapeCheck):
                 payload = read(payload)
@@ -662,9 +666,9 @@ class WorkerContext(Outlet, Mail):
         has_payload = letter is not None and letter.payload.numel() > 0
         if has_payload and self.worker not in self.syncers:
             self.progress.mark("exchange")
-        if letter is None or not self._copies:
+        if letter is None or (letter.payload.dtype is torch.uint8 and not self._copies):
             return letter
-        payload = to_device(letter.payload, self.replica.parameters.device)
+        payload = beside_parameters(letter.payload, self.replica)
         if payload is letter.payload:
             return letter
         return replace(letter, payload=payload)

@@ -82,6 +82,11 @@ class ShardedTensor(Tensor, Handle):
         """See `ShardGroup.shard`."""
         return self._values_of.key, self._first, self._end
 
+    @property
+    def is_in_host_memory(self) -> bool:
+        """True unless the ranks keep the values on their devices."""
+        return self._values_of.device.type == "cpu"
+
     def lies_like(self, other: Tensor) -> bool:
         """Return whether each element of `other` is on the same rank and device as this one's."""
         return (

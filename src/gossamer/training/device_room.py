@@ -1,8 +1,8 @@
 """A GPU's spare memory, through which a state in host memory streams for a merge's arithmetic.
 
-The state stays on the host if it could crowd out a program's activations. Once some steps have
-shown their peak, the GPU may still have room for a few fragments. Those are then copied to it,
-which takes no CPU time, and the same functions run there. A fragment without room takes the CPU.
+The state is on the host in the first round, and stays if it could crowd out the activations. Once
+some steps have shown their peak, the GPU may have room for a few fragments. Those are then copied
+to it, which takes no CPU time, and the same functions run there. One without room takes the CPU.
 
 A site's ranks exchange values in host memory, so each takes only its own part of a pass to its GPU.
 An update gives the same bits there as on the CPU, so the ranks need not agree on their room.
@@ -25,8 +25,15 @@ OF_RANK = "room"
 """The key of a rank's `DeviceRoom` in `ShardGroup.kept`."""
 
 _SHARE = 1 / 4  # of the spare memory; later steps may need more than earlier ones
+_SPARE_BYTES_LEAST = 1 << 30  # the libraries for factors take memory of their own
 _SCRATCH_COPIES = 4  # of a fragment, that the work on it takes beside itself
 _PIECE_VALUES = 1 << 22  # a program's own batches wait behind one piece at most
+
+
+def room_bytes(device: torch.device) -> float:
+    """Return the memory of a device that merges may begin to use, by the steps' peak so far."""
+    spare = spare_bytes(device)
+    return _SHARE * spare if spare >= _SPARE_BYTES_LEAST else 0.0
 
 
 class DeviceRoom:

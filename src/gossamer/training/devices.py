@@ -99,7 +99,12 @@ def current_device(device: torch.device) -> AbstractContextManager[object]:
 
 
 def device_thread(device: torch.device, name: str) -> ThreadPoolExecutor:
-    """Return a thread whose current device is `device`, with the caller's defaults.
+    """Return a thread that begins with `thread_setup`."""
+    return ThreadPoolExecutor(1, thread_name_prefix=name, initializer=thread_setup(device))
+
+
+def thread_setup(device: torch.device) -> Callable[[], None]:
+    """Return a function that makes `device` a thread's current one, with the caller's defaults.
 
     These are its default device, and its current stream.
     """
@@ -117,7 +122,7 @@ def device_thread(device: torch.device, name: str) -> ThreadPoolExecutor:
         if default.type != "cpu":
             torch.set_default_device(default)
 
-    return ThreadPoolExecutor(1, thread_name_prefix=name, initializer=begin)
+    return begin
 
 
 def own_stream(device: torch.device) -> AbstractContextManager[None]:

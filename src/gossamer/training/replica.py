@@ -133,6 +133,10 @@ class Replica:
         if len(self.early_losses) < EARLY_STEPS:
             self.early_losses.append(loss.clone() if isinstance(loss, Tensor) else loss)
 
+    def use_moved(self, parameters: Tensor, buffers: Tensor, counters: Tensor) -> None:
+        """Take copies of its vectors on another device; only between two rounds."""
+        vars(self).update(parameters=parameters, buffers=buffers, counters=counters)
+
     def __setattr__(self, name: str, value: object) -> None:
         if name == "parameters" and vars(self).get(name, value) is not value:
             raise ConfigError(

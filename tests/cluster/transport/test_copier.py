@@ -176,7 +176,7 @@ def test_a_worker_copies_no_long_payload_in_its_event_loop(
         return payload
 
     monkeypatch.setattr(FROM_DEVICE, noted)
-    monkeypatch.setattr("gossamer.runtime.context.to_device", noted)
+    monkeypatch.setattr(TO_DEVICE, noted)
     two_loops(tmp_path)
     assert in_loop and not any(in_loop)
 

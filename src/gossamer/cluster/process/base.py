@@ -11,7 +11,14 @@ import logging
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
+from contextlib import (
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -85,7 +92,13 @@ from gossamer.runtime.participant import Participant
 from gossamer.runtime.peers import Peers
 from gossamer.runtime.workload import tally_of
 from gossamer.sharding import ShardedTensor
-from gossamer.training.devices import current_device, device_thread, numerics_of
+from gossamer.training.devices import (
+    current_device,
+    device_thread,
+    numerics_of,
+    own_stream,
+    thread_setup,
+)
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.utils.cores import use_share_of_cores
@@ -153,6 +166,7 @@ class Process(Participant):
         self.progress = ProcessProgress(trains_on_cpu=model_device.type == "cpu")
         self.logged = LoggedValues()
         self._copier = Copier(self._device, self.progress.run)
+        self._later_stream = ExitStack()  # see `_follow_replica`
         self._trainer: ThreadTrainer | None = None  # of the method's present run
         self.stopped = False
 
@@ -243,6 +257,7 @@ class Process(Participant):
             self.notices.entered(),
             light_collector(),
             current_device(self._device),
+            self._later_stream,
             self._reporting_outcome(),
         ):
             try:
@@ -885,6 +900,19 @@ class Process(Participant):
                     warned.add(message)
                     notify("certificate_expires", message)
             await asyncio.sleep(self._report_every_s)
+
+    def _follow_replica(self) -> None:
+        """Let all threads work as if the replica had begun on the device that it is on now."""
+        device = self._replica.parameters.device
+        if device == self._device:
+            return
+        self._device = device
+        self._later_stream.enter_context(own_stream(device))
+        for thread in (self._thread, self._arithmetic):
+            thread.submit(thread_setup(device))
+        self._copier.use_device(device)
+        if self._trainer is not None:
+            self._trainer.use_device(device)
 
     async def _in_thread[R](self, what: str, work: Callable[..., R], *args: Any) -> R:
         """Run `work(*args)` in the training thread, with no time limit, and return its result.

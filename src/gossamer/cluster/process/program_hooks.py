@@ -36,6 +36,8 @@ class ProgramHooks(NamedTuple):
     project: Callable[[], None] = lambda: None
     renew_statistics: Callable[[], bool] | None = None  # of a model with batch normalisation
     may_revise: Callable[[], bool] = lambda: False  # it has trained, and goes on after its loop
+    may_move_state: Callable[[], bool] = lambda: False
+    move_state: Callable[[], bool] = lambda: False  # the replica's vectors, to the model's device
     keep_frozen: Callable[[Sequence[str]], None] | None = None  # see `share_start`
     write_template: Callable[[Path], None] | None = None
     await_conclusion: Callable[[dict[str, Any]], float | None] | None = None  # of a Trainer

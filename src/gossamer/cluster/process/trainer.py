@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal
 
+import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
@@ -362,6 +363,10 @@ class ThreadTrainer:
         """Return whether a copy of all parameters after each step would slow training down."""
         is_copied = self._parts is not None and self._parts.copies_parameters
         return is_copied or self._replica.parameters.nbytes >= LARGE_MODEL_BYTES
+
+    def use_device(self, device: torch.device) -> None:
+        """Follow the replica to another device."""
+        self._side_stream = SideStream(device)
 
     def scratch(self) -> Tensor:
         return self._engine.scratch()

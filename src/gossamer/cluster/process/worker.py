@@ -66,6 +66,7 @@ from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.cluster.storage.checkpoint import SMALL_BYTES, SavedMoments, WorkerCheckpoints
 from gossamer.cluster.storage.home import Home
 from gossamer.comm.context import MethodState
+from gossamer.comm.state import settle
 from gossamer.comm.tasks import in_background
 from gossamer.decoupled.messages import RoundPassed
 from gossamer.errors import CheckpointError, Interrupted, OutOfSync, TooLate
@@ -307,6 +308,7 @@ class WorkerProcess(Process, Worker):
         return late_sites.end_late(self.member)
 
     async def _enter(self) -> MethodState | None:
+        self._follow_replica()  # an eviction may have interrupted `_move_state`
         entering = super()._enter()
         if not self.job.shares_final_model:
             return await entering
@@ -916,6 +918,20 @@ class WorkerProcess(Process, Worker):
         has_rounds_left = index < ctx.num_rounds
         if has_rounds_left and await self.early_end.is_last_boundary(self.member, ctx, index):
             await self._end_early(state)
+        elif has_rounds_left and self._program.may_move_state():
+            await self._move_state(state)
+
+    async def _move_state(self, state: MethodState) -> None:
+        """Move the replica and the method's state to the model's device, if that has room.
+
+        At a boundary no method has work under way, and each looks its vectors up afterwards.
+        """
+        what = "moving its state to its device"
+        if await self._in_thread(what, self._program.move_state):
+            self._follow_replica()
+            await self._in_thread(what, settle, state, self._replica)
+            assert self._ctx is not None
+            self._ctx.note_moved()
 
     async def _end_early(self, state: MethodState) -> None:
         """Make the completed round the method's last, and save and evaluate it as such."""

@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Outgoing
+from gossamer.comm.state import shard_to_device
 from gossamer.runtime.context import in_host_memory
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks, posted
-from gossamer.sharding.group import uses_device
-from gossamer.training.devices import SideStream, device_thread, to_device, to_host
+from gossamer.training.devices import SideStream, device_thread, thread_setup, to_device, to_host
 
 LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thread takes to begin
 
@@ -74,6 +74,12 @@ class Copier:
         self._outgoing = weakref.WeakValueDictionary[int, Copy]()  # by the payload's id
         self._failure: Future[None] = Future()
 
+    def use_device(self, device: torch.device) -> None:
+        """Follow the replica to another device; copies that have begun end on the former one."""
+        self._device = device
+        self._thread.submit(thread_setup(device))
+        self._side_stream = SideStream(device)
+
     def outgoing(self, message: Outgoing) -> Tensor | Copy:
         """Return a message's payload in host memory, or a `Copy` that will put it there.
 
@@ -102,7 +108,7 @@ class Copier:
         An encoded letter stays in host memory, where it is checked and logged, until it is decoded.
         """
         if isinstance(payload, ShardedTensor):
-            return self._on_ranks(_to_device, payload, "copying a payload to its devices")
+            return self._on_ranks(shard_to_device, payload, "copying a payload to its devices")
         if is_letter and payload.dtype is torch.uint8:
             return payload
         work = partial(to_device, payload, self._device)
@@ -149,9 +155,3 @@ class Copier:
 @on_ranks
 def _to_host(group: ShardGroup, payload: LocalShard) -> LocalShard:
     return LocalShard(payload.placement, to_host(payload.local))
-
-
-@on_ranks
-@uses_device
-def _to_device(group: ShardGroup, payload: LocalShard) -> LocalShard:
-    return LocalShard(payload.placement, to_device(payload.local, group.device))

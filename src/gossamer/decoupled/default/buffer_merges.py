@@ -69,6 +69,7 @@ class LearnerBuffers:
         ctx = self._ctx
         state = self._state
         step = self._state.step
+        self._chunks = _chunks_of([ctx.replica.buffers, ctx.replica.counters])  # they may move
         large_bytes = [0] * len(self._chunks)
         for index, chunk in enumerate(self._chunks):
             digest = await ctx.compute(checksum, chunk)

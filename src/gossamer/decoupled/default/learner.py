@@ -178,6 +178,7 @@ class DefaultLearner:
                     await self._round(round_.index)
 
     async def _round(self, round_index: int) -> None:
+        self._step_receiver.begin_round()
         self._is_last_round = round_index + 1 == self.ctx.num_rounds
         await self._buffers.send(self._step_s)
         await self._train_round()

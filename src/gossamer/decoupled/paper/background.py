@@ -126,6 +126,7 @@ class BackgroundLearner(PaperLearner):
     async def _end_round(self) -> None:
         await self._send_copies()
         await self._answer_anew()
+        self._rooms.clear()  # the vectors may move to a device
 
     async def _answer_anew(self) -> None:
         """Copy and send the unsent fragments again, after the update guard has checked them."""

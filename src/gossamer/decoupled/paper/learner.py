@@ -72,6 +72,7 @@ class PaperLearner:
                     await self._round()
 
     async def _round(self) -> None:
+        self._step_receiver.begin_round()
         async with self.ctx.task_group() as tasks:
             serving = tasks.start(self._serve())
             while self._account.length.steps_left():

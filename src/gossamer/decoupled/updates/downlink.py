@@ -330,6 +330,10 @@ class StepReceiver:
         # Partial updates come so often that some fall between a request and its reply.
         self._tracks_requests = ctx.encoding.has_partial_merges
 
+    def begin_round(self) -> None:
+        """Look the anchor up again, as it may have moved to a device."""
+        self.weights.vector = self._state.anchor
+
     async def take(self, syncer: int, kind: str, part: Fragment) -> Update | None:
         """Read a syncer's update, and return it with the fragment's new weights as its payload.
 

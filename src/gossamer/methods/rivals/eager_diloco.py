@@ -57,6 +57,7 @@ from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.outer_step import outer_step
 from gossamer.comm.shown import check_finite
+from gossamer.comm.state import beside_parameters
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.training.replica import Replica
 
@@ -103,6 +104,7 @@ class EagerDiLoCo(Method):
         mean = torch.empty_like(state.anchor)
         delta = torch.empty_like(state.anchor)
         async for round_ in ctx.rounds(state):
+            mean, delta = beside_parameters(mean, replica), beside_parameters(delta, replica)
             await ctx.compute(mean.copy_, state.latest)
             async with ctx.task_group() as tasks:
                 averaging = tasks.start(self._average(ctx, round_, state, mean))

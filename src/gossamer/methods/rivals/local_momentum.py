@@ -78,9 +78,9 @@ class LocalMomentum(Method):
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(LocalMomentumState, state)
-        x = ctx.replica.parameters
-        averaged = (x, state.momentum) if self.average_momentum else (x,)
         async for round_ in ctx.rounds(state):
+            x = ctx.replica.parameters
+            averaged = (x, state.momentum) if self.average_momentum else (x,)
             common = CommonVectors(ctx, *averaged)
             for _ in range(self.inner_steps):
                 (gradient,) = await ctx.gradients([x])

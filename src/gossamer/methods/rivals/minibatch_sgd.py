@@ -46,8 +46,8 @@ class MinibatchSGD(Method):
         return True
 
     async def run(self, ctx: Context, state: MethodState) -> None:
-        x = ctx.replica.parameters
         async for round_ in ctx.rounds(state):
+            x = ctx.replica.parameters
             (gradient,) = await ctx.gradients([x], self.inner_steps)
             agreed = await all_reduce_until_complete(ctx, round_, "gradient", gradient)
             x.sub_(gradient, alpha=ctx.replica.learning_rate)

@@ -85,8 +85,8 @@ class SGP(Method):
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(SGPState, state)
         replica = ctx.replica
-        numerator, weight = state.mass[:-1], state.mass[-1:]
         async for round_ in ctx.rounds(state):
+            numerator, weight = state.mass[:-1], state.mass[-1:]
             for step in range(self.inner_steps):
                 before = replica.parameters.clone()
                 await ctx.train(1)

@@ -74,8 +74,8 @@ class Storm(Method):
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(StormState, state)
-        x = ctx.replica.parameters
         async for round_ in ctx.rounds(state):
+            x = ctx.replica.parameters
             for step in range(self.inner_steps):
                 if round_.index == step == 0:
                     (gradient,) = await ctx.gradients([x])

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from gossamer.notices import notify
 from gossamer.program.engine.first_loss import FirstLoss
 from gossamer.program.engine.handoff import (
     Answer,
@@ -34,6 +35,7 @@ from gossamer.program.ranks.commands import (
     CallEvaluate,
     Conclude,
     End,
+    MoveState,
     Refresh,
     RefreshRest,
     Request,
@@ -185,6 +187,7 @@ class UserEngine:
         self._weights.begin()
         self._handoff.status.copies_parameters = not self.values.is_shared()
         device = self.replica.model_device or torch.device("cpu")
+        self._handoff.status.may_move_state = device.type != "cpu" and self.values.may_move
         setup.user_state.generators = GlobalGenerators(device)
         self._loop_checks.begin()
         self._mark_points()
@@ -396,6 +399,8 @@ class UserEngine:
             case Refresh() | RefreshRest():
                 self._refresh(request)
                 self._answer(None)
+            case MoveState():
+                self._answer(self._move_state())
             case _:
                 if isinstance(request, CallEvaluate):
                     self.rounds_completed = command.rounds_completed
@@ -443,6 +448,20 @@ class UserEngine:
             schedule = program.rates.state(self.replica.worker) | self._scaling.state()
             self._inbox.publish_schedule(schedule)
             program.optimizer.check()
+
+    def _move_state(self) -> bool:
+        self._handoff.status.may_move_state = False
+        # The method could not write to tensors that a loop's inference mode has made.
+        with self._handoff.worker.copying(), torch.inference_mode(False):
+            has_moved = self.values.move_if_room()
+        if has_moved:
+            self._use_moved_state()
+        if self.site.is_leader and (note := self.values.device_note):
+            notify("state_device", note, severity="detail")
+        return has_moved
+
+    def _use_moved_state(self) -> None:
+        self.replica.use_moved(self.values.whole, self.values.floats, self.values.integers)
 
     def _end_training(self, request: Conclude | End, command: SiteCommand) -> None:
         """Adopt the worker's outcome, and give the model its last weights."""

@@ -154,6 +154,7 @@ class LoopStatus:
     Attributes:
         steps_here: the steps that this process has done itself.
         loop_s, loop_began_s, copies_parameters: see `PartsEngine`.
+        may_move_state: the state is on the host only until the steps' peak is known.
         outcome: the worker's summary or error, which all ranks get at the same step.
     """
 
@@ -161,6 +162,7 @@ class LoopStatus:
     loop_s: float = 0.0
     loop_began_s: float = 0.0
     copies_parameters: bool = True
+    may_move_state: bool = False
     outcome: EndOfPart | None = None
 
 

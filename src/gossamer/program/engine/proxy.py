@@ -28,6 +28,7 @@ from gossamer.program.ranks.commands import (
     Conclude,
     KeepFrozen,
     LoadUserState,
+    MoveState,
     Project,
     ReadBounds,
     ReadModel,
@@ -40,6 +41,7 @@ from gossamer.program.ranks.commands import (
     Train,
 )
 from gossamer.program.state.optimizer import UserMoments
+from gossamer.program.state.state_device import STEPS_MEASURED
 from gossamer.training.devices import to_device
 from gossamer.training.layout import new_like
 from gossamer.training.probes import log_probabilities
@@ -160,6 +162,15 @@ class EngineProxy:
     def begin_method(self) -> None:
         """Mark the flat vector as current, so that it overwrites the model before the next step."""
         self._handoff.note_new_method()
+
+    def may_move_state(self) -> bool:
+        """Return whether `move_state` is due: it is called once, when the steps' peak is known."""
+        return self._handoff.status.may_move_state and self.steps_here >= STEPS_MEASURED
+
+    def move_state(self) -> bool:
+        """Move the replica's vectors to the model's device if that has room; return whether so."""
+        self._scratch = None
+        return bool(self._ask(MoveState()))
 
     def check_finite(self, parts: Sequence[Tensor]) -> None:
         """Raise `NonFiniteError` if any of these parameter tensors has a NaN or an infinity."""

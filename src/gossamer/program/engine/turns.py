@@ -39,10 +39,10 @@ from gossamer.program.ranks.commands import (
 from gossamer.program.state.frozen_layers import FrozenLayers
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import ParameterPart, shapes_of
+from gossamer.program.state.state_device import STEPS_MEASURED
 from gossamer.program.state.write_checks import WriteChecks
 from gossamer.runtime.participant import Stopped
-from gossamer.training.device_room import OF_RANK, DeviceRoom
-from gossamer.training.devices import spare_bytes
+from gossamer.training.device_room import OF_RANK, DeviceRoom, room_bytes
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn
 from gossamer.utils.pinned import pinned_blocks
@@ -57,8 +57,6 @@ from gossamer.utils.streams import (
 )
 
 _HOST = torch.device("cpu")
-_SPARE_BYTES_LEAST = 1 << 30  # the libraries for factors take memory of their own
-_STEPS_MEASURED = 2  # the second is the first that begins with the optimizer's state
 
 
 def _ranges_of(slices: Sequence[slice]) -> Ranges:
@@ -183,6 +181,12 @@ class TurnEngine(UserEngine):
         self._frozen.close()
         pinned_blocks.clear()
 
+    def _use_moved_state(self) -> None:
+        super()._use_moved_state()
+        self.replica.room = None
+        self.site.keep_for_shards(OF_RANK, None)
+        pinned_blocks.clear()
+
     # ------------------------------------------------------------------------------------ hand-offs
 
     def _parts_in(self, ranges: Ranges) -> list[ParameterPart]:
@@ -262,9 +266,9 @@ class TurnEngine(UserEngine):
 
     def _measure_room(self) -> None:
         """Find the device's room for a state on the host, once the steps' peak is known."""
-        if not self._has_measured_room and self.steps_here >= _STEPS_MEASURED:
+        if not self._has_measured_room and self.steps_here >= STEPS_MEASURED:
             self._has_measured_room = True
-            if self.values.may_stream and spare_bytes(self._device) >= _SPARE_BYTES_LEAST:
+            if self.values.may_stream and room_bytes(self._device):
                 is_exact = decodes_like_host(self._device)  # or the CPU keeps the work
                 self.replica.room = DeviceRoom(self._device) if is_exact else None
                 self.site.keep_for_shards(OF_RANK, self.replica.room)

@@ -56,6 +56,10 @@ class RefreshRest:
     """Copy the schedulers' state and the tensors that are saved but not averaged."""
 
 
+class MoveState:
+    """Move the flat vectors to the model's device if it has room; return whether they are there."""
+
+
 class ReadMoments:
     """Return the optimizers' state."""
 
@@ -133,7 +137,7 @@ Query = (
 )
 """The requests that are answered at once, and may call the user's code."""
 
-Request = Train | TakeTurn | Refresh | RefreshRest | Conclude | End | Query
+Request = Train | TakeTurn | Refresh | RefreshRest | MoveState | Conclude | End | Query
 _REQUEST_TYPES = {kind.__name__: kind for kind in get_args(Request)}
 
 

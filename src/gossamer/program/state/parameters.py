@@ -28,10 +28,16 @@ from gossamer.program.ranks.site import (
     share_of,
     whole_of,
 )
-from gossamer.program.state.state_device import ANYWHERE, StatePlace, choose_state_device
+from gossamer.program.state.state_device import (
+    ANYWHERE,
+    StatePlace,
+    choose_state_device,
+    measured_state_device,
+)
 from gossamer.runtime.identity.description import describe, frozen_checksum
 from gossamer.runtime.identity.weights import totals_of
 from gossamer.training.buffers import BufferLayout
+from gossamer.training.devices import to_device
 from gossamer.training.layout import (
     WRAPPED,
     ParameterLayout,
@@ -194,6 +200,28 @@ class UserParameters:
         tensors = *self.tensors().values(), *self.master_tensors().values()
         device, *others = {tensor.device for tensor in tensors}
         return device.type == "cuda" and not others
+
+    @property
+    def may_move(self) -> bool:
+        """True if the vectors belong on the model's device, unless the steps need its memory."""
+        return self._place.allowed == "state" and self.may_stream
+
+    def move_if_room(self) -> bool:
+        """Move the flat vectors to the model's device if all ranks have room; return whether so."""
+        site = self._site
+        wanted = self.tensors()[0].device if self.may_move else None
+        self.device, self.device_note = measured_state_device(
+            self._place, wanted, self.flat.nbytes, site
+        )
+        if self.device == self.flat.device:
+            return False
+        self.flat = to_device(self.flat, self.device)
+        self.pieces = self._split(self.flat)
+        self.whole = site.combine(self.flat, self.shapes, sets_device=True)
+        if site.size == 1:
+            self.floats = to_device(self.floats, self.device)
+            self.integers = to_device(self.integers, self.device)
+        return True
 
     def read(self) -> None:
         """Copy all of the model's parameters and buffers to the flat vectors, as at the start."""
@@ -385,11 +413,11 @@ class UserParameters:
         return {index for index, size in enumerate(sizes) if size < self.layout.dtype.itemsize}
 
     @as_one_call
-    def sample(self, slots: Slots = None) -> Tensor:
+    def sample(self, slots: Slots, device: torch.device) -> Tensor:
         """Return one vector of values sampled from this rank's part of each selected parameter."""
         tensors = self._parameters(slots).values()
-        samples = [sampled(tensor).to(self.device, self.flat.dtype) for tensor in tensors]
-        return torch.cat([self.flat.new_empty(0), *samples])
+        samples = [sampled(tensor).to(device, self.flat.dtype) for tensor in tensors]
+        return torch.cat([self.flat.new_empty(0, device=device), *samples])
 
     def copies(self, slots: Slots = None) -> dict[int, Tensor]:
         """Return the selected parameters that are replicated (not `DTensor`s), by layout index."""

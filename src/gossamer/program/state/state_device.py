@@ -2,8 +2,9 @@
 
 On the model's device the state is faster, as only outgoing messages are copied to host memory. But
 a program's activations are not known before it trains, and may fill the device. So by default the
-state goes there only if it takes a small fraction of the free memory. A site that runs out of
-memory all the same is restarted with less on its device (`gossamer.cluster.full_device`).
+state begins in host memory. It moves once, between two rounds, if the steps so far have left ample
+room. A site whose later steps run out of memory all the same is restarted with less on its device
+(`gossamer.cluster.full_device`).
 """
 
 from collections.abc import Sequence
@@ -13,15 +14,16 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.full_device import DeviceUse, allowed_use, mark_full
+from gossamer.decoupled.vectors.device_check import decodes_like_host
 from gossamer.errors import ConfigError
 from gossamer.membership.settings import StateOn
 from gossamer.methods.base import SITE_VECTORS, Method
 from gossamer.program.ranks.site import Site, local_part
-from gossamer.runtime.memory import free_bytes
+from gossamer.training.device_room import room_bytes
 from gossamer.utils.units import format_bytes
 
-TRAINING_VECTORS = 3  # that training has yet to allocate: a gradient and two moments
-ROOM_SHARE = 0.1  # of the remaining free memory; the rest is left for activations
+STEPS_MEASURED = 2
+"""The steps that show a program's peak: the second is the first with the optimizer's state."""
 
 _HOST = torch.device("cpu")
 
@@ -40,7 +42,8 @@ ANYWHERE = StatePlace("auto", SITE_VECTORS)
 def state_place(state_on: StateOn, method: Method) -> StatePlace:
     """Validate the `state_on` setting, and turn "auto" into "host" for a user-defined method.
 
-    Such a method may create tensors on the CPU. Raises `ConfigError` for an unknown value.
+    Such a method may create tensors on the CPU, or keep one from round to round. Raises
+    `ConfigError` for an unknown value.
     """
     if state_on not in get_args(StateOn):
         raise ConfigError(f'state_on: got {state_on!r}; allowed: "auto", "device", "host"')
@@ -51,7 +54,7 @@ def state_place(state_on: StateOn, method: Method) -> StatePlace:
 def choose_state_device(
     place: StatePlace, parameters: Sequence[Tensor], vector_bytes: int, site: Site
 ) -> tuple[torch.device, str | None]:
-    """Choose the model's device or host memory for the outer state, alike on all ranks of a site.
+    """Choose the outer state's first place, the model's device or the host, alike on all ranks.
 
     The outer state is the flat parameter vector, and the method's vectors of the same size.
     Returns the device, and the reason for the user, which is None for a model on the CPU.
@@ -63,9 +66,7 @@ def choose_state_device(
     Raises `ConfigError` if `state_on` is "device", and a rank's parameters are on several devices.
     """
     state_on = place.state_on
-    state_bytes = round(place.vectors * vector_bytes)
-    parts = [local_part(parameter) for parameter in parameters]
-    devices = list(dict.fromkeys(part.device for part in parts))
+    devices = list(dict.fromkeys(local_part(parameter).device for parameter in parameters))
     device = devices[0] if len(devices) == 1 else _HOST
     obstacle = None
     if len(devices) > 1:
@@ -77,8 +78,7 @@ def choose_state_device(
     elif state_on == "auto" and place.allowed != "state":
         obstacle = f'this site has run out of memory on {device}; `state_on="device"` tries again'
     elif state_on == "auto":
-        training_bytes = TRAINING_VECTORS * sum(part.nbytes for part in parts)
-        obstacle = _lack_of_room(device, state_bytes, training_bytes)
+        obstacle = f"the first round has yet to show how much of {device} the steps need"
     num_obstacles, num_spread = site.sum([obstacle is not None, len(devices) > 1])
     if state_on == "device" and num_spread:
         raise ConfigError(
@@ -87,7 +87,36 @@ def choose_state_device(
         )
     if all(device.type in ("cpu", "meta") for device in devices):
         return _HOST, None
-    state = f"the outer state (about {format_bytes(state_bytes)})"
+    return _decided(device, place.vectors * vector_bytes, obstacle, num_obstacles)
+
+
+def measured_state_device(
+    place: StatePlace, device: torch.device | None, vector_bytes: int, site: Site
+) -> tuple[torch.device, str]:
+    """Do `choose_state_device` for "auto", once some steps have shown their peak.
+
+    Args:
+        device: the model's; None if this rank's state has to stay on the host.
+    """
+    state_bytes = place.vectors * vector_bytes
+    obstacle = None
+    if device is None:
+        obstacle = "the model is not on one GPU"
+    elif state_bytes > (room := room_bytes(device)):
+        obstacle = (
+            f"the steps leave it only {format_bytes(round(room))} of {device}; "
+            f'`state_on="device"` (`gm.join`, [cluster]) is faster if it fits'
+        )
+    elif not decodes_like_host(device):
+        obstacle = f"{device} decodes an update to other bits than a CPU does"
+    (num_obstacles,) = site.sum([obstacle is not None])
+    return _decided(device or _HOST, state_bytes, obstacle, num_obstacles)
+
+
+def _decided(
+    device: torch.device, state_bytes: float, obstacle: str | None, num_obstacles: float
+) -> tuple[torch.device, str]:
+    state = f"the outer state (about {format_bytes(round(state_bytes))})"
     if num_obstacles:
         why = obstacle or "another process of the site has no room for its part on a device"
         return _HOST, f"{state} is in host memory: {why}"
@@ -107,17 +136,3 @@ def note_full_device(error: BaseException, state_on: StateOn, *, is_resident: bo
         error.add_note("From its next start on, this site leaves more GPU memory to training")
     else:
         error.add_note('`gm.join(..., state_on="host")` leaves more GPU memory to training')
-
-
-def _lack_of_room(device: torch.device, state_bytes: int, training_bytes: int) -> str | None:
-    """Return a reason why `state_bytes` may not fit on a device; None if there is ample room."""
-    free = free_bytes(device)[device.type]
-    if free is None:
-        return f"the free memory of {device} is not known"
-    room = max(0, free - training_bytes)
-    if state_bytes <= ROOM_SHARE * room:
-        return None
-    return (
-        f"it would take more than {ROOM_SHARE:.0%} of the {format_bytes(room)} that {device} has "
-        f'left for activations; `state_on="device"` (`gm.join`, [cluster]) is faster if it fits'
-    )

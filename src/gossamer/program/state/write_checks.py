@@ -55,6 +55,7 @@ class AverageChecks(WeightObserver):
     def __init__(self, values: UserParameters, site: Site) -> None:
         self._values = values
         self._site = site
+        self._device = values.device  # of all samples, also after the state has moved
         self._overwrites = OverwriteCheck()
         self._moves = FrozenCheck()
         self._watched: set[int] | None = None  # slots that the overwrite check samples; None: all
@@ -65,12 +66,12 @@ class AverageChecks(WeightObserver):
             self.is_overwritten = True
 
     def before_merge(self) -> None:
-        self._moves.trained(self._values.sample(self._values.frozen()))
+        self._moves.trained(self._values.sample(self._values.frozen(), self._device))
 
     def after_merge(self, slots: Collection[int], *, trains_next: bool) -> None:
         self.is_overwritten = False
         frozen = self._values.frozen()
-        if frozen and self._moves.exchanged(self._values.sample(frozen)):
+        if frozen and self._moves.exchanged(self._values.sample(frozen, self._device)):
             _warn_of_moves(self._values, self._site, frozen[0])
         if self._overwrites.awaits_average:
             self._overwrites.agreed(self._sample())
@@ -94,7 +95,7 @@ class AverageChecks(WeightObserver):
         check.before(self._sample())
 
     def _sample(self) -> Tensor:
-        return self._values.sample(self._watched)
+        return self._values.sample(self._watched, self._device)
 
 
 class WriteChecks(WeightObserver):

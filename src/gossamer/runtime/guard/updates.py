@@ -112,6 +112,10 @@ class UpdateGuard:
         if self._judge is not None:
             self._judge.note_losses(total, num_steps)
 
+    def drop_copy(self) -> None:
+        """Free its memory for a base, between two rounds."""
+        self._own_copy = None
+
     def before_gradients(self) -> None:
         """Keep the buffers, which a forward pass may change."""
         if not self._trainings and 0 < self._replica.buffers.numel() <= BUFFERS_MAX:
