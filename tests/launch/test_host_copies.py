@@ -31,8 +31,9 @@ from gossamer.launch.ssh.replacement import Replacements
 from gossamer.membership.protocol import STATE_COPY_BYTES, BestRound, BestVerdict
 from gossamer.report import bill
 from gossamer.utils.checkpoint_folders import seal
-from gossamer.utils.run_files import EMA_STEPS, round_name
+from gossamer.utils.run_files import EMA_STEPS, REVISED_ELSEWHERE, round_name
 from harnesses.folder_hosts import FolderHosts
+from harnesses.notices import Notices
 from harnesses.ssh_hosts import put
 
 pytestmark = [
@@ -244,8 +245,7 @@ def test_a_fetch_after_the_programs_end_completes_the_early_one(
     put(worker, {"summary.json": '{"rounds_completed": 6}', "model/weights": "merged!"})
     put(worker, {"model/index": "not in the revised model"})
     nodes = run.nodes("a,b")
-    early = Download()
-    fetch_model(home, nodes, early, is_early=True)
+    fetch_model(home, Download(nodes), is_early=True)
     copy = home / ("delivered" if is_delivered else "") / "worker-000/model"
     assert (copy / "weights").read_text() == "merged!"
     assert select_newest(home).rounds != 6
@@ -255,7 +255,7 @@ def test_a_fetch_after_the_programs_end_completes_the_early_one(
         shutil.copystat(worker / "model/weights", worker / ".revised/weights")
         adopt_revised(worker, worker / ".revised")
     inode = (copy / "weights").stat().st_ino
-    fetch_model(home, nodes, Download())
+    fetch_model(home, Download(nodes))
     selection = select_newest(home)
     assert (selection.rounds, selection.is_revised, selection.paths) == (6, is_revised, {0: copy})
     assert files_below(copy) == files_below(worker / "model")
@@ -288,7 +288,7 @@ def test_a_delivered_model_comes_from_all_hosts_that_have_it(
     monkeypatch.setattr(parallel_fetch, "shell_on", shells.get)
     home = run.root / "home"
     home.mkdir()
-    assert fetch_model(home, run.nodes("a,b"), Download())
+    assert fetch_model(home, Download(run.nodes("a,b")))
     first, second = (home / "delivered" / name for name in names)
     assert first.read_bytes() == weights
     assert first.samefile(second)
@@ -327,6 +327,42 @@ def test_a_parallel_fetch_that_breaks_is_continued(run: Run) -> None:
     (run.root / "a/hidden").unlink()
     fetch()
     assert (run.root / "home/weights").read_bytes() == weights
+
+
+@pytest.mark.parametrize(
+    ("summary", "result", "code", "logins"),
+    [
+        ({}, "model/weights", "0", 1),
+        ({REVISED_ELSEWHERE: True}, "model/weights", "0", 3),
+        ({"failure": "it has diverged"}, "model/weights", "0", 3),
+        ({}, "final.safetensors", "0", 3),  # a recipe's, which is one of several in a mean
+        ({}, "model/weights", "130", 3),
+    ],
+)
+def test_a_lost_host_is_waited_for_unless_another_has_the_final_model(
+    run: Run,
+    monkeypatch: pytest.MonkeyPatch,
+    notices: Notices,
+    *,
+    summary: dict[str, Any],
+    result: str,
+    code: str,
+    logins: int,
+) -> None:
+    monkeypatch.setattr("gossamer.launch.ssh.node.RETRY_PAUSES_S", (0, 0, 0))
+    label = json.dumps({"rounds_completed": 6} | summary)
+    put(run.worker("b"), {"summary.json": label, result: "trained"})
+    put(run.folder("b", "site-1"), {"exit": code, "run/site-1/worker-1.outcome": "finished"})
+    download = Download(run.nodes("a,b"))
+    (run.root / "a/hidden").touch()
+    for lost in download.nodes[:2]:
+        lost.close()
+    home = run.root / "home"
+    home.mkdir()
+    assert fetch_model(home, download)
+    assert (home / "worker-001" / result).read_text() == "trained"
+    assert [each.host for each in download.nodes] == ["b"]
+    assert notices.codes.count("connection_lost") == logins
 
 
 @pytest.mark.parametrize("has_ended", [False, True])

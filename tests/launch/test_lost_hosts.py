@@ -16,6 +16,7 @@ from gossamer import cli
 from gossamer.cluster.coordinator.collector import not_delivered
 from gossamer.cluster.coordinator.store import Store
 from gossamer.commands import hosts_ending, launch_hosts
+from gossamer.commands.hosts_start import Ready
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.site_file import STORE_FILE, read_site_file
 from gossamer.launch.ssh import address, host_watch, keys, node, startup
@@ -29,6 +30,7 @@ from gossamer.launch.ssh.working_folder import files_to_copy
 from gossamer.membership.persistence import dump
 from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
+from gossamer.utils.run_files import REVISED_ELSEWHERE
 from harnesses import lost_hosts
 from harnesses.folder_hosts import FolderHosts, put_checkpoint
 from harnesses.notices import Notices
@@ -102,6 +104,34 @@ def test_only_a_first_host_that_nobody_reaches_for_two_deadlines_is_lost(
     assert looks(5000, 5099, 5100) == [None, None, "lost"]
 
 
+def test_a_finished_run_does_not_wait_for_its_first_host(
+    hosts: FolderHosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record = launch(hosts, "a,b")
+    nodes = nodes_of(record)
+    watch = HostWatch(RUN, nodes)
+    states = dict.fromkeys(nodes, "unreachable") | {nodes[-1]: "finished"}
+    hosts.power_off("a")
+    hosts.close()
+    site = hosts.run_on("b") / "site-1"
+    put(site, {"exit": "0", "run/site-1/worker-1.outcome": "finished"})
+    worker = site / "run/worker-001"
+    put(worker, {"summary.json": json.dumps({REVISED_ELSEWHERE: True}), "model/weights": "trained"})
+    assert watch.look(states, 0) is None
+    put(worker, {"summary.json": '{"rounds_completed": 9}'})
+    assert watch.look(states, 0) == "lost"
+
+    written = {}
+    monkeypatch.setattr(launch_hosts, "follow", hosts_ending.follow)
+    monkeypatch.setattr(hosts_ending, "_write_results", lambda _, **how: written.update(how))
+    with closing(launch_hosts._Launcher()) as launcher:
+        nodes[-1].connect()
+        launcher.follow_to_end(Ready(RUN, nodes, unstarted=[]))
+    nodes[-1].close()
+    assert written["is_finished"]
+    assert (RUN / "worker-001/model/weights").read_text() == "trained"
+
+
 def test_an_offline_laptop_does_not_move_the_run_to_its_own_site() -> None:
     own = SimpleNamespace(host="localhost", is_connected=True)
     nodes = [SimpleNamespace(host=host, is_connected=False) for host in "ab"]
@@ -120,6 +150,7 @@ def test_only_another_machine_witnesses_the_first_hosts_loss(
         return False if witnesses else None
 
     monkeypatch.setattr(Node, "connect", lambda _: None)
+    monkeypatch.setattr(Node, "is_connected", True)
     monkeypatch.setattr(host_watch, "is_coordinator_reached", reached_by_none)
     nodes = nodes_of(HostsRecord(directory=Path(), hosts=parse_hosts(f"a,{other}"), indices=[0, 1]))
     watch = HostWatch(RUN, nodes)

@@ -693,7 +693,7 @@ def test_a_bad_checkpoint_hides_no_sound_one(nodes: list[Node], tmp_path: Path, 
         assert models.newest_round(nodes) == 3
     here = tmp_path / "here"
     here.mkdir()
-    assert models.fetch_model(here, nodes, Download())
+    assert models.fetch_model(here, Download(nodes))
     fetched = sorted(str(path.relative_to(here)) for path in here.rglob("round-*"))
     assert fetched == ["worker-000/round-000003", "worker-001/round-000003"]
 

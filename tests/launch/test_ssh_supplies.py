@@ -719,14 +719,14 @@ def test_stop_fetches_a_sites_round_only_if_it_is_newer_than_the_delivered_one(
     delivered: int | None, fetched: list[int], supply: Supply, work: Path
 ) -> None:
     nodes = supply("a")
-    assert not models.fetch_model(work, nodes, Download())
+    assert not models.fetch_model(work, Download(nodes))
     there = folders.root() / "project/a"
     for number in (8, 9):
         put_checkpoint(there / "site-0/run/worker-000", number)
     if delivered:  # at an earlier stop, or at this one
         put_checkpoint(there / "coordinator/run/delivered/worker-000", delivered)
     put(there, {"coordinator/console.log": ""})
-    assert models.fetch_model(work, nodes, Download())
+    assert models.fetch_model(work, Download(nodes))
     assert [int(path.name[-6:]) for path in work.glob("worker-000/round-*")] == fetched
 
 

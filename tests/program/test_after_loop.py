@@ -22,8 +22,10 @@ from test_several_models import (
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import ConfigError
 from gossamer.exporting import export_run
+from gossamer.utils.run_files import REVISED_ELSEWHERE
 
 Exits = list[Callable[[bool], None]]
 State = dict[str, Tensor]
@@ -346,6 +348,8 @@ def test_exports_and_load_give_the_first_sites_weights(
     export_run(run, tmp_path / "merged", which=selection.rounds)
     assert are_equal(saved(tmp_path / "merged"), last)
     assert "worker 0" in notices.texts("changes_not_saved")[0]
+    marks = [REVISED_ELSEWHERE in read_summary(own) for own in sorted(run.glob("worker-*"))]
+    assert marks == [False, True]
 
 
 @pytest.mark.extended

@@ -12,7 +12,7 @@ from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import console, fencing, results, startup, tunnels
 from gossamer.launch.ssh.access import answering_hosts
-from gossamer.launch.ssh.download import Download, billed
+from gossamer.launch.ssh.download import FROM_OTHERS, Download, billed
 from gossamer.launch.ssh.host import holdings, processes
 from gossamer.launch.ssh.host.folders import LOG
 from gossamer.launch.ssh.host.processes import FAILED
@@ -93,8 +93,8 @@ def _fetch_early(folder: Path, nodes: list[Node]) -> None:
 
     connected = [node for node in nodes if node.is_connected]
     try:
-        with lock_run(folder), billed(folder, connected) as download:
-            fetch_model(folder, connected, download, is_early=True)
+        with lock_run(folder), billed(folder, connected, retries=False) as download:
+            fetch_model(folder, download, is_early=True)
     except (GossamerError, OSError) as error:
         text = f"the model is fetched when the programs have ended: {error}"
         notify("download_failed", text, severity="detail")
@@ -106,13 +106,13 @@ def _fetch_finished(folder: Path, monitor: Monitor) -> None:
     failed = [site for site in nodes[1:] if monitor.states[site] in FAILED]
     try:
         with billed(folder, nodes) as download:
-            _fetch_model(folder, nodes, download)
+            _fetch_model(folder, download)
             has_files = results.fetch_outputs(folder, finished or failed, download)
     except GossamerError as error:
         error.add_note(_how_to_continue(folder))
         raise
     finally:
-        _wind_up(folder, nodes, was_stopped=not monitor.has_finished)
+        _wind_up(folder, download.nodes, was_stopped=not monitor.has_finished)
     _write_results(folder, is_finished=True, has_files=has_files)
     if not finished:  # the program may have failed on all hosts after its training
         monitor.raise_failure(nodes)
@@ -129,7 +129,7 @@ def _has_crashed_after_run(site: Node) -> bool:
 
 def fetch_without_coordinator(folder: Path, nodes: list[Node]) -> None:
     """Fetch the results of a run that had finished when its first host was lost."""
-    print_note(f"the run has finished; as {nodes[0].host} is lost, its results come from others")
+    print_note(f"the run has finished, and {nodes[0].host} is lost. {FROM_OTHERS}")
     sites = [node for node in nodes if node.is_connected]
     states = [site.state() for site in sites]
     _wind_up(folder, sites, was_stopped=False)
@@ -181,10 +181,10 @@ def _stop(first: Node, nodes: list[Node]) -> int | None:
 def _fetch_ended(folder: Path, nodes: list[Node]) -> bool:
     """Fetch the model and the files that an ended run has left; return whether it has a model."""
     with billed(folder, nodes) as download:
-        if not _fetch_model(folder, nodes, download):
+        if not _fetch_model(folder, download):
             print_note(f"the run in {folder} has ended before it saved a model")
             return False
-        nodes = [node for node in nodes if node.is_connected]
+        nodes = [node for node in download.nodes if node.is_connected]
         is_finished = HostsRecord.read(folder).is_fetched or results.has_finished(nodes)
         sites = [node for node in nodes if node.index is not None]
         has_files = results.fetch_outputs(folder, sites, download)
@@ -194,15 +194,11 @@ def _fetch_ended(folder: Path, nodes: list[Node]) -> bool:
     return True
 
 
-def _fetch_model(folder: Path, nodes: list[Node], download: Download) -> bool:
+def _fetch_model(folder: Path, download: Download) -> bool:
     """Fetch the newest model, and the best round too, as the hosts may be cleaned next."""
-    from gossamer.launch.ssh.best_round import fetch_best
-    from gossamer.launch.ssh.models import fetch_model  # only now, as both import PyTorch
+    from gossamer.launch.ssh.models import fetch_model  # only now, as it imports PyTorch
 
-    has_model = fetch_model(folder, nodes, download)
-    if has_model:
-        fetch_best(folder, nodes, download)
-    return has_model
+    return fetch_model(folder, download, with_best=True)
 
 
 def _wind_up(folder: Path, nodes: list[Node], *, was_stopped: bool) -> None:
@@ -226,7 +222,7 @@ def _report_unfinished(folder: Path, nodes: list[Node]) -> None:
         return
     try:
         with billed(folder, nodes) as download:
-            has_model = _fetch_model(folder, nodes, download)
+            has_model = _fetch_model(folder, download)
         if has_model:
             _write_results(folder, is_finished=False, has_files=False)
     except (GossamerError, OSError) as error:  # which must not hide the run's own failure

@@ -14,7 +14,11 @@ from torch import nn
 
 from gossamer.cluster.adapters import saves_adapters
 from gossamer.cluster.export import by_folder
-from gossamer.cluster.storage.revised_model import save_revised, upload_results
+from gossamer.cluster.storage.revised_model import (
+    note_revised_elsewhere,
+    save_revised,
+    upload_results,
+)
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.program.job import save_user_model
@@ -112,6 +116,7 @@ class AfterLoop:
     def keep(self, model: nn.Module, tokenizer: object) -> None:
         """Save the model as it is now as the run's. Raises `ConfigError` and `OSError`."""
         if self._destination.refusal:
+            self._leave_to_first_site()
             if not self._rank:
                 text = f"{_KEPT}, but {self._destination.refusal}"
                 notify("changes_not_saved", text, severity="info")
@@ -127,10 +132,18 @@ class AfterLoop:
     def keep_evaluation_weights(self, model: nn.Module, optimizers: object) -> None:
         """Save the weights of Schedule-Free optimizers' `eval()`, and leave the model as it is."""
         found = schedule_free_in(optimizers, model)
-        if found and not self._destination.refusal:
+        if found and self._destination.refusal:
+            self._leave_to_first_site()
+        elif found:
             with evaluation_weights(found):
                 self._averaged = HeldWeights(model, self._trained)
                 self._save(self._averaged.read({}), _AVERAGED)
+
+    def _leave_to_first_site(self) -> None:
+        """Keep a launcher from taking this site's model while the first site is briefly away."""
+        if not self._rank and self._destination.is_current():
+            with suppress(OSError):  # a full disk must not fail a program that saves nothing
+                note_revised_elsewhere(self._destination.home.folder)
 
     def _save_choice(self, held: HeldWeights, model: nn.Module, tokenizer: object) -> None:
         replaced = self._module_changes()

@@ -43,6 +43,7 @@ TEMPLATE = "template"  # see `gossamer.cluster.storage.pretrained`
 PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
 UNREVISED_MODEL = "last_merge"  # beside it; see `gossamer.cluster.storage.revised_model`
 REVISED = "revised"  # the key in the summary of a worker that has both
+REVISED_ELSEWHERE = "revised_elsewhere"  # likewise, of one whose program leaves that to another
 BEST: Final = "best"
 BEST_RECORD = "best.json"
 BEST_SIMULATED = "best.safetensors"

@@ -19,7 +19,13 @@ from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError
 from gossamer.utils.checkpoint_folders import appear, written_atomically
 from gossamer.utils.files import link_or_copy
-from gossamer.utils.run_files import PROGRAM_MODEL, REVISED, SUMMARY, UNREVISED_MODEL
+from gossamer.utils.run_files import (
+    PROGRAM_MODEL,
+    REVISED,
+    REVISED_ELSEWHERE,
+    SUMMARY,
+    UNREVISED_MODEL,
+)
 
 
 def write_revised(
@@ -92,6 +98,11 @@ def adopt_revised(root: Path, revised: Path) -> None:
         write_summary(root, summary | {REVISED: True})
     _date_after(revised, root / PROGRAM_MODEL)
     appear(revised, root / PROGRAM_MODEL)
+
+
+def note_revised_elsewhere(root: Path) -> None:
+    """Record in a worker's folder that the first site may have a newer model. Raises `OSError`."""
+    write_summary(root, read_summary(root) | {REVISED_ELSEWHERE: True})
 
 
 def _date_after(revised: Path, former: Path) -> None:

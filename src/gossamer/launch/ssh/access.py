@@ -82,14 +82,10 @@ def reach(folder: Path, *, with_model: bool, with_best: bool = False) -> Path:
     if not is_running:
         first.close()
         if with_model:
-            from gossamer.launch.ssh.best_round import fetch_best
-            from gossamer.launch.ssh.models import fetch_model  # only now, as both import PyTorch
+            from gossamer.launch.ssh.models import fetch_model  # only now, as it imports PyTorch
 
             with closing(answering_hosts(folder)) as census:
-                download = Download()
-                fetch_model(folder, census.connected, download)
-                if with_best:
-                    fetch_best(folder, census.connected, download)
+                fetch_model(folder, Download(census.connected), with_best=with_best)
         return folder
     file = keys.coordinator_file(folder)
     if _is_forwarded(port):

@@ -11,15 +11,16 @@ import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
 from gossamer.errors import RunFailed
 from gossamer.launch.ssh import transfer
-from gossamer.launch.ssh.host import file_lists
+from gossamer.launch.ssh.host import file_lists, storage
 from gossamer.launch.ssh.host.file_lists import FileOutline
-from gossamer.launch.ssh.login import ConnectionLost
-from gossamer.launch.ssh.node import Node, times_since_end_s
+from gossamer.launch.ssh.login import ConnectionLost, LoginRefused
+from gossamer.launch.ssh.node import Node, failures_of, persistently, times_since_end_s
 from gossamer.launch.ssh.parallel_fetch import Copy, fetch_in_parallel
 from gossamer.notices import notify
 from gossamer.report import bill
@@ -28,38 +29,81 @@ from gossamer.utils.units import format_bytes
 
 _ANNOUNCED_BYTES_MIN = 100_000_000
 _BLOCK_BYTES = 1 << 20
+FROM_OTHERS = (
+    "The results come from the other hosts, without what only its program has saved, also by "
+    "`run.keep_model()`. If it returns, `gossamer stop` fetches that"
+)
 
 OtherCopy = Callable[[str], Copy | None]
 """Returns where another node should have the file of this name too, if any."""
 
 
 @contextmanager
-def billed(folder: Path, nodes: Sequence[Node]) -> Iterator[Download]:
+def billed(folder: Path, nodes: Sequence[Node], *, retries: bool = True) -> Iterator[Download]:
     """Yield a download, whose time and bytes then enter the bill of the run in `folder`.
 
     The time until the nodes' end is left out, as the bill has it already.
     """
-    download = Download()
+    download = Download(nodes, retries=retries)
     began_s = time.monotonic()
     try:
         yield download
     finally:
         if download.num_bytes:
             sites = sum(node.index is not None for node in nodes)
-            time_s = min([time.monotonic() - began_s, *times_since_end_s(nodes)])
+            time_s = min([time.monotonic() - began_s, *times_since_end_s(download.nodes)])
             bill.add_download(folder, sites, time_s, download.num_bytes)
+
+
+def is_spare(host: str, nodes: Sequence[Node]) -> bool:
+    """Return whether a site on another host answers now, and has the finished run's model."""
+    answers = []
+
+    def ask(site: Node) -> None:
+        if not site.is_connected:
+            site.connect()
+        answers.append(site.call(storage.has_final_model))
+
+    failures_of(ask, [node for node in nodes if node.index is not None and node.host != host])
+    return any(answers)
 
 
 class Download:
     """Fetches files from any of a run's nodes. Failures raise `RunFailed`.
 
+    Args:
+        retries: `attempt` logs in anew if a connection breaks; not while a `Monitor` does that.
+
     Attributes:
+        nodes: without those whose hosts it has given up.
         num_bytes: that had to cross a link so far.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, nodes: Sequence[Node] = (), *, retries: bool = True) -> None:
+        self.nodes = list(nodes)
+        self._retries = retries
         self.num_bytes = 0
         self._held: dict[str, tuple[Path, int]] = {}  # by fingerprint: a file here, and an offset
+
+    def attempt(self, copy: Callable[[Node], None], node: Node) -> bool:
+        """Call `copy`; return False if the node's host is lost. Raises `RunFailed` if all are.
+
+        A host that does not answer is waited for, unless it `is_spare`.
+        """
+        if node not in self.nodes:
+            return False
+        if not self._retries:
+            copy(node)
+            return True
+        try:
+            persistently(copy, node, partial(is_spare, node.host, self.nodes))
+        except (ConnectionLost, LoginRefused) as error:
+            self.nodes = [other for other in self.nodes if other.host != node.host]
+            if not self.nodes:
+                raise
+            notify("download_failed", f"{error}. {FROM_OTHERS}")
+            return False
+        return True
 
     def fetch(
         self,

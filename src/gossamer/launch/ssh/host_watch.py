@@ -3,19 +3,20 @@
 The run cannot go on without its coordinator, or a spread syncer whose fragments cannot move.
 Their host counts as lost once neither the launcher nor the rest of the run
 has reached it for `PATIENCE_DEADLINES`. That needs an answer from another machine, so a laptop that
-is itself offline finds nothing.
+is itself offline finds nothing. A finished run whose model another host has needs no patience.
 """
 
 import threading
 import time
-from collections.abc import Mapping
-from contextlib import closing, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Literal
 
 from gossamer.cluster.net.addresses import split_address
 from gossamer.errors import RunFailed
-from gossamer.launch.ssh import keys
+from gossamer.launch.ssh import keys, results
+from gossamer.launch.ssh.download import is_spare
 from gossamer.launch.ssh.host import holdings, ports, processes, tunnel
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.login import LOCALHOST, LoginPacer
@@ -26,6 +27,7 @@ from gossamer.notices import notify
 PATIENCE_DEADLINES = 2
 _LOOKS_PER_DEADLINE = 4
 _PAUSE_MAX_S = 30.0
+_POLL_S = 0.5
 
 Change = Literal[
     "lost",
@@ -101,7 +103,7 @@ class HostWatch:
         for node in needed:
             if states[node] != "unreachable" or self._is_reached_by_others(node) is not False:
                 self._missed_since_s.pop(node, None)
-            elif self._is_overdue(node, now_s):
+            elif (node is first and self._has_finished(states)) or self._is_overdue(node, now_s):
                 return "lost"
         away = (host.name for host in self._record.away.values())
         if states[first] == "running" and any(map(self._is_usable, away)) and active_status(first):
@@ -110,8 +112,22 @@ class HostWatch:
 
     def _keep_looking(self, states: Mapping[Node, State]) -> None:
         pause_s = min(self._record.deadline_s / _LOOKS_PER_DEADLINE, _PAUSE_MAX_S)
-        while self._found is None and not self._is_closed.wait(pause_s):
-            self._found = self.look(states, time.monotonic())
+        seen = dict(states)
+        due_s = time.monotonic() + pause_s
+        while self._found is None and not self._is_closed.wait(_POLL_S):
+            if states != seen or time.monotonic() >= due_s:
+                seen = dict(states)
+                self._found = self.look(seen, time.monotonic())
+                due_s = time.monotonic() + pause_s
+
+    def _has_finished(self, states: Mapping[Node, State]) -> bool:
+        """Return whether the other hosts' programs have ended with the run's model."""
+        first, *sites = self._nodes
+        if any(states[site] == "running" for site in sites):
+            return False
+        with self._witnesses(first.host) as witnesses, suppress(RunFailed):
+            return results.has_finished(witnesses) and is_spare(first.host, witnesses)
+        return False
 
     def _is_overdue(self, node: Node, now_s: float) -> bool:
         patience_s = PATIENCE_DEADLINES * self._record.deadline_s
@@ -125,21 +141,25 @@ class HostWatch:
         return now_s >= self._missed_since_s[node] + patience_s
 
     def _is_reached_by_others(self, node: Node) -> bool | None:
-        first, *sites = self._nodes
+        first = self._nodes[0]
         if node.index is not None:
             can_tell = first.is_connected and first.host != LOCALHOST
             return is_syncer_alive(first, node.index) if can_tell else None
+        with self._witnesses(first.host, LOCALHOST) as witnesses:
+            return is_coordinator_reached(self._folder, witnesses)
+
+    @contextmanager
+    def _witnesses(self, *left_out: str) -> Iterator[list[Node]]:
+        """Yield the sites on other hosts than these, as far as they answer."""
         # Logins of its own, as the monitor no longer renews those of sites that have ended.
-        witnesses = [
-            Node(self._record, site.host, site.index)
-            for site in sites
-            if site.host not in (first.host, LOCALHOST)
-        ]
+        sites = [site for site in self._nodes[1:] if site.host not in left_out]
+        witnesses = [Node(self._record, site.host, site.index) for site in sites]
         failures_of(self._connect, witnesses)
-        is_reached = is_coordinator_reached(self._folder, witnesses)
-        for witness in witnesses:
-            witness.close()
-        return is_reached
+        try:
+            yield [witness for witness in witnesses if witness.is_connected]
+        finally:
+            for witness in witnesses:
+                witness.close()
 
     def _is_usable(self, host: str) -> bool:
         with closing(Node(self._record, host, None)) as visitor, suppress(RunFailed):

@@ -6,7 +6,6 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any, Concatenate
@@ -232,16 +231,25 @@ def nodes_of(record: HostsRecord) -> list[Node]:
     return [Node(record, record.first_host, None), *sites]
 
 
-def persistently[T](action: Callable[[Node], T], node: Node) -> T:
-    """Do something that may be repeated, and log in anew a few times if the connection breaks."""
+def persistently[T](
+    action: Callable[[Node], T], node: Node, is_spare: Callable[[], bool] = lambda: False
+) -> T:
+    """Do something that may be repeated, and log in anew a few times if the connection breaks.
+
+    Args:
+        is_spare: asked after each login that fails; True gives the host up.
+    """
     for pause_s in RETRY_PAUSES_S:
         try:
             return action(node)
         except ConnectionLost as error:
             notify("connection_lost", f"{error}. Continuing in {pause_s:.0f} s")
         time.sleep(pause_s)
-        with suppress(ConnectionLost):
+        try:
             node.connect()
+        except ConnectionLost:
+            if is_spare():
+                raise
     return action(node)
 
 

@@ -50,7 +50,7 @@ _UNNEEDED = (
     re.compile(rf"run/(.*/)?({_OF_ONE_HOST})"),
     re.compile(r"run/.*/(abandoned-[^/]*|\.[^/]*\.(partial|replaced))"),
     re.compile(rf"{re.escape(holdings.MARK)}.*"),
-    re.compile(BEST),  # see `best_round`
+    re.compile(BEST),  # see `models`
 )
 
 

@@ -3,7 +3,6 @@
 import json
 import re
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 from gossamer.cluster.outcome import Ending, Outcome
@@ -13,16 +12,11 @@ from gossamer.launch.ssh.download import Download
 from gossamer.launch.ssh.host import code_copy, processes
 from gossamer.launch.ssh.host.folders import CODE, LOG
 from gossamer.launch.ssh.host.user_files import TRACKER_FOLDERS
-from gossamer.launch.ssh.login import ConnectionLost, LoginRefused
-from gossamer.launch.ssh.node import Node, persistently, times_since_end_s
+from gossamer.launch.ssh.node import Node, times_since_end_s
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
 from gossamer.report import bill
-from gossamer.utils.run_files import (
-    DELIVERED,
-    DELIVERED_RECIPE,
-    TAPE,
-)
+from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE, TAPE
 
 FILES = "files"
 _POLL_S = 1.0
@@ -91,36 +85,6 @@ def fetch_run_folder(folder: Path, node: Node, *, with_model: bool = False) -> N
         _localize_recipe_paths(folder, node.record)
 
 
-class Sources:
-    """The nodes from which results are fetched, as long as their hosts answer.
-
-    Args:
-        retries: log in anew if a connection breaks; not while a `Monitor` does that.
-    """
-
-    def __init__(self, nodes: list[Node], *, retries: bool = True) -> None:
-        self.nodes = nodes
-        self._retries = retries
-        self._lost: set[str] = set()
-
-    def fetch(self, copy: Callable[[Node], None], node: Node) -> bool:
-        """Call `copy`; return False if the node's host is lost. Raises `RunFailed` if all are."""
-        if not self._retries:
-            copy(node)
-            return True
-        if node.host in self._lost:
-            return False
-        try:
-            persistently(copy, node)
-        except (ConnectionLost, LoginRefused) as error:
-            self._lost.add(node.host)
-            if all(each.host in self._lost for each in self.nodes):
-                raise
-            notify("download_failed", f"{error}. The results come from the other hosts")
-            return False
-        return True
-
-
 def _localize_recipe_paths(folder: Path, record: HostsRecord) -> None:
     """Turn a delivered recipe's paths from a host's code and data to those of this machine."""
     local_by_pattern = {rf"{re.escape(record.remote)}/site-\d+/{CODE}": record.directory}
@@ -147,7 +111,6 @@ def fetch_outputs(folder: Path, sites: list[Node], download: Download) -> bool:
         download.fetch(site, CODE, folder / FILES, sorted(files))
         fetched.update(files)
 
-    sources = Sources(sites)
     for site in sites:
-        sources.fetch(fetch, site)
+        download.attempt(fetch, site)
     return bool(fetched)

@@ -1,5 +1,6 @@
 """What a project has on a host: its runs with their states and sizes, and their removal."""
 
+import json
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -70,6 +71,20 @@ def model_labels(folder: Path) -> dict[str, str]:
         with suppress(FileNotFoundError):  # a newer checkpoint has replaced it
             texts[path] = path.read_text("utf-8", "replace")
     return {path.relative_to(run).as_posix(): text for path, text in texts.items()}
+
+
+def has_final_model(folder: Path) -> bool:
+    """Return whether a site has finished with the run's model, so that no other site's is needed.
+
+    A recipe's model is the mean of all sites', and `run.keep_model()` changes only the first one's.
+    """
+    if processes.state(folder) != "finished" or processes.outcome(folder) != "finished":
+        return False
+    for model in folder.glob("run/worker-*/model"):
+        with suppress(OSError, ValueError):
+            summary = json.loads(model.with_name("summary.json").read_bytes())
+            return not summary.get("failure") and not summary.get("revised_elsewhere")
+    return False
 
 
 def nodes_in(remote: str) -> list[str]:
