@@ -1,6 +1,7 @@
 """Worker 0 receives 1 MB in one piece, over a link whose bandwidth gives the expected times."""
 
 import asyncio
+import math
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
@@ -16,7 +17,12 @@ SIZE = 1_000_000
 
 
 def received(
-    seconds: float, *, announces: bool = True, until_s: float = 999, size: int = SIZE, **given: Any
+    seconds: float,
+    *,
+    announces: bool = True,
+    until_s: float = 999,
+    size: float = SIZE,
+    **given: Any,
 ) -> Any:
     """Return the outcome, the lines with their times, and the reported state after 30 s."""
     lines, states = [], []
@@ -58,6 +64,11 @@ def test_a_long_transfer_states_its_size_and_time_and_shows_progress_within_a_pi
 def test_no_time_is_promised_once_the_link_has_carried_more_than_the_size() -> None:
     _, lines, _ = received(40, size=SIZE // 2)
     assert lines[2] == (32.5, "worker 0 is fetching it: 495 kB of 500 kB after 32.5 s")
+
+
+def test_a_transfer_of_unknown_size_shows_its_bytes_so_far() -> None:
+    _, lines, _ = received(40, size=math.inf)
+    assert lines[0] == (12.5, "worker 0 is fetching it: 312 kB after 12.5 s")
 
 
 def test_a_short_transfer_beside_the_training_is_only_recorded() -> None:

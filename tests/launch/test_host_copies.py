@@ -18,12 +18,12 @@ from safetensors.torch import save_file
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.revised_model import adopt_revised
 from gossamer.cluster.storage.selection import select_newest
-from gossamer.launch.ssh import parallel_fetch, transfer
-from gossamer.launch.ssh.download import Download, billed
+from gossamer.launch.ssh import host_disk, transfer
+from gossamer.launch.ssh.download import Copy, Download, billed
 from gossamer.launch.ssh.host import code_copy, user_files
 from gossamer.launch.ssh.host.folders import CODE
 from gossamer.launch.ssh.host_list import parse_hosts
-from gossamer.launch.ssh.login import ConnectionLost
+from gossamer.launch.ssh.login import ConnectionLost, shell_on
 from gossamer.launch.ssh.models import fetch_model
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
@@ -106,6 +106,17 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
 
 def files_below(folder: Path) -> set[str]:
     return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
+
+
+def tapped(run: Run, monkeypatch: pytest.MonkeyPatch, *, only_rsync: bool = False) -> Path:
+    """Return a file that gets all that the hosts send in downloads."""
+    wire = run.root / "wire"
+    shell = transfer._remote_shell
+    monkeypatch.setattr(transfer, "_remote_shell", lambda n: f"{{ {shell(n)}; }} | tee -a {wire}")
+    if not only_rsync:
+        tap = ["sh", "-c", f'"$@" | tee -a {wire}', "sh"]
+        monkeypatch.setattr(host_disk, "shell_on", lambda host: [*tap, *shell_on(host)])
+    return wire
 
 
 def test_only_records_travel_if_another_host_has_the_newest_round(run: Run) -> None:
@@ -194,7 +205,7 @@ def test_equal_tensors_come_home_once_in_any_file(
     generator = torch.Generator().manual_seed(0)
     weights = {f"layer{n}": torch.randn(1 << 16, generator=generator) for n in range(8)}
     almost = weights | {"layer3": weights["layer3"].clone()}
-    almost["layer3"][5000] = 0  # where no fingerprint looks
+    almost["layer3"][5000] = 0
     first, second = (run.folder(host, f"site-{n}") / "code" for n, host in enumerate("ab"))
     put(first, {"out/notes": "small"})
     put(second, {"out/notes": "small"})
@@ -204,9 +215,7 @@ def test_equal_tensors_come_home_once_in_any_file(
     renamed = {f"module.{name}": tensor for name, tensor in almost.items()}
     save_file(renamed, second / "out/other.safetensors", {"format": "pt"})
 
-    wire = run.root / "wire"
-    shell = transfer._remote_shell
-    monkeypatch.setattr(transfer, "_remote_shell", lambda n: f"{{ {shell(n)}; }} | tee -a {wire}")
+    wire = tapped(run, monkeypatch)
     home = run.root / "home"
     home.mkdir()
     bill.begin(home, 2, began_s=0)
@@ -220,13 +229,15 @@ def test_equal_tensors_come_home_once_in_any_file(
         assert files_below(home / name) == files_below(code)
         for file in files_below(code):
             assert (home / name / file).read_bytes() == (code / file).read_bytes()
-    model_bytes = 4 * 8 << 16
-    assert wire.stat().st_size == pytest.approx(model_bytes, rel=0.05)
-    assert bill.read(home).download_bytes == pytest.approx(model_bytes, rel=0.05)
+    distinct_bytes = 4 * 9 << 16
+    assert wire.stat().st_size == pytest.approx(distinct_bytes, rel=0.02)
+    assert bill.read(home).download_bytes == pytest.approx(distinct_bytes, rel=0.02)
 
     again = Download()
     again.fetch(nodes[1], "code", home / "site-0", sorted(files_below(first)))
     assert again.num_bytes == 0
+    again.fetch(nodes[2], "code", home / "again", ["out/other.safetensors"])
+    assert again.num_bytes == pytest.approx(4 << 16, rel=0.02)
 
 
 @pytest.mark.parametrize("is_revised", [False, True])
@@ -279,13 +290,11 @@ def test_a_delivered_model_comes_from_all_hosts_that_have_it(
     if other in contents:
         at_site.write_bytes(contents[other])
 
-    wire = run.root / "wire"  # of rsync
-    shell = transfer._remote_shell
-    monkeypatch.setattr(transfer, "_remote_shell", lambda n: f"{{ {shell(n)}; }} | tee -a {wire}")
-    shells = {host: parallel_fetch.shell_on(host) for host in "ab"}
-    if other in ("equal", "changed", "stalled"):  # one host never sends a piece
+    wire = tapped(run, monkeypatch, only_rsync=True)
+    shells = {host: shell_on(host) for host in "ab"}
+    if other in ("equal", "stalled"):  # one host never sends a piece
         shells["b" if other == "stalled" else "a"] = ["sh", "-c", "while read line; do :; done"]
-    monkeypatch.setattr(parallel_fetch, "shell_on", shells.get)
+    monkeypatch.setattr(host_disk, "shell_on", shells.get)
     home = run.root / "home"
     home.mkdir()
     assert fetch_model(home, Download(run.nodes("a,b")))
@@ -293,24 +302,23 @@ def test_a_delivered_model_comes_from_all_hosts_that_have_it(
     assert first.read_bytes() == weights
     assert first.samefile(second)
     assert files_below(home / "delivered") == files_below(delivered)
-    assert (wire.stat().st_size > 100_000) == (other == "changed")
+    assert wire.stat().st_size < 100_000
 
 
-def test_pieces_in_any_order_pass_the_checksum(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise rsync would follow each fetch from hosts of unequal speed."""
-    pieces_of = parallel_fetch._pieces_of
+def test_a_file_that_changes_during_its_download_arrives_as_it_is_then(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    there = run.folder("a", "site-0") / "run/weights"
+    there.write_bytes(random.Random(0).randbytes(2_500_000))
 
-    def last_first(*given: Any) -> Iterator[Any]:
-        yield from sorted(pieces_of(*given), reverse=True)
+    def rewrite_first(host: str) -> list[str]:
+        there.write_bytes(random.Random(1).randbytes(2_400_000))
+        return shell_on(host)
 
-    monkeypatch.setattr(parallel_fetch, "_pieces_of", last_first)
-    weights = random.Random(0).randbytes(2_500_000)
-    (run.folder("a", "site-0") / "run/weights").write_bytes(weights)
-    _, first, _ = run.nodes("a,b")
-    copies, target = [parallel_fetch.Copy(first, "run/weights")], run.root / "weights"
-    progress = transfer.Progress("fetching", len(weights))
-    assert parallel_fetch.fetch_in_parallel(copies, target, len(weights), progress)
-    assert target.read_bytes() == weights
+    monkeypatch.setattr(host_disk, "shell_on", rewrite_first)
+    Download().fetch(run.nodes("a,b")[1], "run", run.root / "home", ["weights"])
+    assert files_below(run.root / "home") == {"weights"}
+    assert (run.root / "home/weights").read_bytes() == there.read_bytes()
 
 
 def test_a_parallel_fetch_that_breaks_is_continued(run: Run) -> None:
@@ -318,7 +326,7 @@ def test_a_parallel_fetch_that_breaks_is_continued(run: Run) -> None:
     for host, site in zip("ab", ("site-0", "site-1"), strict=True):
         (run.folder(host, site) / "run/weights").write_bytes(weights)
     _, first, second = run.nodes("a,b")
-    copy = parallel_fetch.Copy(second, "run/weights")
+    copy = Copy(second, "run/weights")
     fetch = partial(Download().fetch, first, "run", run.root / "home", ["weights"], lambda _: copy)
     for host in "ab":
         (run.root / host / "hidden").touch()

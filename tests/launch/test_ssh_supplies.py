@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from gossamer import cli
+from gossamer.comm import transfers
 from gossamer.commands import hosts_ending, launch_hosts
 from gossamer.errors import ConfigError
 from gossamer.launch.rank_launchers import ranks_started_by
@@ -412,7 +413,8 @@ def test_a_broken_copy_continues_and_shows_its_progress(
     monkeypatch.setattr(
         transfer, "_remote_shell", lambda _: f"{{ {shell}; }} | {{ {cut}; kill -9 $$; }}"
     )
-    monkeypatch.setattr(transfer, "PROGRESS_S", 0.01)
+    for name in ("QUIET_S", "_LOOK_EVERY_S"):
+        monkeypatch.setattr(transfers, name, 0.001)
     with pytest.raises(login.ConnectionLost):
         transfer.fetch(site, "code", work / "files")
     assert not (work / "files/model.bin").exists()
@@ -424,20 +426,16 @@ def test_a_broken_copy_continues_and_shows_its_progress(
     node.persistently(lambda each: transfer.fetch(each, "code", work / "files"), site)
     assert (work / "files/model.bin").read_bytes() == content
     assert (work.parent / "wire").stat().st_size < 3_000_000
-    assert "so far" in notices.texts("copying")[0]
+    purpose = f"fetching {work / 'files'} from {site.host}"
+    assert notices.texts("transfer")[0].startswith(f"this machine is {purpose}: ")
+    endings = [text.partition(f" {purpose}")[0] for text in notices.texts("transfer_ended")]
+    assert endings == ["this machine has stopped", "this machine has finished"]
 
 
 def test_progress_adds_up_the_files_of_any_rsync() -> None:
-    progress = transfer.Progress("")
     lines = ["a", " 500  50% 1kB/s", "  1,000 100% 1kB/s 0:00:01 (xfr#1, to-chk=2/3)", "b"]
-    progress.follow([*lines, "  2000 100% 1kB/s (xfer#2, to-check=1/3)", "c", "  30  1% 1kB/s"])
-    assert progress.moved_bytes == 3030
-
-
-def test_progress_has_the_total_and_the_time_left() -> None:
-    progress = transfer.Progress("a: fetching", total_bytes=4_000_000)
-    progress.follow(["  1,000,000  25% 1kB/s"])
-    assert progress.line(elapsed_s=10) == "a: fetching: 1 MB of 4 MB, about 30 s left"
+    lines += ["  2000 100% 1kB/s (xfer#2, to-check=1/3)", "c", "  30  1% 1kB/s"]
+    assert list(transfer._advances_in(lines)) == [500, 500, 2000, 30]
 
 
 @needs_rsync

@@ -2,15 +2,22 @@
 
 The process that needs a transfer wraps it in `announced`. A transfer of over `QUIET_S` then states
 its purpose, size and time, and shows its progress. This only observes: it sends nothing, resumes no
-task, and is on no tape.
+task, and is on no tape. Downloads show theirs in the same way, by `local_transfers` in an event
+loop, and else by `announced_by_thread`.
 """
 
 import asyncio
+import math
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager
+from contextvars import copy_context
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
+from gossamer.notices import notify
 from gossamer.utils.units import format_bytes, format_duration
 
 QUIET_S = 10.0
@@ -99,7 +106,7 @@ class WeightTransfer:
         """Return the time that is left at the rate so far; None while that is unknown."""
         moved = self.moved_bytes()
         exceeds_size = self.confirmed_bytes + self._unconfirmed_bytes() > self.num_bytes
-        if moved < _MEASURED_BYTES or exceeds_size:
+        if moved < _MEASURED_BYTES or exceeds_size or math.isinf(self.num_bytes):
             return None
         return (self.num_bytes - moved) * self.seconds() / moved
 
@@ -123,7 +130,9 @@ class WeightTransfer:
 
     def line(self) -> str:
         """Return its purpose and progress, in words that continue a process's name."""
-        size = f"{format_bytes(self.moved_bytes())} of {format_bytes(self.num_bytes)}"
+        size = format_bytes(self.moved_bytes())
+        if math.isfinite(self.num_bytes):
+            size += f" of {format_bytes(self.num_bytes)}"
         left_s = self.left_s()
         if left_s is None:
             return f"is {self.purpose}: {size} after {format_duration(self.seconds())}"
@@ -187,3 +196,42 @@ def announced(
         remedy: tells the user how to avoid the transfer.
     """
     return ctx.transfers.announced(purpose, num_bytes, blocks=blocks, remedy=remedy)
+
+
+def local_transfers(moved_bytes: Callable[[], int] = lambda: 0) -> Transfers:
+    """Return the transfers of code without a `Context`, which are shown as notices.
+
+    Args:
+        moved_bytes: measures the progress, unless the caller passes its pieces to `advance`.
+    """
+    transfers = Transfers(record=lambda name, value: None)
+    say = partial(notify, severity="info")
+    transfers.observer = Observer("this machine", say, lambda: (moved_bytes(), 0))
+    return transfers
+
+
+@contextmanager
+def announced_by_thread(
+    purpose: str, num_bytes: float, moved_bytes: Callable[[], int] = lambda: 0
+) -> Iterator[WeightTransfer]:
+    """Announce one of the `local_transfers` for code that blocks; infinite bytes are unknown."""
+    begun = Future[WeightTransfer]()
+    ended = Future[None]()
+
+    async def follow() -> None:
+        with local_transfers(moved_bytes).announced(purpose, num_bytes) as transfer:
+            begun.set_result(transfer)
+            await asyncio.wrap_future(ended)
+
+    loop = asyncio.new_event_loop()  # here, so that its failure is the caller's
+    run = partial(asyncio.run, follow(), loop_factory=lambda: loop)
+    thread = threading.Thread(target=copy_context().run, args=[run], daemon=True)
+    thread.start()
+    try:
+        yield begun.result()
+    except BaseException:
+        begun.result().abandon()
+        raise
+    finally:
+        ended.set_result(None)
+        thread.join()

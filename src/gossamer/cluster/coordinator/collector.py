@@ -121,7 +121,7 @@ class ModelCollector:
         """Return a line on the file that is being delivered; empty if there is none."""
         if self._fetching is None:
             return ""
-        transfers = self._fetching.transfers.under_way
+        transfers = self._fetching.fetcher.transfers.under_way
         return "; ".join(f"the coordinator {transfer.line()}" for transfer in transfers)
 
     def handlers(

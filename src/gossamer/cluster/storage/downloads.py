@@ -1,14 +1,13 @@
 """Downloads from a URL, which show their progress as other transfers do (`comm.transfers`)."""
 
-import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Executor, wait
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.comm.transfers import Observer, Transfers
+from gossamer.comm.transfers import announced_by_thread
+from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.utils.heartbeat import beat
 
@@ -20,17 +19,20 @@ class Downloads:
 
     def __init__(self, store: UrlStore) -> None:
         self._store = store
-        self._transfers = Transfers(record=lambda name, value: None)
+        self._is_copying = False
 
-    def attempt(self, thread: Executor, work: Callable[[], None]) -> BaseException | None:
-        """Wait for `UrlStore.attempt` in `thread`, and return its error, of whichever library."""
+    def attempt[T](self, thread: Executor, work: Callable[[], T]) -> T:
+        """Wait for `UrlStore.attempt` in `thread`. Raises `ConfigError` or `CheckpointError`."""
         done = thread.submit(self._store.attempt, work)
         while not wait([done], timeout=WARN_EVERY_S).done:
             beat()
-            if not self._transfers.under_way:  # which has lines of its own
+            if not self._is_copying:  # which has lines of its own
                 text = f"still reading {self._store.shown}; this process goes on when that is done"
                 notify("download_slow", text)
-        return done.exception()
+        error = done.exception()  # of whichever library
+        if error is None or isinstance(error, ConfigError):
+            return done.result()
+        raise CheckpointError(f"cannot read {self._store.shown} ({self._store.describe(error)})")
 
     def get(self, what: str, files: Mapping[str, Path]) -> None:
         """Copy files to this machine as one transfer; for the `work` of an attempt.
@@ -41,20 +43,16 @@ class Downloads:
         """
         num_bytes = sum(map(self._store.size, files))
         begun: list[Path] = []  # the others may hold what an earlier attempt has left
-        say = partial(notify, severity="info")
-        # Not every protocol reports its progress, but each file grows.
-        self._transfers.observer = Observer(say=say, link_bytes=lambda: (_size_of(begun), 0))
-
-        def copy() -> None:
-            for name, path in files.items():
-                begun.append(path)
-                self._store.get(name, path)
-
-        async def follow() -> None:
-            with self._transfers.announced(f"fetching {what} from {self._store.shown}", num_bytes):
-                await asyncio.to_thread(copy)
-
-        asyncio.run(follow())
+        purpose = f"fetching {what} from {self._store.shown}"
+        self._is_copying = True
+        try:
+            # Not every protocol reports its progress, but each file grows.
+            with announced_by_thread(purpose, num_bytes, lambda: _size_of(begun)):
+                for name, path in files.items():
+                    begun.append(path)
+                    self._store.get(name, path)
+        finally:
+            self._is_copying = False
 
 
 def _size_of(paths: Iterable[Path]) -> int:

@@ -5,15 +5,14 @@ and only the chosen models are fetched.
 """
 
 import asyncio
-import hashlib
+import os
 import re
 import shutil
 import uuid
 from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,7 +21,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
 from gossamer.cluster.storage.downloads import Downloads
-from gossamer.cluster.storage.model_files import BLOCK_BYTES, FileRequest
+from gossamer.cluster.storage.model_files import BLOCK_BYTES, FileRequest, checksums_of, piece_bytes
 from gossamer.cluster.storage.selection import (
     SavedModel,
     Selection,
@@ -31,9 +30,9 @@ from gossamer.cluster.storage.selection import (
     select_models,
 )
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.comm.transfers import Observer, Transfers
-from gossamer.errors import CheckpointError, ConfigError
+from gossamer.errors import CheckpointError
 from gossamer.notices import channel_initializer, notify
+from gossamer.transfer.files import FileFetcher, Piece, WantedFile
 from gossamer.utils.checkpoint_folders import STATE, complete, read_sealed, remove, seal
 from gossamer.utils.run_files import PROGRAM_MODEL, TEMPLATE, WORKER_GLOB, folders_here, worker_name
 from gossamer.utils.units import format_bytes
@@ -46,7 +45,6 @@ _LABEL = re.compile(rf"{_WORKER}/(summary|rollbacks|best|round-[0-9]{{6,16}}/sta
 _CONTENT = re.compile(
     rf"{_WORKER}/(final\.safetensors|(model|template|round-[0-9]{{6,16}})({_PART}){{1,8}})"
 )
-_BLOCKS_AHEAD = 16
 _LABEL_BYTES_MAX = 64 << 20  # a label is read into memory
 _SPARE_BYTES = 4 << 20  # of the disk, for the coordinator's store
 
@@ -154,22 +152,14 @@ class BucketMirror(Mirror):
         self._attempt(lambda: self._downloads.get(name, {name: self.folder / name}))
 
     def _attempt[T](self, work: Callable[[], T]) -> T:
-        results: list[T] = []
-        thread = ThreadPoolExecutor(1, initializer=channel_initializer())
-        error = self._downloads.attempt(thread, lambda: results.append(work()))
-        thread.shutdown()
-        if isinstance(error, ConfigError):
-            raise error
-        if error is not None:
-            raise CheckpointError(
-                f"cannot read {self._store.shown} ({self._store.describe(error)})"
-            )
-        return results[0]
+        with ThreadPoolExecutor(1, initializer=channel_initializer()) as thread:
+            return self._downloads.attempt(thread, work)
 
 
 class SiteMirror(Mirror):
-    """A mirror of running workers' `ModelFiles`. Files with equal checksums are fetched once."""
+    """A mirror of running workers' `ModelFiles`, and their `Holder`. Equal files become links."""
 
+    ahead_bytes = 16 * BLOCK_BYTES
     _labels_at_once = 16  # each takes two round trips, which are seconds on a busy link
     _only_evaluated = False  # see `FileRequest`
 
@@ -182,12 +172,9 @@ class SiteMirror(Mirror):
         self._workers = {worker_name(worker): worker for worker in workers}
         self._loop = asyncio.get_running_loop()
         self._listing = uuid.uuid4().hex
-        self._by_digest: dict[str, Path] = {}
+        self._by_content: dict[tuple[str, ...], Path] = {}  # by the checksums of all pieces
         self._is_closed = False
-        self._received_bytes = 0
-        self.transfers = Transfers(record=lambda name, value: None)
-        say = partial(notify, severity="info")
-        self.transfers.observer = Observer("this machine", say, lambda: (self._received_bytes, 0))
+        self.fetcher = FileFetcher()
 
     async def fetch(self, which: Which = None) -> Selection:
         """Fetch labels and models in a thread. Raises as `fetch_models` does."""
@@ -227,35 +214,31 @@ class SiteMirror(Mirror):
 
     def get(self, name: str) -> None:
         path = self.folder / name
-        size, expected = _parsed(self._send("describe", name), tuple[int, str])
+        size, checksums = _parsed(self._send("describe", name), tuple[int, tuple[str, ...]])
         path.unlink(missing_ok=True)
-        if size > BLOCK_BYTES and expected not in self._by_digest:
+        if size > BLOCK_BYTES and checksums not in self._by_content:
             self._note_nearby(name, size)
         with suppress(KeyError, OSError):  # new content, or a disk without links
-            path.hardlink_to(self._by_digest[expected])
+            path.hardlink_to(self._by_content[checksums])
             return
         if lack := lack_of_room(self.folder, size):
             raise OSError(f"{name} {lack}")
         if size > _LABEL_BYTES_MAX and _LABEL.fullmatch(name):
             raise CheckpointError(f"{name} is too large")
-        digest = hashlib.sha256()
-        ahead = deque[Future[bytes]]()
-        with path.open("wb") as file, self._announced(name, size):
-            for offset in range(0, size, BLOCK_BYTES):
-                ahead.append(self._send("read", name, offset))
-                is_last = offset + BLOCK_BYTES >= size
-                while len(ahead) > (0 if is_last else _BLOCKS_AHEAD):
-                    block = ahead.popleft().result()[:BLOCK_BYTES]
-                    digest.update(block)
-                    file.write(block)
-                    self._received_bytes += len(block)
-        if digest.hexdigest() != expected:
-            raise CheckpointError(f"{name} has arrived with a wrong checksum")
+        file = WantedFile(path, _pieces_of(size, checksums), {self: name})
+        fetching = self.fetcher.fetch(f"fetching {name}", [file])
+        asyncio.run_coroutine_threadsafe(fetching, self._loop).result()
         if path.name != STATE:
-            self._by_digest[expected] = path
+            self._by_content[checksums] = path
+
+    async def read(self, name: str, piece: Piece) -> bytes:
+        """Return a piece of a worker's file."""
+        offsets = range(piece.offset, piece.offset + piece.size, BLOCK_BYTES)
+        blocks = (asyncio.wrap_future(self._send("read", name, offset)) for offset in offsets)
+        return b"".join(await asyncio.gather(*blocks))
 
     def _note_nearby(self, name: str, size: int) -> None:
-        """Note the checksum of a result's file, if a worker's folder on this machine has it."""
+        """Note the checksums of a result's file, if a worker's folder on this machine has it."""
         _, _, inner = name.partition("/")
         if self.nearby is None or not inner.startswith(f"{PROGRAM_MODEL}/"):
             return
@@ -263,33 +246,23 @@ class SiteMirror(Mirror):
         for path in (worker / inner for worker in sorted(workers)):
             with suppress(OSError), path.open("rb") as file:
                 if path.stat().st_size == size:
-                    self._by_digest[hashlib.file_digest(file, "sha256").hexdigest()] = path
+                    read_block = partial(os.pread, file.fileno(), BLOCK_BYTES)
+                    self._by_content[tuple(checksums_of(read_block, size))] = path
                     return
-
-    @contextmanager
-    def _announced(self, name: str, size: int) -> Iterator[None]:
-        """Have the event loop follow a file that this thread fetches in the block."""
-        has_arrived = Future[bool]()
-        has_arrived.set_running_or_notify_cancel()  # so that the loop's end cannot cancel it
-
-        async def follow() -> None:
-            with self.transfers.announced(f"fetching {name}", size) as transfer:
-                if not await asyncio.wrap_future(has_arrived):
-                    transfer.abandon()
-
-        asyncio.run_coroutine_threadsafe(follow(), self._loop)
-        is_complete = False
-        try:
-            yield
-            is_complete = True
-        finally:
-            has_arrived.set_result(is_complete)
 
     def _check(self, checkpoint: Path) -> None:
         """Seal the model anew, as it is only a part of the checkpoint that its site has checked."""
         document = read_sealed(checkpoint, with_files=False)
         (checkpoint / STATE).unlink()
         seal(checkpoint, document)
+
+
+def _pieces_of(size: int, checksums: Sequence[str]) -> list[Piece]:
+    starts = range(0, size, piece_bytes(size))
+    if len(starts) != len(checksums):
+        raise CheckpointError("its answer is malformed")
+    described = zip(starts, checksums, strict=True)
+    return [Piece(start, min(starts.step, size - start), own) for start, own in described]
 
 
 def _parsed[T](answer: Future[bytes], kind: type[T]) -> T:

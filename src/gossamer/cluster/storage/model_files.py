@@ -8,7 +8,9 @@ import hashlib
 import io
 import json
 import zlib
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
@@ -21,6 +23,7 @@ from gossamer.utils.checkpoint_folders import STATE, complete
 from gossamer.utils.run_files import BEST_RECORD, ROUND_PREFIX, TEMPLATE
 
 BLOCK_BYTES = 1 << 19
+_PIECES_MAX = 1 << 13  # of a file, so that their checksums fit into one message
 _NEWEST = 16  # checkpoints; each takes two open files
 _OF_MODEL = ("parameters", "buffers", "counters", "kept", RECORD)
 
@@ -38,6 +41,23 @@ class FileRequest(Message):
     name: str = ""
     offset: Counter = 0
     only_evaluated: bool = False
+
+
+def piece_bytes(file_bytes: int) -> int:
+    """Return the size of a file's pieces for `transfer.files`, which are whole blocks."""
+    return BLOCK_BYTES * max(1, -(-file_bytes // (BLOCK_BYTES * _PIECES_MAX)))
+
+
+def checksums_of(read_block: Callable[[int], bytes], file_bytes: int) -> list[str]:
+    """Return the checksums of a file's pieces, given what reads the block at an offset."""
+    size = piece_bytes(file_bytes)
+    checksums = []
+    for start in range(0, file_bytes, size):
+        digest = hashlib.sha256()
+        for offset in range(start, start + size, BLOCK_BYTES):
+            digest.update(read_block(offset))
+        checksums.append(digest.hexdigest())
+    return checksums
 
 
 class ModelFiles:
@@ -63,7 +83,7 @@ class ModelFiles:
             file.close()
 
     def answer(self, request: FileRequest) -> bytes:
-        """Return names, a size with a SHA-256, or a block; or raise an I/O, key or value error."""
+        """Return names, a size with checksums, or a block; or raise an I/O, key or value error."""
         if request.action == "list":
             return json.dumps(list(self._files)).encode()
         if request.action == "read":
@@ -82,11 +102,8 @@ class ModelFiles:
             for other in self._files.keys() - {name}:  # the reader has chosen
                 if other.startswith(ROUND_PREFIX):
                     self._files[other].close()
-        digest, size = hashlib.sha256(), 0
-        while block := self._read(name, size):
-            digest.update(block)
-            size += len(block)
-        return json.dumps([size, digest.hexdigest()]).encode()
+        size = sum(size for _, _, size in self._ranges[name])
+        return json.dumps([size, checksums_of(partial(self._read, name), size)]).encode()
 
     def _verified_label(self, name: str) -> dict[str, Any]:
         label, file = self._files[name.replace(WorkerCheckpoints.file, STATE)], self._files[name]

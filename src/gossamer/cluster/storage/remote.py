@@ -374,21 +374,20 @@ class UrlCopy:
         Raises `CheckpointError` if the URL cannot be read although `is_needed`, and `ConfigError`
         if its bucket does not exist, is another run's, or has a checkpoint of an unknown version.
         """
-        error = self._downloads.attempt(self._thread, lambda: self._fetch(damaged))
-        if error is None:
-            return
-        if isinstance(error, ConfigError):
-            raise error
-        message = f"cannot read {self.url} ({self._store.describe(error)})"
-        if is_needed:
-            raise CheckpointError(
-                f"{message}, and without its checkpoints the run might start again from the "
-                f"beginning; try again, or choose another URL"
-            )
-        notify("download_failed", message)
+        try:
+            self._downloads.attempt(self._thread, lambda: self._fetch(damaged))
+        except ConfigError:  # an unknown version is both
+            raise
+        except CheckpointError as error:
+            if is_needed:
+                raise CheckpointError(
+                    f"{error}, and without its checkpoints the run might start again from the "
+                    f"beginning; try again, or choose another URL"
+                ) from None
+            notify("download_failed", str(error))
 
     def fetch(self, name: str, *, without: str | None = None) -> None:
-        """Fetch an older checkpoint, if the URL has it whole. Raises `CheckpointError`.
+        """Fetch an older checkpoint, if the URL has it whole. Raises as `Downloads.attempt`.
 
         Args:
             without: the name of a file that is left out.
@@ -399,9 +398,7 @@ class UrlCopy:
                 self._unusable.add(name)
                 self._forget(name)
 
-        error = self._downloads.attempt(self._thread, work)
-        if error is not None:
-            raise CheckpointError(f"cannot read {self.url} ({self._store.describe(error)})")
+        self._downloads.attempt(self._thread, work)
 
     def _fetch(self, damaged: Container[int]) -> None:
         self._check_owner()

@@ -58,22 +58,22 @@ class UrlStore:
         above.shown = split_query(self.shown)[0].rpartition("/")[0]
         return above
 
-    def attempt(self, work: Callable[[], None]) -> None:
+    def attempt[T](self, work: Callable[[], T]) -> T:
         """Call `work`, which uses this store and is repeatable; reconnect after an error.
 
         Servers close idle connections, so the first I/O error is followed by a second attempt.
         """
         with suppress(OSError, EOFError):
-            self._attempt_once(work)
-            return
-        self._attempt_once(work)
+            return self._attempt_once(work)
+        return self._attempt_once(work)
 
-    def _attempt_once(self, work: Callable[[], None]) -> None:
+    def _attempt_once[T](self, work: Callable[[], T]) -> T:
         if self._is_broken:
             self._connect()
         self._is_broken = True
-        work()
+        result = work()
         self._is_broken = False
+        return result
 
     def describe(self, error: BaseException) -> str:
         """Return an error's text without the URL's secrets."""

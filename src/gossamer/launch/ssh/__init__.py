@@ -11,8 +11,9 @@ The `options` and their `host_list` make the run's `record`. `startup` checks th
 and the project's `requirements`. Hosts without the internet install `sent_packages`.
 The user's `credentials` stay on this machine, and the run's own `keys` outside its folder.
 `monitor` follows the run, `growth` changes its sites, and `results` and `models` fetch what it
-leaves, in one `download`, with a `parallel_fetch` of large files. Other commands get `access` to
-it, and `inventory` lists and removes a project's runs. The `console` shows the nodes' output.
+leaves, in one `download`, which reads large files from each `host_disk`.
+Other commands get `access` to it, and `inventory` lists and removes a project's runs. The `console`
+shows the nodes' output.
 The `user_files` of programs and trackers also come during the run, and before its removal.
 
 A `trial` measures for `gossamer plan`: the links by `link_probe`, and then a run's first steps.

@@ -1,38 +1,45 @@
-"""The download of a run's results, in which equal tensors cross a link only once.
+"""The download of a run's results from its hosts, which goes on without those that are lost.
 
-A program saves the same weights that the run delivers, under other names and in other formats. So
-a file whose tensors have come already is first drafted from those. rsync then takes the draft for
-an interrupted copy: it fetches what differs, and checks the whole.
-
-A large file that several hosts have comes from all of them at once (`parallel_fetch`).
+Large files come by `transfer.files`. A program saves the same weights that the run delivers, under
+other names and in other formats, so most of its pieces are here by then. rsync follows, for small
+files, links and permissions, and for files that have changed meanwhile.
 """
 
+import asyncio
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+from typing import NamedTuple
 
-from gossamer.errors import RunFailed
+from gossamer.errors import CheckpointError, RunFailed
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import file_lists, storage
 from gossamer.launch.ssh.host.file_lists import FileOutline
+from gossamer.launch.ssh.host.pieces import pieces_of
+from gossamer.launch.ssh.host_disk import HostDisk
 from gossamer.launch.ssh.login import ConnectionLost, LoginRefused
 from gossamer.launch.ssh.node import Node, failures_of, persistently, times_since_end_s
-from gossamer.launch.ssh.parallel_fetch import Copy, fetch_in_parallel
 from gossamer.notices import notify
 from gossamer.report import bill
+from gossamer.transfer.files import FileFetcher, Holder, Piece, WantedFile
 from gossamer.utils.limits import LOGINS_AT_ONCE, PARALLEL_FETCH_BYTES_MIN
-from gossamer.utils.units import format_bytes
 
-_ANNOUNCED_BYTES_MIN = 100_000_000
-_BLOCK_BYTES = 1 << 20
+_LARGE_BYTES = 1 << 18  # smaller files are not worth a further login
 FROM_OTHERS = (
     "The results come from the other hosts, without what only its program has saved, also by "
     "`run.keep_model()`. If it returns, `gossamer stop` fetches that"
 )
+
+
+class Copy(NamedTuple):
+    """A file on a host, by its path in a node's folder."""
+
+    node: Node
+    name: str
+
 
 OtherCopy = Callable[[str], Copy | None]
 """Returns where another node should have the file of this name too, if any."""
@@ -76,14 +83,19 @@ class Download:
 
     Attributes:
         nodes: without those whose hosts it has given up.
-        num_bytes: that had to cross a link so far.
     """
 
     def __init__(self, nodes: Sequence[Node] = (), *, retries: bool = True) -> None:
         self.nodes = list(nodes)
         self._retries = retries
-        self.num_bytes = 0
-        self._held: dict[str, tuple[Path, int]] = {}  # by fingerprint: a file here, and an offset
+        self._rsync_bytes = 0
+        self._fetcher = FileFetcher()
+        self._unread: list[Path] = []  # large files that were here already
+
+    @property
+    def num_bytes(self) -> int:
+        """The bytes that had to cross a link so far."""
+        return self._fetcher.num_bytes + self._rsync_bytes
 
     def attempt(self, copy: Callable[[Node], None], node: Node) -> bool:
         """Call `copy`; return False if the node's host is lost. Raises `RunFailed` if all are.
@@ -115,90 +127,57 @@ class Download:
     ) -> None:
         """Copy these files in a node's folder `source` to `target`, unless they are there."""
         outlines = node.call(file_lists.outlines, source, list(names))
-        missing = {}
-        for name, outline in sorted(outlines.items()):
+        for name in outlines:
             check_inside(node, name)
-            if _is_current(target / name, outline):
-                self._note(target / name, outline)
-            else:
-                missing[name] = outline
-        self._announce(node, target, missing)
-        while missing:
-            batch = self._next_batch(missing)
-            self._fetch_batch(node, source, target, batch, other_copy)
-            missing = {name: outline for name, outline in missing.items() if name not in batch}
-
-    def _announce(self, node: Node, target: Path, files: Mapping[str, FileOutline]) -> None:
-        distinct = _without_links(files).values()
-        total_bytes = sum(outline["size"] for outline in distinct)
-        if total_bytes < _ANNOUNCED_BYTES_MIN:
+        missing = {
+            name: own for name, own in outlines.items() if not _is_current(target / name, own)
+        }
+        current = {name: own for name, own in outlines.items() if name not in missing}
+        self._unread += [target / name for name in _large(current)]
+        if not missing:
             return
-        new_bytes = self._new_bytes(distinct)
-        text = f"{node.host}: fetching {format_bytes(new_bytes)} into {target}"
-        if new_bytes < total_bytes:
-            text += f"; another {format_bytes(total_bytes - new_bytes)} are equal to what is here"
-        notify("copying", text, severity="info")
+        copies = {
+            name: [Copy(node, f"{source}/{name}"), *_other_copies(name, missing, other_copy)]
+            for name in _large(missing)
+        }
+        with suppress(CheckpointError, OSError):  # rsync goes on, or says why it cannot
+            for name in self._draft(node, source, target, copies):
+                _adopt_draft(target / name, missing[name])
+        distinct = _without_links(missing).items()
+        rest = sum(own["size"] for name, own in distinct if not _is_current(target / name, own))
+        transfer.fetch(node, source, target, files=list(missing), total_bytes=rest)
+        self._rsync_bytes += rest
 
-    def _new_bytes(self, files: Iterable[FileOutline]) -> int:
-        """Return the bytes of these files, without the parts that are here or in an earlier one."""
-        known = set(self._held)
-        num_bytes = 0
-        for outline in files:
-            parts = outline["parts"]
-            num_bytes += outline["size"] - sum(size for _, size, mark in parts if mark in known)
-            known.update(mark for _, _, mark in parts)
-        return num_bytes
+    def _draft(
+        self, node: Node, source: str, target: Path, copies: Mapping[str, Sequence[Copy]]
+    ) -> list[str]:
+        """Fetch files as `node` has them to where rsync resumes; return those that still exist."""
+        if not copies:
+            return []
+        described = node.call(file_lists.pieces_in, source, list(copies))
+        self._read_earlier_files()
+        by_host = {copy.node.host: copy.node for each in copies.values() for copy in each}
+        with ExitStack() as logins:
+            hosts = list(by_host)[:LOGINS_AT_ONCE]
+            disks = {host: logins.enter_context(closing(HostDisk(by_host[host]))) for host in hosts}
+            files = []
+            for name in filter(described.__contains__, copies):
+                pieces = [Piece(*piece) for piece in described[name]]
+                self._fetcher.note(target / name, pieces)  # an older version, and soon this one
+                paths: dict[Holder, str] = {}
+                for holder, path in copies[name]:
+                    if holder.host in disks:
+                        paths.setdefault(disks[holder.host], f"{holder.folder}/{path}")
+                files.append(WantedFile(transfer.partial_of(target / name), pieces, paths))
+            asyncio.run(self._fetcher.fetch(f"fetching {target} from {', '.join(hosts)}", files))
+        return [name for name in copies if name in described]
 
-    def _next_batch(self, missing: Mapping[str, FileOutline]) -> dict[str, FileOutline]:
-        """Return the files that need not wait for a part of another, with their hard links."""
-        coming: set[str] = set()
-        inodes = set()
-        for outline in _without_links(missing).values():
-            new = {mark for _, _, mark in outline["parts"]}.difference(self._held)
-            if coming.isdisjoint(new):
-                coming |= new
-                inodes.add(outline["inode"])
-        return {name: outline for name, outline in missing.items() if outline["inode"] in inodes}
-
-    def _fetch_batch(
-        self,
-        node: Node,
-        source: str,
-        target: Path,
-        batch: Mapping[str, FileOutline],
-        other_copy: OtherCopy,
-    ) -> None:
-        distinct = _without_links(batch)
-        total_bytes = 0
-        for name, outline in distinct.items():
-            self._draft(transfer.partial_of(target / name), outline)
-            links = (link for link in batch if batch[link]["inode"] == outline["inode"])
-            copies = [Copy(node, f"{source}/{name}"), *filter(None, map(other_copy, links))]
-            _fetch_from_all(_one_on_each_host(copies), target / name, outline)
-            if not _is_current(target / name, outline):
-                total_bytes += outline["size"]
-        transfer.fetch(node, source, target, files=list(batch), total_bytes=total_bytes)
-        self.num_bytes += self._new_bytes(distinct.values())
-        for name, outline in distinct.items():
-            self._note(target / name, outline)
-
-    def _note(self, path: Path, outline: FileOutline) -> None:
-        for offset, _, mark in outline["parts"]:
-            self._held[mark] = path, offset
-
-    def _draft(self, draft: Path, outline: FileOutline) -> None:
-        """Write the parts of a file that are here to their places, and leave the rest empty."""
-        known = [part for part in outline["parts"] if part[2] in self._held]
-        if not known:
-            return
-        with suppress(OSError):  # rsync fetches what is missing, or reports the full disk
-            draft.parent.mkdir(parents=True, exist_ok=True)
-            draft.touch()
-            with draft.open("r+b") as file:
-                file.truncate(outline["size"])
-                for offset, size, mark in known:
-                    file.seek(offset)
-                    _copy_part(*self._held[mark], size, file)
+    def _read_earlier_files(self) -> None:
+        """Tell the fetcher of the pieces in the files that an earlier download has brought."""
+        while self._unread:
+            path = self._unread.pop()
+            with suppress(FileNotFoundError):  # such as a damaged checkpoint
+                self._fetcher.note(path, (Piece(*piece) for piece in pieces_of(path)))
 
 
 def check_inside(node: Node, name: str) -> None:
@@ -207,33 +186,24 @@ def check_inside(node: Node, name: str) -> None:
         raise RunFailed(f"{node.label}: names a file outside its run's folder: {name!r}")
 
 
-def _one_on_each_host(copies: Iterable[Copy]) -> list[Copy]:
-    by_host: dict[str, Copy] = {}
-    for copy in copies:
-        by_host.setdefault(copy.node.host, copy)
-    return list(by_host.values())[:LOGINS_AT_ONCE]
-
-
-def _fetch_from_all(copies: Sequence[Copy], path: Path, outline: FileOutline) -> None:
-    """Fetch a large file of which nothing is here; it stays a draft if the copies differ."""
+def _adopt_draft(path: Path, outline: FileOutline) -> None:
     draft = transfer.partial_of(path)
-    size = outline["size"]
-    if len(copies) == 1 or size < PARALLEL_FETCH_BYTES_MIN or os.path.lexists(draft):
-        return
-    progress = transfer.Progress(f"fetching {path.name} from {len(copies)} hosts", size)
-    with suppress(OSError, ConnectionLost), progress:  # rsync follows, and reports a true fault
-        draft.parent.mkdir(parents=True, exist_ok=True)
-        if fetch_in_parallel(copies, draft, size, progress):
-            os.utime(draft, (outline["modified_s"], outline["modified_s"]))
-            draft.replace(path)
-            draft.parent.rmdir()
+    os.utime(draft, (outline["modified_s"], outline["modified_s"]))
+    draft.replace(path)
+    with suppress(OSError):  # it has further drafts
+        draft.parent.rmdir()
 
 
-def _copy_part(source: Path, offset: int, size: int, target: BinaryIO) -> None:
-    with suppress(FileNotFoundError), source.open("rb") as file:  # such as a damaged checkpoint
-        file.seek(offset)
-        for start in range(0, size, _BLOCK_BYTES):
-            target.write(file.read(min(_BLOCK_BYTES, size - start)))
+def _other_copies(name: str, files: Mapping[str, FileOutline], other_copy: OtherCopy) -> list[Copy]:
+    """Return the copies on other nodes of a file and its hard links, if they are worth logins."""
+    if files[name]["size"] < PARALLEL_FETCH_BYTES_MIN:
+        return []
+    links = (link for link, own in files.items() if own["inode"] == files[name]["inode"])
+    return list(filter(None, map(other_copy, links)))
+
+
+def _large(files: Mapping[str, FileOutline]) -> list[str]:
+    return [name for name, own in _without_links(files).items() if own["size"] >= _LARGE_BYTES]
 
 
 def _without_links(files: Mapping[str, FileOutline]) -> dict[str, FileOutline]:

@@ -4,34 +4,29 @@ import io
 import os
 import shlex
 import tarfile
+import threading
+import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from subprocess import PIPE, STDOUT, Popen
 from typing import IO
 
+from gossamer.comm.transfers import announced_by_thread
 from gossamer.errors import RunFailed
 from gossamer.launch.ssh import python_search
 from gossamer.launch.ssh.host.agent import MARK
 from gossamer.launch.ssh.login import SHELL, SSH_FAILED, ConnectionLost, shell_on
 from gossamer.launch.ssh.node import Node, setup_line
-from gossamer.launch.ssh.transfer import Progress
+from gossamer.notices import notify
 
 _PIECE_BYTES = 1 << 18
 _LAST_LINES = 4
+_PROGRESS_S = 10.0
 # The lock is for hosts that share their folder.
 _ENTERS = """mkdir -p -m 700 "${tools%/*}" && mkdir -p "$tools/bin" && cd "$tools" || exit
 exec 9>>.lock
 flock 9 2>/dev/null"""
-
-
-class _LastLine(Progress):
-    def __init__(self, host: str) -> None:
-        super().__init__(host)
-        self.lines: list[str] = []
-
-    def line(self, elapsed_s: float) -> str:
-        return setup_line(self._activity, elapsed_s, "".join(self.lines[-1:]))
 
 
 def run(node: Node, script: str) -> list[str]:
@@ -39,14 +34,24 @@ def run(node: Node, script: str) -> list[str]:
 
     Raises `RunFailed` with the last ones.
     """
-    progress = _LastLine(node.host)
-    with progress, _start(node, script) as shell:
+    lines: list[str] = []
+    has_ended = threading.Event()
+
+    def tell(began_s: float) -> None:
+        while not has_ended.wait(_PROGRESS_S):
+            text = setup_line(node.host, time.monotonic() - began_s, "".join(lines[-1:]))
+            notify("setting_up", text, severity="info")
+
+    threading.Thread(target=tell, args=[time.monotonic()], daemon=True).start()
+    with ExitStack() as stack:
+        stack.callback(has_ended.set)
+        shell = stack.enter_context(_start(node, script))
         assert shell.stdout
-        _await_mark(shell, progress.lines)
+        _await_mark(shell, lines)
         for line in _lines_of(shell.stdout):
-            progress.lines.append(line)
-    _check(node, shell.returncode, progress.lines)
-    return progress.lines
+            lines.append(line)
+    _check(node, shell.returncode, lines)
+    return lines
 
 
 def send(node: Node, archive: bytes, target: str) -> None:
@@ -55,16 +60,16 @@ def send(node: Node, archive: bytes, target: str) -> None:
     script = f"""rm -rf .partial && mkdir -p .partial "$(dirname {path})" &&
 tar -xzof - -C .partial && rm -rf {path} && mv .partial/sent {path} && rmdir .partial"""
     said: list[str] = []
-    progress = Progress(f"{node.host}: sending {Path(target).name}", len(archive))
-    with progress, _start(node, script) as shell:
-        assert shell.stdin and shell.stdout
-        _await_mark(shell, said)
-        with suppress(BrokenPipeError), shell.stdin:  # its output says why
-            for start in range(0, len(archive), _PIECE_BYTES):
-                shell.stdin.write(archive[start : start + _PIECE_BYTES])
-                progress.moved_bytes = start
-        said += _lines_of(shell.stdout)
-    _check(node, shell.returncode, said)
+    purpose = f"sending {Path(target).name} to {node.host}"
+    with announced_by_thread(purpose, len(archive)) as shown:
+        with _start(node, script) as shell:
+            assert shell.stdin and shell.stdout
+            _await_mark(shell, said)
+            with suppress(BrokenPipeError), shell.stdin:  # its output says why
+                for start in range(0, len(archive), _PIECE_BYTES):
+                    shown.advance(shell.stdin.write(archive[start : start + _PIECE_BYTES]))
+            said += _lines_of(shell.stdout)
+        _check(node, shell.returncode, said)
 
 
 def archive_of(path: Path) -> bytes:

@@ -26,10 +26,9 @@ from gossamer.cluster.storage.selection import (
     select_newest,
 )
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh.download import Download
+from gossamer.launch.ssh.download import Copy, Download
 from gossamer.launch.ssh.host import file_lists, processes, storage
 from gossamer.launch.ssh.node import Node
-from gossamer.launch.ssh.parallel_fetch import Copy
 from gossamer.launch.ssh.results import fetch_run_folder
 from gossamer.membership.protocol import BestRound
 from gossamer.notices import notify

@@ -4,26 +4,23 @@ A long copy shows its progress. One that breaks keeps the part that has arrived,
 attempt continues there.
 """
 
+import math
 import os
 import re
 import shlex
 import subprocess
 import sys
 import tempfile
-import threading
-import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+from gossamer.comm.transfers import WeightTransfer, announced_by_thread
 from gossamer.errors import RunFailed
 from gossamer.launch.ssh import rsync_filter
 from gossamer.launch.ssh.host.agent import MARK
 from gossamer.launch.ssh.login import ConnectionLost, shell_on
 from gossamer.launch.ssh.node import Node
-from gossamer.notices import notify
-from gossamer.utils.units import format_bytes, format_duration
 
-PROGRESS_S = 10.0
 _PARTS = ".gossamer-partial"
 _RSYNC = (
     "rsync",
@@ -46,11 +43,11 @@ def send(
     target: str,
     *flags: str,
     files: Sequence[str] = (),
-    total_bytes: int | None = None,
+    total_bytes: float = math.inf,
 ) -> None:
     """Copy a folder, or its `files`, to a folder in the node's. Raises `RunFailed`."""
-    progress = Progress(f"{node.host}: sending from {source}", total_bytes)
-    _copy(node, [*flags, f"{source.absolute()}/", f"_:{target}/"], files, progress)
+    with announced_by_thread(f"sending {source} to {node.host}", total_bytes) as shown:
+        _copy(node, [*flags, f"{source.absolute()}/", f"_:{target}/"], files, shown)
 
 
 def fetch(
@@ -59,11 +56,11 @@ def fetch(
     target: Path,
     *flags: str,
     files: Sequence[str] = (),
-    total_bytes: int | None = None,
+    total_bytes: float = math.inf,
 ) -> None:
     """Copy a folder in the node's, or its `files`, to this machine. Raises `RunFailed`."""
-    progress = Progress(f"{node.host}: fetching into {target}", total_bytes)
-    _copy(node, [*flags, f"_:{source}/", f"{target.absolute()}/"], files, progress)
+    with announced_by_thread(f"fetching {target} from {node.host}", total_bytes) as shown:
+        _copy(node, [*flags, f"_:{source}/", f"{target.absolute()}/"], files, shown)
 
 
 def partial_of(path: Path) -> Path:
@@ -71,7 +68,7 @@ def partial_of(path: Path) -> Path:
     return path.parent / _PARTS / path.name
 
 
-def _copy(node: Node, arguments: list[str], files: Sequence[str], progress: Progress) -> None:
+def _copy(node: Node, arguments: list[str], files: Sequence[str], shown: WeightTransfer) -> None:
     choice = ["--from0", "--files-from=-"] if files else ["-r"]
     with tempfile.TemporaryFile() as names, tempfile.TemporaryFile() as errors:
         names.writelines(os.fsencode(f"./{name}\0") for name in files)
@@ -84,8 +81,9 @@ def _copy(node: Node, arguments: list[str], files: Sequence[str], progress: Prog
             env=os.environ | {"GOSSAMER_RSH": _remote_shell(node)},
             errors="replace",
         )
-        with rsync, progress:
-            progress.follow(rsync.stdout or ())
+        with rsync:
+            for num_bytes in _advances_in(rsync.stdout or ()):
+                shown.advance(num_bytes)
         errors.seek(0)
         said = " ".join(errors.read().decode(errors="replace").splitlines()[-6:])
     if rsync.returncode not in (0, _VANISHED_CODE):
@@ -94,48 +92,14 @@ def _copy(node: Node, arguments: list[str], files: Sequence[str], progress: Prog
         raise kind(f"{node.host}: copying has failed: {said}")
 
 
-class Progress:
-    """Tells the user now and then how much a copy has moved, and of how much if that is known."""
-
-    def __init__(self, activity: str, total_bytes: int | None = None) -> None:
-        self._total_bytes = total_bytes
-        self._activity = activity
-        self.moved_bytes = 0
-        self._has_ended = threading.Event()
-
-    def __enter__(self) -> Progress:
-        threading.Thread(target=self._tell, daemon=True).start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._has_ended.set()
-
-    def follow(self, lines: Iterable[str]) -> None:
-        """Count the bytes in the output of rsync, which has those of one file at a time."""
-        of_whole_files = 0
-        for line in lines:
-            found = _PROGRESS.fullmatch(line.rstrip())
-            if found:
-                self.moved_bytes = of_whole_files + int(re.sub(r"\D", "", found["bytes"]))
-                if found["end"]:
-                    of_whole_files = self.moved_bytes
-
-    def _tell(self) -> None:
-        began_s = time.monotonic()
-        while not self._has_ended.wait(PROGRESS_S):
-            notify("copying", self.line(time.monotonic() - began_s), severity="info")
-
-    def line(self, elapsed_s: float) -> str:
-        """Return the copy's progress after so much time."""
-        moved = f"{self._activity}: {format_bytes(self.moved_bytes)}"
-        if self._total_bytes is None:
-            return f"{moved} so far"
-        moved += f" of {format_bytes(self._total_bytes)}"
-        missing_bytes = self._total_bytes - self.moved_bytes
-        if not self.moved_bytes or missing_bytes <= 0:
-            return moved
-        left_s = elapsed_s * missing_bytes / self.moved_bytes
-        return f"{moved}, about {format_duration(left_s)} left"
+def _advances_in(lines: Iterable[str]) -> Iterator[int]:
+    """Yield the new bytes in each line of rsync's progress, which counts each file from zero."""
+    counted = 0
+    for line in lines:
+        if found := _PROGRESS.fullmatch(line.rstrip()):
+            of_file = int(re.sub(r"\D", "", found["bytes"]))
+            yield of_file - counted
+            counted = 0 if found["end"] else of_file
 
 
 def _remote_shell(node: Node) -> str:

@@ -1,13 +1,10 @@
 """Lists of a node's files, by which the launcher decides what has to travel."""
 
-import hashlib
 import json
-import struct
-import zipfile
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, TypedDict
+from typing import TypedDict
 
 from gossamer.launch.ssh.host.code_copy import (
     COPIED,
@@ -17,26 +14,17 @@ from gossamer.launch.ssh.host.code_copy import (
     is_trainers_checkpoint,
 )
 from gossamer.launch.ssh.host.folders import CODE
+from gossamer.launch.ssh.host.pieces import pieces_of, tensors_in
 
-_FILE_BYTES_MIN = 1 << 18  # smaller files are not worth a further login
-_PART_BYTES_MIN = 1 << 12
-_SAMPLE_BYTES = 1 << 12
-_HEADER_BYTES_MAX = 100_000_000  # of a safetensors file, by its format
-_ZIP_ENTRY = struct.Struct("<26xHH")  # ends with the lengths of the name and of the extra field
 _TRAINER_OPTIMIZERS = ("optimizer.pt", "optimizer.bin")
 
 
 class FileOutline(TypedDict):
-    """A file on a host.
-
-    `parts` has the offset, the size and a fingerprint of each tensor, or else of the whole file; it
-    is empty for a small one. Fingerprints read only samples, so equal ones are a hint and no proof.
-    """
+    """A file, link or folder on a host."""
 
     size: int
     modified_s: int
     inode: str
-    parts: list[tuple[int, int, str]]
 
 
 def outlines(folder: Path, source: str, names: list[str]) -> dict[str, FileOutline]:
@@ -46,13 +34,20 @@ def outlines(folder: Path, source: str, names: list[str]) -> dict[str, FileOutli
         path = folder / source / name
         with suppress(FileNotFoundError):
             status = path.lstat()
-            is_large = status.st_size >= _FILE_BYTES_MIN and path.is_file()
             found[name] = FileOutline(
                 size=0 if path.is_dir() else status.st_size,
                 modified_s=int(status.st_mtime),
                 inode=f"{status.st_dev}:{status.st_ino}",
-                parts=_parts_of(path) if is_large else [],
             )
+    return found
+
+
+def pieces_in(folder: Path, source: str, names: list[str]) -> dict[str, list[tuple[int, int, str]]]:
+    """Return the `pieces_of` these files in a node's folder `source`, as far as they exist."""
+    found = {}
+    for name in names:
+        with suppress(FileNotFoundError):
+            found[name] = pieces_of(folder / source / name)
     return found
 
 
@@ -66,7 +61,7 @@ def files_in(folder: Path, source: str) -> list[str]:
 def tensor_sizes(folder: Path, name: str) -> dict[str, int]:
     """Return the bytes of each tensor in a safetensors file; empty if it is missing or damaged."""
     with suppress(FileNotFoundError), (folder / name).open("rb") as file:
-        return {tensor: size for tensor, (_, size) in _tensors_in(file).items()}
+        return {tensor: size for tensor, (_, size) in tensors_in(file).items()}
     return {}
 
 
@@ -118,49 +113,3 @@ def _best_checkpoint_in(output: Path) -> str | None:
             states[state["global_step"]] = state["best_model_checkpoint"]
     best = states[max(states)] if states else None
     return Path(best).name if best else None
-
-
-def _parts_of(path: Path) -> list[tuple[int, int, str]]:
-    with path.open("rb") as file:
-        spans = list(_tensors_in(file).values()) or _zip_entries_in(file)
-        spans = spans or [(0, path.stat().st_size)]
-        large = [(offset, size) for offset, size in spans if size >= _PART_BYTES_MIN]
-        return [(offset, size, _fingerprint(file, offset, size)) for offset, size in large]
-
-
-def _tensors_in(file: BinaryIO) -> dict[str, tuple[int, int]]:
-    """Return the offset and the size of each tensor; empty unless it is a safetensors file."""
-    header_bytes = int.from_bytes(file.read(8), "little")
-    if header_bytes > _HEADER_BYTES_MAX:
-        return {}
-    tensors = {}
-    try:
-        for name, entry in json.loads(file.read(header_bytes)).items():
-            if name != "__metadata__":
-                start, end = map(int, entry["data_offsets"])
-                tensors[name] = (8 + header_bytes + start, end - start)
-    except AttributeError, KeyError, TypeError, ValueError:
-        return {}
-    return tensors
-
-
-def _zip_entries_in(file: BinaryIO) -> list[tuple[int, int]]:
-    """Return the offset and the size of each entry of a zip file, such as `torch.save` writes."""
-    spans = []
-    try:
-        for entry in zipfile.ZipFile(file).infolist():
-            file.seek(entry.header_offset)
-            lengths = _ZIP_ENTRY.unpack(file.read(_ZIP_ENTRY.size))
-            spans.append((file.tell() + sum(lengths), entry.compress_size))
-    except zipfile.BadZipFile, NotImplementedError, struct.error, ValueError:
-        return []
-    return spans
-
-
-def _fingerprint(file: BinaryIO, offset: int, size: int) -> str:
-    digest = hashlib.sha256(str(size).encode())
-    last = size - _SAMPLE_BYTES
-    for start in (0, last // 2, last):
-        file.seek(offset + start)
-        digest.update(file.read(_SAMPLE_BYTES))
-    return digest.hexdigest()[:24]
