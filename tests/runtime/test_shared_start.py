@@ -13,7 +13,7 @@ from gossamer.decoupled.messages import Weights
 from gossamer.runtime.shared_start import share_start
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout
-from gossamer.transfer.differing import tensor_pieces
+from gossamer.transfer.pieces import tensor_pieces
 from harnesses.simulated_workers import run_workers
 
 SIZES = [slot.end - slot.offset for slot in ParameterLayout.of(TinyMLP().build()).slots]
@@ -56,14 +56,15 @@ def test_each_worker_receives_only_its_blocks_of_a_large_tensor_and_of_the_buffe
         replica.parameters.copy_(torch.arange(replica.parameters.numel()))
         replica.parameters[changed_values[ctx.worker]] = -1
         replica.buffers[3 * block] = -1 if ctx.worker == 2 else 0
+        replica.counters = torch.tensor([7, ctx.worker == 1])
         await share_start(ctx, [0, 1, 2])
-        return torch.cat([replica.parameters, replica.buffers])
+        return torch.cat([replica.parameters, replica.buffers, replica.counters])
 
     outcome = run_workers(3, work, task=task)
     assert outcome.results[0].min() == 0
     assert all(torch.equal(outcome.results[0], outcome.results[worker]) for worker in (1, 2))
-    assert outcome.ledger.total(kind=Weights.kind) == 3 * 4 * block + 2 * HEADER_BYTES
-    assert 4 * block < outcome.ledger.total(kind="start") < 4 * 4 * block  # the rest are digests
+    assert outcome.ledger.total(kind=Weights.kind) == 4 * 4 * block + 8 * 2 + 4 * HEADER_BYTES
+    assert outcome.ledger.total(kind="start") < 3 * 4 * block  # the digests
 
 
 def test_a_long_start_names_the_seed_at_both_ends() -> None:
@@ -77,7 +78,7 @@ def test_a_long_start_names_the_seed_at_both_ends() -> None:
 
 
 def test_a_large_tensor_travels_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.transfer.differing.PIECE_VALUES", 3)
+    monkeypatch.setattr("gossamer.transfer.pieces.PIECE_VALUES", 3)
     ledger, _ = started(torch._foreach_neg_)
     num_pieces = sum(-(-size // 3) for size in SIZES)
     assert ledger.total(kind=Weights.kind) == 4 * sum(SIZES) + HEADER_BYTES * num_pieces

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from gossamer.comm.tasks import in_background
 from gossamer.decoupled.messages import Weights, send
 from gossamer.errors import TimedOut
 from gossamer.tasks.toy import TinyMLP
+from gossamer.training.layout import gather
 from gossamer.transfer.fetch import Fetcher, serve
 from gossamer.transfer.final_weights import FinalUpdates
 from harnesses.simulated_workers import run_workers
@@ -30,8 +32,8 @@ def fetched(ask: Callable[[Any, Fetcher], Awaitable[Any]], **network: Any) -> An
             return await ask(ctx, Fetcher(ctx, lambda: [1], TIMEOUT_S))
         weights = torch.full_like(ctx.replica.parameters, 7)
         send(ctx, 0, Weights(step=0, version=1, payload=weights))  # answers an abandoned request
-        slices = [part.slices for part in fragments_of(ctx)]
-        with in_background(serve(ctx, lambda: weights, slices, version=lambda _: 7)):
+        parts = [partial(gather, weights, part.slices) for part in fragments_of(ctx)]
+        with in_background(serve(ctx, parts, version=lambda _: 7)):
             return await asyncio.sleep(SERVES_S)
 
     links = gm.Network(latency=0.01, deadline=100, **network)

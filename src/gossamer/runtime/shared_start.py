@@ -5,22 +5,22 @@ from it.
 
 1. The first worker sends a description of its model, and a digest of each tensor.
 2. Each other worker answers with what it lacks, and the digests of its own blocks of that.
-3. The first worker names the blocks that differ (`gossamer.transfer.differing`).
-4. The other fetches those of the parameters, and says when it has them.
-5. The first worker sends those of the buffers, and the small frozen parameters that differ.
+3. The first worker names the blocks that differ (`gossamer.transfer.pieces`).
+4. The other fetches those, and says when it has them.
+5. The first worker sends the small frozen parameters that differ.
 """
 
 import json
 import math
-from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 import safetensors.torch
 import torch
 from pydantic import BaseModel, NonNegativeInt
 from torch import Tensor
 
-from gossamer.comm.checks import check_alike
 from gossamer.comm.context import Context
 from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.state import kept_from
@@ -35,11 +35,11 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import check_model
 from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
 from gossamer.sharding import gathered
-from gossamer.training.layout import gather, length_of, scatter
+from gossamer.training.layout import gather, length_of
 from gossamer.training.replica import Replica
-from gossamer.transfer.differing import (
+from gossamer.transfer.fetch import Fetcher, serve
+from gossamer.transfer.pieces import (
     PIECE_VALUES,
-    SEED_REMEDY,
     WantedPiece,
     blocks_in,
     chosen_blocks,
@@ -49,7 +49,6 @@ from gossamer.transfer.differing import (
     fetch_pieces,
     tensor_pieces,
 )
-from gossamer.transfer.fetch import Fetcher, serve
 
 KeepFrozen = Callable[[Sequence[str]], Awaitable[None]]
 """Adds the frozen parameters of these names to `Replica.kept`, now and from now on."""
@@ -57,34 +56,41 @@ KeepFrozen = Callable[[Sequence[str]], Awaitable[None]]
 _OFFER = Tag("start", 0)
 _WANTS = _OFFER._replace(phase=1)
 _FETCHED = _OFFER._replace(phase=2)
-_BUFFERS = _OFFER._replace(phase=3)
-_FROZEN = _OFFER._replace(phase=4)
-_BLOCKS = _OFFER._replace(phase=5)
+_FROZEN = _OFFER._replace(phase=3)
+_BLOCKS = _OFFER._replace(phase=4)
 _FETCH_DEADLINES = 3  # a lost answer is asked for again after each
+_SEED_REMEDY = (
+    "the sites have built different weights; to avoid this wait, set the same seed at all of them "
+    "before building the model, as with torch.manual_seed(0)"
+)
+
+
+class _Piece(NamedTuple):
+    """A span of a replica's parameters, buffers or counters."""
+
+    vector: Tensor
+    span: slice
 
 
 class _Offer(BaseModel):
-    """A worker's model, with the digests of its `tensor_pieces` and `_buffer_pieces`."""
+    """A worker's model, with the digests of its pieces."""
 
     model: Any
     values: str  # the lengths and types of its vectors
-    parameters: list[str]
-    buffers: list[str]
+    digests: list[str]
 
 
 class _Wants(BaseModel):
     """A worker's pieces that differ, with the digests of their blocks; and such frozen tensors."""
 
-    parameters: dict[NonNegativeInt, list[str]] = {}
-    buffers: dict[NonNegativeInt, list[str]] = {}
+    pieces: dict[NonNegativeInt, list[str]] = {}
     frozen: list[str] = []
 
 
 class _Blocks(BaseModel):
     """The blocks that differ in each of those pieces; `first_part` numbers the worker's fetches."""
 
-    parameters: dict[NonNegativeInt, list[int]]
-    buffers: dict[NonNegativeInt, list[int]]
+    pieces: dict[NonNegativeInt, list[int]]
     first_part: NonNegativeInt
 
 
@@ -111,37 +117,26 @@ async def share_start(
 def _offer_of(replica: Replica) -> _Offer:
     vectors = replica.parameters, replica.buffers, replica.counters
     sizes = [f"{vector.numel()} values of {vector.dtype}" for vector in vectors if vector.numel()]
-    return _Offer(
-        model=replica.model,
-        values=" and ".join(sizes),
-        parameters=digests_of(replica.parameters, tensor_pieces(replica.layout)),
-        buffers=[digest_of(piece) for piece in _buffer_pieces(replica)],
-    )
+    digests = [digest_of(vector[span]) for vector, span in _pieces_of(replica)]
+    return _Offer(model=replica.model, values=" and ".join(sizes), digests=digests)
 
 
-def _buffer_pieces(replica: Replica) -> list[Tensor]:
-    return [
-        vector[start : start + PIECE_VALUES]
-        for vector in (replica.buffers, replica.counters)
-        for start in range(0, vector.numel(), PIECE_VALUES)
-    ]
+def _pieces_of(replica: Replica) -> list[_Piece]:
+    pieces = [_Piece(replica.parameters, span) for span in tensor_pieces(replica.layout)]
+    for vector in (replica.buffers, replica.counters):
+        for start in range(0, vector.numel(), PIECE_VALUES):
+            pieces.append(_Piece(vector, slice(start, min(start + PIECE_VALUES, vector.numel()))))
+    return pieces
 
 
-def _parameter_pieces(replica: Replica) -> list[Tensor]:
-    return [replica.parameters[span] for span in tensor_pieces(replica.layout)]
-
-
-def _block_digests(pieces: Sequence[Tensor], wanted: Container[int]) -> dict[int, list[str]]:
-    """Return the digests of the blocks in the `wanted` pieces, by piece."""
+def _block_digests(replica: Replica, indices: Iterable[int]) -> dict[int, list[str]]:
+    """Return the digests of the blocks in the pieces of these indices, as far as they exist."""
+    wanted = set(indices)
     return {
-        index: digests_of(piece, blocks_in(_span_of(piece)))
-        for index, piece in enumerate(pieces)
+        index: digests_of(vector, blocks_in(span))
+        for index, (vector, span) in enumerate(_pieces_of(replica))
         if index in wanted
     }
-
-
-def _span_of(piece: Tensor) -> slice:
-    return slice(0, piece.numel())
 
 
 async def _send(ctx: Context, peer: int, tag: Tag, document: BaseModel) -> bool:
@@ -172,17 +167,17 @@ async def _give_start(
         asked = {peer: tasks.start(_wants_of(ctx, peer, offer)) for peer in peers}
     wants = {peer: task.result() for peer, task in asked.items()}
     blocks = await ctx.compute(_differing_blocks, replica, wants)
-    spans = tensor_pieces(replica.layout)
+    pieces = _pieces_of(replica)
     served = [
-        chosen_blocks(spans[index], indices)
+        (pieces[index].vector, chosen_blocks(pieces[index].span, indices))
         for of_peer in blocks.values()
-        for index, indices in of_peer.parameters.items()
+        for index, indices in of_peer.pieces.items()
     ]
-    num_bytes = sum(map(length_of, served)) * replica.parameters.itemsize
+    num_bytes = sum(length_of(slices) * vector.dtype.itemsize for vector, slices in served)
     purpose = "sending the run's first weights"
     with (
-        in_background(serve(ctx.outside_method(), lambda: replica.parameters, served)),
-        announced(ctx, purpose, num_bytes, remedy=SEED_REMEDY) as transfer,
+        in_background(serve(ctx.outside_method(), [partial(gather, *part) for part in served])),
+        announced(ctx, purpose, num_bytes, remedy=_SEED_REMEDY) as transfer,
     ):
         async with ctx.task_group() as tasks:
             for peer in peers:
@@ -192,26 +187,14 @@ async def _give_start(
 
 def _differing_blocks(replica: Replica, wants: Mapping[int, _Wants]) -> dict[int, _Blocks]:
     """Compare the peers' blocks with this worker's. Each peer's pieces get parts of their own."""
-    parameters = {index for wanted in wants.values() for index in wanted.parameters}
-    buffers = {index for wanted in wants.values() for index in wanted.buffers}
-    of_parameters = _block_digests(_parameter_pieces(replica), parameters)
-    of_buffers = _block_digests(_buffer_pieces(replica), buffers)
+    own = _block_digests(replica, (index for wanted in wants.values() for index in wanted.pieces))
     blocks = {}
     first_part = 0
     for peer, wanted in wants.items():
-        blocks[peer] = _Blocks(
-            parameters=_compared(of_parameters, wanted.parameters),
-            buffers=_compared(of_buffers, wanted.buffers),
-            first_part=first_part,
-        )
-        first_part += len(wanted.parameters)
+        compared = {i: differing(own.get(i, []), theirs) for i, theirs in wanted.pieces.items()}
+        blocks[peer] = _Blocks(pieces=compared, first_part=first_part)
+        first_part += len(wanted.pieces)
     return blocks
-
-
-def _compared(
-    own: Mapping[int, list[str]], theirs: Mapping[int, list[str]]
-) -> dict[int, list[int]]:
-    return {index: differing(own.get(index, []), digests) for index, digests in theirs.items()}
 
 
 async def _wants_of(ctx: Context, peer: int, offer: _Offer) -> _Wants:
@@ -226,17 +209,11 @@ async def _wants_of(ctx: Context, peer: int, offer: _Offer) -> _Wants:
 async def _supply(
     ctx: Context, peer: int, blocks: _Blocks, frozen: list[str], keep_frozen: KeepFrozen | None
 ) -> None:
-    if (blocks.parameters or blocks.buffers) and not await _send(ctx, peer, _BLOCKS, blocks):
-        return
-    if blocks.parameters:
-        # No time limit: a peer whose fetch fails leaves the run, which ends this wait.
-        receipt = await recv_until_delivered(ctx, peer, _FETCHED, timeout=math.inf)
-        if receipt is None:
+    if blocks.pieces:
+        if not await _send(ctx, peer, _BLOCKS, blocks):
             return
-    for part, indices in blocks.buffers.items():
-        piece = _buffer_pieces(ctx.replica)[part]
-        values = await ctx.compute(gather, piece, chosen_blocks(_span_of(piece), indices))
-        if not await send_until_delivered(ctx, peer, _BUFFERS._replace(part=part), values):
+        # No time limit: a peer whose fetch fails leaves the run, which ends this wait.
+        if await recv_until_delivered(ctx, peer, _FETCHED, timeout=math.inf) is None:
             return
     if frozen and keep_frozen is not None:
         await keep_frozen(frozen)
@@ -270,39 +247,28 @@ async def _take_start(ctx: WorkerContext, first: int, *, takes_frozen: bool) -> 
             frozen = small_differences(offer.model, replica.model, replica.layout.numel)
         check_model(offer.model, replica.model, f"worker {first}", frozen)
         _check_values(offer, own, first)
-        wants = await ctx.compute(_wants_from, replica, own, offer, frozen)
+        pieces = await ctx.compute(_block_digests, replica, differing(own.digests, offer.digests))
+        wants = _Wants(pieces=pieces, frozen=frozen)
     finally:  # the first worker does not wait for one that is refused
         await _send(ctx, first, _WANTS, wants)
-    if wants.parameters or wants.buffers:
+    if wants.pieces:
         # No time limit: the first worker awaits all peers' answers, and then compares their blocks.
         blocks = _parsed(await _receive(ctx, first, _BLOCKS, math.inf), _Blocks, first)
-        if wants.parameters:
-            await _take_parameters(ctx, first, _wanted_pieces(replica, offer, wants, blocks))
-        for part in wants.buffers:
-            await _take_buffers(ctx, first, part, blocks.buffers.get(part, []))
+        await _take_pieces(ctx, first, _wanted_pieces(replica, offer, wants, blocks))
     if frozen:
         await _take_frozen(ctx, first, frozen)
-
-
-def _wants_from(replica: Replica, own: _Offer, offer: _Offer, frozen: list[str]) -> _Wants:
-    parameters = differing(own.parameters, offer.parameters)
-    buffers = differing(own.buffers, offer.buffers)
-    return _Wants(
-        parameters=_block_digests(_parameter_pieces(replica), parameters),
-        buffers=_block_digests(_buffer_pieces(replica), buffers),
-        frozen=frozen,
-    )
 
 
 def _wanted_pieces(
     replica: Replica, offer: _Offer, wants: _Wants, blocks: _Blocks
 ) -> list[WantedPiece]:
-    spans = tensor_pieces(replica.layout)
-    pieces = []
-    for part, index in enumerate(wants.parameters, blocks.first_part):
-        chosen = chosen_blocks(spans[index], blocks.parameters.get(index, []))
-        pieces.append(WantedPiece(part, spans[index], offer.parameters[index], chosen))
-    return pieces
+    pieces = _pieces_of(replica)
+    wanted = []
+    for part, index in enumerate(wants.pieces, blocks.first_part):
+        vector, span = pieces[index]
+        chosen = chosen_blocks(span, blocks.pieces.get(index, []))
+        wanted.append(WantedPiece(part, vector, chosen, check=(span, offer.digests[index])))
+    return wanted
 
 
 def _check_values(offer: _Offer, own: _Offer, first: int) -> None:
@@ -313,21 +279,14 @@ def _check_values(offer: _Offer, own: _Offer, first: int) -> None:
         )
 
 
-async def _take_parameters(ctx: WorkerContext, first: int, pieces: Sequence[WantedPiece]) -> None:
+async def _take_pieces(ctx: WorkerContext, first: int, pieces: Sequence[WantedPiece]) -> None:
     fetcher = Fetcher(ctx, ctx.connected, _FETCH_DEADLINES * ctx.deadline)
+    purpose = "fetching the run's first weights"
     try:
-        await fetch_pieces(fetcher, first, ctx.replica.parameters, pieces)
+        await fetch_pieces(ctx, partial(fetcher.fetch, first), pieces, purpose, _SEED_REMEDY)
     except PeerLost, TimedOut:
         raise _no_start(first) from None
     await send_until_delivered(ctx, first, _FETCHED, NOTHING, CONTROL)
-
-
-async def _take_buffers(ctx: Context, first: int, part: int, indices: Sequence[int]) -> None:
-    piece = _buffer_pieces(ctx.replica)[part]
-    blocks = chosen_blocks(_span_of(piece), indices)
-    received = await _receive(ctx, first, _BUFFERS._replace(part=part))
-    check_alike(received, piece[: length_of(blocks)])
-    await ctx.compute(scatter, piece, blocks, received)
 
 
 async def _take_frozen(ctx: Context, first: int, names: Sequence[str]) -> None:

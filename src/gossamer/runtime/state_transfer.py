@@ -41,7 +41,7 @@ from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.membership.spec import Moments
 from gossamer.runtime.identity.description import check_model
 from gossamer.training.replica import Replica
-from gossamer.transfer.differing import digest_of
+from gossamer.transfer.pieces import digest_of
 
 _HEADER = ("tensors", "state", "steps_completed", "learning_rate")
 _AHEAD = 1  # parts that are sent before the previous one has arrived

@@ -32,8 +32,9 @@ from gossamer.membership.shares import repeated
 from gossamer.methods.base import Method, state_of
 from gossamer.mixing.fragments import Fragment
 from gossamer.runtime.context import WorkerContext
-from gossamer.training.layout import ParameterLayout, Slot, cut_slices, length_of, scatter
-from gossamer.transfer.fetch import REPEAT_S, Fetcher, put_weights, serve
+from gossamer.training.layout import ParameterLayout, Slot, cut_slices, gather, length_of, scatter
+from gossamer.transfer.fetch import REPEAT_S, Fetcher, serve
+from gossamer.transfer.pieces import WantedPiece, fetch_pieces
 
 PIECE_VALUES = 1 << 24  # bounds the memory of a transfer; each piece costs a round trip
 _SMALL_PIECES = 16  # of a fragment, so that an answer waits behind about one of its own size
@@ -114,10 +115,12 @@ def serving_syncers(
     """Let syncers fetch a learner's layout in this block, and its weights if it has a `state`."""
     replica = ctx.replica
 
-    def weights() -> Tensor:  # the anchor is what the learner has last had from the syncers
-        return getattr(state, "anchor", replica.parameters)
+    def read(slices: Sequence[slice]) -> Tensor:
+        # The anchor is what the learner has last had from the syncers.
+        return gather(getattr(state, "anchor", replica.parameters), slices)
 
     small = {piece.part: piece for piece in _small_pieces(ctx, method)}
+    pieces = pieces_of(method, replica.layout) + [piece.slices for piece in small.values()]
 
     def version(part: int) -> int:
         if part in small and isinstance(state, LearnerState):
@@ -127,8 +130,7 @@ def serving_syncers(
     return in_background(
         serve(
             ctx.outside_method(),
-            None if state is None else weights,
-            pieces_of(method, replica.layout) + [piece.slices for piece in small.values()],
+            None if state is None else [partial(read, slices) for slices in pieces],
             version=version,
             metadata=lambda: Metadata(step=0, payload=encode_layout(replica.layout)),
             to_syncers=True,
@@ -155,14 +157,16 @@ class SyncerStart:
         whole = SyncerShare.whole(layout.numel)
         share = method.syncer_share(layout, ctx.syncers.index(ctx.worker)) or whole
         local = (whole if len(vector) == layout.numel else share).local
-        num_bytes = share.numel * vector.dtype.itemsize
-        with announced(ctx, _PURPOSE, num_bytes) as transfer:
-            for index, piece in enumerate(pieces_of(method, layout)):
-                if share.holds(piece):
-                    weights = await self._ask(partial(Fetcher.fetch, fragment=index))
-                    slices = [*filter(None, map(local, piece))]
-                    await ctx.compute(put_weights, vector, slices, weights)
-                    transfer.advance(weights.payload.nbytes)
+        wanted = [
+            WantedPiece(index, vector, [*filter(None, map(local, piece))])
+            for index, piece in enumerate(pieces_of(method, layout))
+            if share.holds(piece)
+        ]
+
+        async def fetch(part: int) -> Weights:
+            return await self._ask(partial(Fetcher.fetch, fragment=part))
+
+        await fetch_pieces(ctx, fetch, wanted, _PURPOSE)
 
     async def fetch_pending(self, method: Method, state: MethodState) -> None:
         """Fetch the context's `pending_weights` into the state of a syncer, which merges on."""

@@ -25,7 +25,6 @@ from gossamer.decoupled.messages import (
 from gossamer.decoupled.updates.recovery import CATCHING_UP, GlobalWeights
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
 from gossamer.mixing.fragments import Fragment
-from gossamer.training.layout import gather, scatter
 
 REPEAT_S = 0.25  # between two copies of a message, of which the receiver takes only one
 _BEYOND_ALL_VERSIONS = 2**62
@@ -162,18 +161,9 @@ def step_at(time_s: float) -> int:
     return round(time_s * 1e9)
 
 
-def put_weights(vector: Tensor, slices: Sequence[slice], weights: Message) -> None:
-    """Write a fetched fragment to its slices of a vector. Raises `PayloadCorrupt`."""
-    size = sum(span.stop - span.start for span in slices)
-    if (weights.payload.shape, weights.payload.dtype) != ((size,), vector.dtype):
-        raise PayloadCorrupt(f"peer {weights.sender} has sent no weights that fit this model")
-    scatter(vector, slices, weights.payload)
-
-
 async def serve(
     ctx: LetterContext,
-    weights: Callable[[], Tensor] | None,
-    fragments: Sequence[Sequence[slice]],
+    parts: Sequence[Callable[[], Tensor]] | None,
     *,
     version: Callable[[int], int] = lambda fragment: 0,
     metadata: Callable[[], Metadata | None] = lambda: None,
@@ -182,17 +172,20 @@ async def serve(
     """Answer the workers' `Fetcher`s, or else the syncers'; never returns.
 
     Args:
-        weights: returns the vector that has the `fragments`; None leaves requests for them waiting.
+        parts: each returns a copy of its values; None leaves requests for them waiting.
     """
 
     def weights_for(request: Fetch) -> Weights:  # one `compute`, so that no merge comes between
         step, p = request.step, request.part
-        held = version(p) if p < len(fragments) else LOST
-        if weights is None or held < request.min_version:
+        assert parts is not None
+        held = version(p) if p < len(parts) else LOST
+        if held < request.min_version:
             return NoWeights(step=step, part=p, version=held)
-        return Weights(step=step, part=p, version=held, payload=gather(weights(), fragments[p]))
+        return Weights(step=step, part=p, version=held, payload=parts[p]())
 
-    await _answer_requests(ctx, weights_for if weights else None, metadata, to_syncers=to_syncers)
+    await _answer_requests(
+        ctx, None if parts is None else weights_for, metadata, to_syncers=to_syncers
+    )
 
 
 async def serve_global(

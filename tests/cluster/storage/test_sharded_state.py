@@ -33,7 +33,7 @@ from gossamer.sharding.crc import crc32
 from gossamer.sharding.tensor import _own_bytes
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
-from gossamer.transfer.differing import digests_of
+from gossamer.transfer.pieces import digests_of
 from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.run_files import FINAL
 from harnesses.shard_groups import shard_groups, sharded

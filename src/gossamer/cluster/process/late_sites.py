@@ -29,7 +29,6 @@ from gossamer.cluster.storage.selection import read_label
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import kept_from, set_progress
 from gossamer.comm.tasks import in_background
-from gossamer.comm.transfers import announced
 from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.messages import (
     HasFinalModel,
@@ -47,8 +46,10 @@ from gossamer.runtime.identity.description import check_model
 from gossamer.runtime.remainder import remainder_of, with_remainder
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import pieces_of
+from gossamer.training.layout import gather
 from gossamer.training.replica import Replica
-from gossamer.transfer.fetch import REPEAT_S, Fetcher, put_weights, serve, serve_global
+from gossamer.transfer.fetch import REPEAT_S, Fetcher, serve, serve_global
+from gossamer.transfer.pieces import WantedPiece, fetch_pieces
 from gossamer.utils.checkpoint_folders import STATE
 from gossamer.utils.run_files import FINAL, SUMMARY, round_name, worker_name
 from gossamer.utils.stored_tensors import StoredTensors
@@ -156,7 +157,8 @@ async def hand_out(member: Member, ctx: WorkerContext, state: MethodState) -> No
         if sum(t.nbytes for t in replica.kept.values()) > _SMALL_SHARE * replica.parameters.nbytes:
             until_s = time.monotonic() + _WAIT_S
     else:
-        serving = serve(outside, lambda: replica.parameters, pieces_of(method, replica.layout))
+        pieces = pieces_of(method, replica.layout)
+        serving = serve(outside, [partial(gather, replica.parameters, each) for each in pieces])
     offer = Remainder(step=time.monotonic_ns(), payload=content)
     text = f"offering the final model to {workers_named(sorted(lacking))}, which came too late"
     notify("waits_for_late_site", text, severity="info")
@@ -204,11 +206,11 @@ async def _fetch_all(
     ctx: WorkerContext, fetcher: Fetcher, syncers: SyncerLink, offer: Remainder
 ) -> Tensor | None:
     vector = await ctx.compute(ctx.replica.parameters.clone)
-    with announced(ctx, "fetching the final model", vector.nbytes) as transfer:
-        for index, piece in enumerate(pieces_of(syncers.method, ctx.replica.layout)):
-            weights = await fetcher.fetch(offer.sender, index)
-            await ctx.compute(put_weights, vector, piece, weights)
-            transfer.advance(weights.payload.nbytes)
+    pieces = pieces_of(syncers.method, ctx.replica.layout)
+    wanted = [WantedPiece(index, vector, slices) for index, slices in enumerate(pieces)]
+    await fetch_pieces(
+        ctx, partial(fetcher.fetch, offer.sender), wanted, "fetching the final model"
+    )
     return vector
 
 

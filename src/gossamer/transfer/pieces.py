@@ -1,28 +1,25 @@
-"""A fetch of only those blocks in which a process's weights differ from a peer's.
+"""The fetch of weights that do not change meanwhile, in pieces: a run's first, or its last ones.
 
+A peer passes the pieces to `fetch.serve`, and the other process calls `fetch_pieces`.
 Sites that load the same pretrained model often differ only in a new head, or in the rows of added
-tokens. So they compare the `digests_of` their `tensor_pieces`, and then those of the `blocks_in`
-each piece that differs. The peer passes these blocks to `fetch.serve`, and the other
-process calls `fetch_pieces`. Any vector may be sharded.
+tokens. So they compare the digests of their `tensor_pieces`, and then those of the `blocks_in` each
+piece that differs. Any vector may be sharded.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.transfers import announced
+from gossamer.decoupled.letters import LetterContext
+from gossamer.decoupled.messages import Weights
 from gossamer.errors import PayloadCorrupt
 from gossamer.sharding.crc import crc32
-from gossamer.training.layout import ParameterLayout, length_of, merge
-from gossamer.transfer.fetch import Fetcher, put_weights
+from gossamer.training.layout import ParameterLayout, length_of, merge, scatter
 
 PIECE_VALUES = 1 << 24  # bounds the memory of a transfer
-SEED_REMEDY = (
-    "the sites have built different weights; to avoid this wait, set the same seed at all of them "
-    "before building the model, as with torch.manual_seed(0)"
-)
 
 _GROUPS_MAX = 1024  # of tensors; a receiver keeps a bounded number of parts for each sender
 _BLOCKS_MAX = 64  # in a piece; each digest costs a sharded site a round trip to its ranks
@@ -32,20 +29,33 @@ _BATCH_BYTES = 8 << 20  # within any receiver's room for unread messages
 
 
 class WantedPiece(NamedTuple):
-    """A piece to fetch: its `part` in a request, its place in the vector, and its digest.
+    """A piece to fetch: its `part` in a request, and the slices of a vector that it fills.
 
-    Only the slices in `blocks` travel.
+    Args:
+        check: a span of the vector, and the digest that this must have afterwards.
     """
 
     part: int
-    span: slice
-    digest: str
-    blocks: tuple[slice, ...]
+    vector: Tensor
+    slices: Sequence[slice]
+    check: tuple[slice, str] | None = None
 
     @property
-    def numel(self) -> int:
-        """The number of its values that travel."""
-        return length_of(self.blocks)
+    def num_bytes(self) -> int:
+        """The size of its values."""
+        return length_of(self.slices) * self.vector.dtype.itemsize
+
+    def put(self, weights: Weights) -> None:
+        """Write a peer's answer to the vector. Raises `PayloadCorrupt`."""
+        peer = f"peer {weights.sender}"
+        form = (length_of(self.slices),), self.vector.dtype
+        if (weights.payload.shape, weights.payload.dtype) != form:
+            raise PayloadCorrupt(f"{peer} has sent no weights that fit this model")
+        scatter(self.vector, self.slices, weights.payload)
+        if self.check is not None:
+            span, digest = self.check
+            if digest_of(self.vector[span]) != digest:
+                raise PayloadCorrupt(f"{peer} has sent other weights than its digests describe")
 
 
 def tensor_pieces(layout: ParameterLayout) -> list[slice]:
@@ -92,37 +102,36 @@ def differing(own: Sequence[str], theirs: Sequence[str]) -> list[int]:
 
 
 async def fetch_pieces(
-    fetcher: Fetcher, peer: int, vector: Tensor, wanted: Sequence[WantedPiece]
+    ctx: LetterContext,
+    fetch: Callable[[int], Awaitable[Weights]],
+    wanted: Sequence[WantedPiece],
+    purpose: str,
+    remedy: str = "",
 ) -> None:
-    """Fetch pieces of the run's first weights into a vector.
+    """Fetch pieces into their vectors. Raises `PayloadCorrupt`, and the errors of `fetch`.
 
-    Raises `PayloadCorrupt` if one has not its digest, and the errors of `Fetcher`.
+    Args:
+        fetch: returns the part of this number, from whichever peer; see `fetch.Fetcher`.
+        purpose, remedy: see `announced`.
     """
-    ctx = fetcher.ctx
 
-    async def fetch(piece: WantedPiece) -> None:
-        weights = await fetcher.fetch(peer, piece.part)
-        await ctx.compute(put_weights, vector, piece.blocks, weights)
-        if await ctx.compute(digests_of, vector, [piece.span]) != [piece.digest]:
-            raise PayloadCorrupt(f"peer {peer} has sent other weights than its digests describe")
+    async def take(piece: WantedPiece) -> None:
+        await ctx.compute(piece.put, await fetch(piece.part))
+        transfer.advance(piece.num_bytes)
 
-    def bytes_of(pieces: Sequence[WantedPiece]) -> int:
-        return sum(piece.numel for piece in pieces) * vector.dtype.itemsize
-
-    purpose = "fetching the run's first weights"
-    with announced(ctx, purpose, bytes_of(wanted), remedy=SEED_REMEDY) as transfer:
-        for batch in _batches(wanted, _BATCH_BYTES // vector.dtype.itemsize):
+    num_bytes = sum(piece.num_bytes for piece in wanted)
+    with announced(ctx, purpose, num_bytes, remedy=remedy) as transfer:
+        for batch in _batches(wanted):
             async with ctx.task_group() as tasks:
                 for piece in batch:
-                    tasks.start(fetch(piece))
-            transfer.advance(bytes_of(batch))
+                    tasks.start(take(piece))
 
 
-def _batches(pieces: Sequence[WantedPiece], values_max: int) -> Iterator[list[WantedPiece]]:
+def _batches(pieces: Sequence[WantedPiece]) -> Iterator[list[WantedPiece]]:
     batch: list[WantedPiece] = []
     for piece in pieces:
-        num_values = piece.numel + sum(earlier.numel for earlier in batch)
-        is_full = len(batch) == _BATCH_PIECES or num_values > values_max
+        num_bytes = piece.num_bytes + sum(earlier.num_bytes for earlier in batch)
+        is_full = len(batch) == _BATCH_PIECES or num_bytes > _BATCH_BYTES
         if batch and is_full:
             yield batch
             batch = []
