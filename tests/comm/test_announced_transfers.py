@@ -10,7 +10,13 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.comm.transfers import WEIGHTS_BYTES, WEIGHTS_S, WEIGHTS_WAIT_S, announced
+from gossamer.comm.transfers import (
+    WEIGHTS_BYTES,
+    WEIGHTS_S,
+    WEIGHTS_WAIT_S,
+    announced,
+    announced_by_thread,
+)
 from harnesses.simulated_workers import run_workers
 
 SIZE = 1_000_000
@@ -21,7 +27,7 @@ def received(
     *,
     announces: bool = True,
     until_s: float = 999,
-    size: float = SIZE,
+    size: int = SIZE,
     **given: Any,
 ) -> Any:
     """Return the outcome, the lines with their times, and the reported state after 30 s."""
@@ -66,9 +72,10 @@ def test_no_time_is_promised_once_the_link_has_carried_more_than_the_size() -> N
     assert lines[2] == (32.5, "worker 0 is fetching it: 495 kB of 500 kB after 32.5 s")
 
 
-def test_a_transfer_of_unknown_size_shows_its_bytes_so_far() -> None:
-    _, lines, _ = received(40, size=math.inf)
-    assert lines[0] == (12.5, "worker 0 is fetching it: 312 kB after 12.5 s")
+def test_a_copy_of_unknown_size_shows_its_bytes_so_far() -> None:
+    with announced_by_thread("copying", math.inf) as transfer:
+        transfer.advance(SIZE)
+        assert transfer.line().startswith("is copying: 1 MB after ")
 
 
 def test_a_short_transfer_beside_the_training_is_only_recorded() -> None:

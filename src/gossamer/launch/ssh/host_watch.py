@@ -112,7 +112,7 @@ class HostWatch:
 
     def _keep_looking(self, states: Mapping[Node, State]) -> None:
         pause_s = min(self._record.deadline_s / _LOOKS_PER_DEADLINE, _PAUSE_MAX_S)
-        seen = dict(states)
+        seen: dict[Node, State] = dict.fromkeys(states, "running")
         due_s = time.monotonic() + pause_s
         while self._found is None and not self._is_closed.wait(_POLL_S):
             if states != seen or time.monotonic() >= due_s:
