@@ -1,6 +1,7 @@
 """Ordinary Trainer programs that freeze layers, turn NaN, are resumed, or search for settings."""
 
 import math
+import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -23,9 +24,10 @@ from gossamer.integrations.attach import attach_to
 from gossamer.integrations.best_checkpoint import is_seen_by_all
 from gossamer.launch.tracebacks import lasting_exception
 from gossamer.program.ranks.site import ALONE
-from gossamer.program.trainer_best import TRAINER_BEST, StoredBest
+from gossamer.program.trainer_best import StoredBest
 from gossamer.program.trainer_gradients import SKIPPED_MAX
 from gossamer.runtime.guard import judge, updates
+from gossamer.utils.run_files import TRAINER_BEST
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
 from harnesses.notices import noticed
 
@@ -305,8 +307,8 @@ def test_a_second_nan_counts_as_the_same_exception():
     assert lasting_exception(output(331, 7)) == lasting_exception(output(338, 9)) != ""
 
 
-@pytest.mark.parametrize("has_best", [True, False])
-def test_a_resumed_lightning_site_has_its_best_checkpoint_or_warns(tmp_path, has_best):
+@pytest.mark.parametrize("lost", ["nothing", "the file", "the disk"])
+def test_a_resumed_lightning_site_has_its_best_checkpoint_or_warns(tmp_path, lost):
     def crash(step):
         if step > 35:
             raise Crash
@@ -314,13 +316,17 @@ def test_a_resumed_lightning_site_has_its_best_checkpoint_or_warns(tmp_path, has
 
     def fit(model, out):
         with coordinator(tmp_path, METHOD, workers=1, rounds=None, linger_s=0.0) as address:
-            run = gm.join(address, worker=0, folder=tmp_path, checkpoint_every=1)
+            run = gm.join(address, worker=0, folder=folder, checkpoint_every=1)
             return lightning(run, model, tmp_path / out, epochs=5)
 
+    folder = f"{tmp_path} -> file://{tmp_path}/bucket" if lost == "the disk" else tmp_path
     first, second = Model(crash), Model()
     with pytest.raises(Crash):
         fit(first, "version_0")
-    if not has_best:
+    if lost == "the disk":
+        for name in ("worker-000", "version_0"):
+            shutil.rmtree(tmp_path / name)
+    if lost == "the file":
         (tmp_path / "worker-000" / TRAINER_BEST).unlink()
         with noticed("best_checkpoint_lost"):
             fit(second, "version_1")

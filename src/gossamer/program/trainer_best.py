@@ -1,6 +1,7 @@
 """Keeps the weights of a Trainer's best checkpoint in its worker's folder, for after a restart.
 
-It is for Trainers whose own checkpoints only unpickling could read.
+It is for Trainers whose own checkpoints only unpickling could read. A bucket gets the file with
+the worker's next checkpoint, and gives it back to a host that lacks it.
 """
 
 from collections.abc import Mapping
@@ -15,10 +16,10 @@ from gossamer.notices import notify
 from gossamer.program.site_run import SiteRun
 from gossamer.training.layout import plain_name
 from gossamer.training.model_tensors import exported_tensors
-from gossamer.utils.run_files import TRAINER_BEST_PREFIX
+from gossamer.utils.checkpoint_folders import partial_of
+from gossamer.utils.run_files import TRAINER_BEST
 from gossamer.utils.stored_tensors import StoredTensors
 
-TRAINER_BEST = f"{TRAINER_BEST_PREFIX}1.safetensors"  # in a worker's folder; 1 is its version
 _RECORD = ".record"  # no tensor of a module has this name
 
 
@@ -91,7 +92,7 @@ class StoredBest:
         if self._path is None:
             return
         label = encode_state({"run_id": self._run_id, "record": record})
-        partial = self._path.with_suffix(".partial")
+        partial = partial_of(self._path)
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             write_tensors(partial, tensors | {_RECORD: label})

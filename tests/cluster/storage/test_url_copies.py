@@ -419,12 +419,3 @@ def test_a_url_has_a_folder_here() -> None:
     assert below.url == "memory://bucket/../my run/01234567/worker-000"
     assert below.folder == Path("runs/memory/bucket/my-run/01234567/worker-000")
     assert Home.of("runs/x") == (Path("runs/x"), None)
-
-
-def test_best_weights_that_only_their_own_site_reads_are_not_uploaded(tmp_path: Path) -> None:
-    folder = tmp_path / "site"
-    folder.mkdir()
-    for name in ("trainer-best-1.safetensors", "trainer-best-1.partial", "summary.json"):
-        (folder / name).write_text("{}")
-    copy_now(copy_of(folder, (tmp_path / "bucket").as_uri()))
-    assert [path.name for path in (tmp_path / "bucket").iterdir()] == ["summary.json"]

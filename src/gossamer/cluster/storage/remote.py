@@ -41,7 +41,7 @@ from gossamer.utils.checkpoint_folders import (
     seal,
 )
 from gossamer.utils.metrics_file import METRICS
-from gossamer.utils.run_files import BEST_RECORD, SUMMARY, TRAINER_BEST_PREFIX
+from gossamer.utils.run_files import BEST_RECORD, SUMMARY, TRAINER_BEST
 
 LAST_PAUSES_S = (2.0, 10.0)  # before further attempts at the last copy, which has the results
 
@@ -342,7 +342,7 @@ class UrlCopy:
         """Yield the files that are not part of a checkpoint."""
         # Checkpoints and hidden folders are not entered, as they vanish at any time.
         vanishing = (self._stem, SyncerCheckpoints.stem, "abandoned-", ".")
-        skipped = (*vanishing, BEST_RECORD, TRAINER_BEST_PREFIX)  # the last is never fetched
+        skipped = (*vanishing, BEST_RECORD)
         tops = (top for top in self._folder.glob("*") if not top.name.startswith(skipped))
         for path in sorted(path for top in tops for path in (top, *top.rglob("*"))):
             parts = path.relative_to(self._folder).parts
@@ -404,17 +404,25 @@ class UrlCopy:
         self._check_owner()
         names = self._store.names()
         remote = self._checkpoints(names)
-        for path in (self._folder / name for name in (METRICS, ROLLBACKS, BEST_RECORD)):
-            if path.name in names and not path.is_file():
-                self._store.get(path.name, partial_of(path))
-                partial_of(path).rename(path)
+        for name in (METRICS, ROLLBACKS, BEST_RECORD, TRAINER_BEST):
+            if name in names and not (self._folder / name).is_file():
+                self._fetch_file(name)
         found = complete(self._folder, self._stem).items()
         local = [_age(n, (path / STATE).read_bytes()) for n, path in found if n not in damaged]
         ages = {_age(number, remote[name]): name for name, number in self._numbered(remote).items()}
         for age in sorted(ages, reverse=True):
-            has_newer_here = local and age <= max(local)
-            if has_newer_here or self._fetch_checkpoint(ages[age]):
+            if local and age <= max(local):
                 return
+            if self._fetch_checkpoint(ages[age]):
+                if local and TRAINER_BEST in names:  # the one here is as old as the checkpoints
+                    self._fetch_file(TRAINER_BEST)
+                return
+
+    def _fetch_file(self, name: str) -> None:
+        path = self._folder / name
+        self._downloads.get(name, {name: partial_of(path)})
+        partial_of(path).replace(path)
+        self._copied[name] = _file_stamp(path)
 
     def _fetch_checkpoint(self, name: str, without: str | None = None) -> bool:
         """Fetch a checkpoint, and return whether it is undamaged."""
