@@ -5,6 +5,7 @@ The loss is linear in the weights, so a step's gradient is the mean of its examp
 
 import json
 import math
+import random
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -32,7 +33,9 @@ from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.hugging_face_batch import has_offloaded_optimizer
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.program.loaders.batch_division import BatchDivision, MicroBatchLimit
+from gossamer.program.schedule.rate_checks import OwnCounterCheck
 from gossamer.program.state.offloading import is_offloaded
+from gossamer.program.state.optimizer import UserOptimizer
 from gossamer.training.optimizers import InnerOptimizer
 from harnesses.decoupled_runs import run as simulate
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
@@ -550,6 +553,30 @@ def warming_up(site, out, *, time):
 def test_a_rate_by_the_loops_own_count_is_refused_where_it_would_lag(tmp_path):
     with pytest.raises(ConfigError, match=r"takes only 50% of them.*run\.progress"):
         together(tmp_path, warming_up, [Site(1), Site(1)], time=lambda _, __, count: count / 24)
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        lambda time: time / 2000,
+        lambda time: 1 + math.cos(math.pi * time / 100_000),
+        lambda time: 0.99**time,
+        lambda time: time**-0.5,
+    ],
+    ids=["warm-up", "cosine", "exponential", "inverse square root"],
+)
+def test_a_rate_by_the_clock_is_told_from_one_by_a_counter(schedule):
+    def train(jitter):
+        optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)
+        check, draws, time = OwnCounterCheck(UserOptimizer(optimizer), 2.0), random.Random(0), 0.0
+        for _ in range(100):
+            time += draws.gauss(1, jitter)
+            optimizer.param_groups[0]["lr"] = 1e-3 * schedule(time)
+            check.check()
+
+    train(jitter=1e-4)  # steadier than a GPU's steps
+    with pytest.raises(ConfigError, match="its own count of steps"):
+        train(jitter=0)
 
 
 @pytest.mark.extended

@@ -115,12 +115,10 @@ def lightning(run, site, out, *, data=DATA, epochs=2, steps=-1, resumes=None, lo
 both = pytest.mark.parametrize("fit", [hugging_face, lightning])
 
 
-def together(
-    folder, fit, sites, *, method=METHOD, rounds=None, shards=None, by_index=False, **options
-):
+def together(folder, fit, sites, *, method=METHOD, rounds=None, shards=None, **options):
     def train(worker):
         run = gm.join(address, worker=worker, folder=folder / "run")
-        own = {"data": shards[run.worker if by_index else worker]} if shards else {}
+        own = {"data": shards[run.worker]} if shards else {}
         sites[worker].wait_for_others = built.wait
         with suppress(MemoryError):
             fit(run, sites[worker], folder / "out", **own, **options)
@@ -184,9 +182,7 @@ def test_a_restarted_trainer_goes_on_as_an_uninterrupted_one(tmp_path, fit, resu
 @pytest.mark.parametrize("rounds", [None, 9])
 def test_shards_by_hand_are_not_divided_again(tmp_path, fit, rounds, notices):
     shards = [DATA[::2], DATA[1::2]]
-    a, b = together(
-        tmp_path, fit, [Site(), Site()], shards=shards, rounds=rounds, by_index=not rounds
-    )
+    a, b = together(tmp_path, fit, [Site(), Site()], shards=shards, rounds=rounds)
     assert seen(a, b) == dict.fromkeys(range(72), 4 if rounds else 2)
     assert "each other's test rows" in notices.texts("own_data")[0]
 
@@ -194,9 +190,17 @@ def test_shards_by_hand_are_not_divided_again(tmp_path, fit, rounds, notices):
 @both
 def test_copies_of_a_dataset_with_other_splits_are_refused(tmp_path, fit):
     sites = [Site(), Site()]
-    with pytest.raises(gm.ConfigError, match=r"may be copies of one dataset.*data_weights=size"):
-        together(tmp_path, fit, sites, shards=[DATA[:64], DATA[6:]])
+    with pytest.raises(gm.ConfigError, match=r"about 73% of their examples.*data_weights=size"):
+        together(tmp_path, fit, sites, shards=[DATA[:54], DATA[6:]])  # 48 of 66
     assert not seen(*sites)
+
+
+def test_splits_are_compared_although_lightning_limits_the_batches(tmp_path):
+    with pytest.raises(gm.ConfigError, match="of their examples in common"):
+        together(
+            tmp_path, lightning, [Site(), Site()], shards=[DATA[:66], DATA[6:]],
+            limit_train_batches=4,
+        )  # fmt: skip
 
 
 def test_a_callback_that_is_added_later_divides_the_epochs(tmp_path):
@@ -233,6 +237,8 @@ def test_a_loader_that_cannot_be_divided_needs_a_length_in_steps(tmp_path):
         together(tmp_path, reloaded, [Site(), Site()])
     a, b = together(tmp_path, reloaded, [Site(), Site()], steps=5)
     assert len(a.notes) == len(b.notes) == 2 * 5
+    a, b = together(tmp_path / "out", reloaded, [Site(), Site()], shards=[DATA[:8], DATA[8:16]])
+    assert seen(a, b) == dict.fromkeys(range(16), 2)
 
 
 def test_an_edited_rate_counts_although_the_trainer_resumes_its_own_checkpoint(tmp_path):

@@ -63,6 +63,8 @@ STATE_COPY_BYTES = 1 << 17  # of a site's `state=`, over its ranks
 EVENT_BYTES_MAX = 1 << 14
 SERIES_REPORTED = 1024  # of a process's checkpoints, the newest
 SAMPLED = 16  # items that sites compare, and parts of each
+MARKED = 8192  # examples by which sites measure the overlap of data that differ
+MARK_DIGITS = 8
 LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
 FILES_COMPARED = 128  # of a program
 STAMP = r"[0-9]{8}-[0-9]{6}"  # see `launch.later_runs`
@@ -347,6 +349,16 @@ class DataSample(Message):
     ]
 
 
+class DataMarks(Message):
+    """Keyed checksums of many of a site's examples; see `program.loaders.marks`."""
+
+    size: Counter | None  # of the dataset; None for a stream, whose first examples these are
+    counts_epochs: bool
+    by_partner: Annotated[  # the other site's public key, and the marks in one text
+        dict[Short, Annotated[str, Field(max_length=MARKED * MARK_DIGITS)]], Field(max_length=2)
+    ]
+
+
 class Length(Message):
     """The length that a program asks for, and how its method makes rounds of the steps."""
 
@@ -385,8 +397,9 @@ class Reached(Message):
 class Stage(IntEnum):
     """The stages of a declaration: the batch, then the accumulation, and last the length."""
 
-    PROGRAM = -2  # the only stage of a program without a length or a prepared loader
-    DATASET = -1  # of a Trainer, which has yet to learn whether the others have the same
+    PROGRAM = -3  # the only stage of a program without a length or a prepared loader
+    DATASET = -2  # of a Trainer, which has yet to learn whether the others have the same
+    OVERLAP = -1  # and, if not, whether theirs has many of its examples
     BATCH = 0
     ACCUMULATION = 1
     START = 2
@@ -412,9 +425,9 @@ class Declaration(Message):
 
     worker: Index
     stage: Stage
-    sample: DataSample | None = None  # at `Stage.DATASET`, and of shared data at `Stage.START`
-    size: Counter | None = None  # of its dataset, at `Stage.DATASET`
-    may_shard: bool = False  # at `Stage.DATASET`: its program may have chosen a shard by itself
+    sample: DataSample | None = None  # before `Stage.BATCH`, and of shared data at `Stage.START`
+    key: Annotated[str, Field(pattern="^([0-9a-f]{64})?$")] = ""  # public, before `Stage.BATCH`
+    marks: DataMarks | None = None  # at `Stage.OVERLAP`
     data: SiteData | None = None
     length: Length | None = None
     yields_to_rounds: bool = False  # with --rounds it may differ from the others
@@ -429,6 +442,7 @@ class Agreement(Message):
 
     sites: tuple[SiteData, ...] = ()
     has_one_dataset: bool | None = None  # at `Stage.DATASET`, if several sites are there
+    partners: tuple[Short, ...] = ()  # if not: the keys of the sites to measure the overlap with
     length: Length | None = None
     rounds: Counter = 0
 

@@ -8,12 +8,14 @@ import os
 from collections.abc import Sequence
 from dataclasses import replace
 from fractions import Fraction
+from functools import partial
 from typing import Any
 
 from gossamer.cluster.process.position import ENDLESS, DataPlan, Position, reads_by_cursor
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import (
+    DataMarks,
     DataSample,
     Declaration,
     Length,
@@ -27,6 +29,10 @@ from gossamer.order.division import Batching
 from gossamer.program import declaring, own_data
 from gossamer.program.given import GivenProgram
 from gossamer.program.loaders.batch_division import ENOUGH_EXAMPLES, BatchDivision
+from gossamer.program.loaders.comparison import sample_or_warn
+from gossamer.program.loaders.marks import Marker, drawn_contents
+from gossamer.program.loaders.streams import length_of
+from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.program.preparing import ProgramInputs
 from gossamer.program.ranks.site import Site, notify_of_site
 from gossamer.program.ranks.tensor_parallel import data_rank
@@ -311,20 +317,29 @@ class Registration:
         """True if the program may have chosen this site's data itself. All ranks must ask."""
         return self.has_given_rounds or any(self.of_all_ranks(self._inputs.has_asked_index))
 
-    def has_one_dataset(self, sample: DataSample, size: int | None) -> bool | None:
+    def has_one_dataset(
+        self, sample: DataSample, loader: UserLoader, *, counts_epochs: bool
+    ) -> bool | None:
         """Wait for the other sites, and return whether all have this dataset; None without any.
 
-        Raises `ConfigError` if their data may differ by accident.
+        If not, they measure the overlap of their `loader`s. Raises `ConfigError` for copies of one
+        dataset with another split or order.
         """
+        marker = Marker()
         declaration = Declaration(
-            worker=self.worker,
-            stage=Stage.DATASET,
-            sample=sample,
-            size=size,
-            may_shard=self.may_shard_by_hand,
+            worker=self.worker, stage=Stage.DATASET, sample=sample, key=marker.public_key
         )
         agreement = self._reservation.declare(declaration).agreement
-        return agreement.sites[0].is_shared if agreement.sites else agreement.has_one_dataset
+        if agreement.sites:
+            return agreement.sites[0].is_shared
+        if agreement.has_one_dataset is False:
+            drawn = sample_or_warn(partial(drawn_contents, loader, self.worker))
+            contents, size = drawn or ([], length_of(loader.dataset))
+            by_partner = {key: marker.marks(contents, key) for key in agreement.partners}
+            marks = DataMarks(size=size, counts_epochs=counts_epochs, by_partner=by_partner)
+            measured = {"stage": Stage.OVERLAP, "marks": marks}
+            self._reservation.declare(declaration.model_copy(update=measured))
+        return agreement.has_one_dataset
 
     def _declare_program(self) -> None:
         """Under `launch` or `start`, send only the program's fingerprint, and wait for no site."""

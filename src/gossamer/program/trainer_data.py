@@ -4,7 +4,7 @@ Where possible the Trainer's loader is replaced by one that reads the data order
 sites. Any other loader stays as it is, and is only reseeded; it cannot give the run its epochs.
 
 Without `shard=`, the sites compare samples of their data to find out whether they have the same
-dataset. Programs that shard their data by hand rely on that.
+dataset, and if not, how much of it. Programs that shard their data by hand rely on that.
 """
 
 from collections.abc import Iterator, Mapping
@@ -22,7 +22,7 @@ from gossamer.program.loaders.comparison import sample_of, sample_of_loader
 from gossamer.program.loaders.coupling import TrainingPass, micro_batch_limit
 from gossamer.program.loaders.equal_batches import batch_groups
 from gossamer.program.loaders.rank_parts import collate_differently
-from gossamer.program.loaders.sampling import has_plain_batches
+from gossamer.program.loaders.sampling import has_plain_batches, replicas_of
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.program.loop import next_epoch
@@ -83,20 +83,15 @@ class TrainerData:
                 obstacle = "`state=` has the data's position"
             elif any(hasattr(sampler, "repeat_count") for sampler in samplers_of(loader)):
                 obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
-            try:
-                user_loader = UserLoader(loader)
-                is_unsupported = user_loader.is_plain and not _reads_loaders(loader)
-            except ConfigError:
-                is_unsupported = True
-            if is_unsupported:
+            user_loader = _readable(loader)
+            if obstacle or user_loader is None:
                 obstacle = obstacle or f"a {type(loader).__name__} is no plain DataLoader"
-            if obstacle:
                 run.inputs.unprepared = loader
                 run.inputs.implies_size = self._shard is False
-                self._check_undivided(obstacle, by_epochs=bool(by_epochs))
+                self._check_undivided(obstacle, user_loader, by_epochs=bool(by_epochs))
                 return None
             is_declared = self._shard is not None or run.sites.has_data_weights
-            shard = self._shard if is_declared else self._has_shared(user_loader)
+            shard = self._shard if is_declared else self._has_shared(user_loader, by_epochs)
             has_own_data = shard is False or run.sites.has_data_weights
             may_shrink = by_epochs is not None and self.division.divides(has_own_data=has_own_data)
             is_open = self.division.accumulation is None  # the program has not asked for it
@@ -119,11 +114,11 @@ class TrainerData:
         self.epoch_steps = None if length_of(prepared) is None else steps
         return prepared
 
-    def _has_shared(self, user_loader: UserLoader) -> bool:
+    def _has_shared(self, user_loader: UserLoader, by_epochs: bool | None = None) -> bool:
         """Return whether all sites have this dataset; they compare it once."""
         if not self._has_compared:
             assert is_site(self._run)
-            self._is_shared = is_shared(self._run, user_loader)
+            self._is_shared = is_shared(self._run, user_loader, by_epochs=by_epochs is not False)
             self._has_compared = True
         return bool(self._is_shared)
 
@@ -180,7 +175,7 @@ class TrainerData:
         """
         self._run.inputs.compares_ranks = False
 
-    def _check_undivided(self, obstacle: str, *, by_epochs: bool) -> None:
+    def _check_undivided(self, obstacle: str, user: UserLoader | None, *, by_epochs: bool) -> None:
         """Warn that the run cannot divide the Trainer's data among the sites, due to `obstacle`.
 
         Raises `ConfigError` if each site would then train all epochs of one dataset.
@@ -189,7 +184,7 @@ class TrainerData:
         if not is_site(run) or run.num_workers == 1:
             return
         is_own = self.is_per_site or run.sites.may_shard_by_hand
-        if by_epochs and run.tokens is None and not is_own:
+        if by_epochs and run.tokens is None and not is_own and self._reads_same(run, user):
             run.sites.withdraw()
             raise ConfigError(
                 f"{obstacle}, so the run cannot divide the data, and would train "
@@ -203,6 +198,16 @@ class TrainerData:
             f"{obstacle}, so the run does not divide the data: each site reads all that it is "
             f"given, and examples may be skipped and repeated when a site is lost",
         )
+
+    def _reads_same(self, run: SiteRun, user: UserLoader | None) -> bool:
+        """Return whether the sites' undivided loaders have the same examples, or may have."""
+        if user is None:
+            return True
+        if user.is_map_style and replicas_of(user.keys) > run.site.size:  # over the sites too
+            return False
+        is_same = self._shard or _compare(run, user, by_epochs=True)
+        run.inputs.implies_size = is_same is False
+        return bool(is_same)
 
     def may_divide(self, loaders: list[Any]) -> bool:
         """Return whether the sites may share these loaders, and the run is to set their order."""
@@ -253,13 +258,22 @@ class TrainerData:
         return self.steps_in_epoch + 1 == self.epoch_steps
 
 
-def _reads_loaders(given: object) -> bool:
-    """Return True if an iterable wraps `DataLoader`s, as a batch dispatcher or a mixture does."""
+def _readable(loader: object) -> UserLoader | None:
+    """Return a Trainer's loader taken apart; None unless it is a `DataLoader`, or made of some."""
+    try:
+        user = UserLoader(loader)
+    except ConfigError:
+        return None
+    return None if user.is_plain and not _loaders_in(user.given) else user
+
+
+def _loaders_in(given: object) -> list[DataLoader[Any]]:
+    """Return the `DataLoader`s that an iterable wraps, as a batch dispatcher or a mixture does."""
     parts: list[object] = []
     for held in getattr(given, "__dict__", {}).values():
         several = list(held.values()) if isinstance(held, Mapping) else held
         parts += several if isinstance(several, list | tuple) else [held]
-    return any(isinstance(part, DataLoader) for part in parts) and not isinstance(given, Iterator)
+    return [] if isinstance(given, Iterator) else [own for own in parts if isinstance(own, DataLoader)]
 
 
 def _group_ranks(run: SiteRun, loader: UserLoader) -> None:
@@ -273,21 +287,28 @@ def _group_ranks(run: SiteRun, loader: UserLoader) -> None:
         run.inputs.batch_groups = groups
 
 
-def is_shared(run: SiteRun, user: UserLoader) -> bool | None:
+def _compare(run: SiteRun, user: UserLoader, *, by_epochs: bool) -> bool | None:
+    """Return `Registration.has_one_dataset` for a Trainer's loader."""
+    if user.is_plain:
+        sample = sample_of(lambda: user.given)
+        inner = filter(None, map(_readable, _loaders_in(user.given)))
+        user = max(inner, key=lambda own: length_of(own.dataset) or 0, default=user)
+    else:
+        sample = sample_of_loader(user)
+    counts_epochs = by_epochs and not run.sites.has_given_rounds and run.tokens is None
+    return run.sites.has_one_dataset(sample, user, counts_epochs=counts_epochs)
+
+
+def is_shared(run: SiteRun, user: UserLoader, *, by_epochs: bool) -> bool | None:
     """Compare data samples with the other sites, and return True if all have the same dataset.
 
     Returns None if no site is there to compare with, and the program may have a shard of its own.
     This waits for the other sites, and warns unless the result is True. Raises `ConfigError` if
-    the data may differ by accident.
+    the data are copies of one dataset that differ.
     """
     if run.num_workers == 1:
         return True
-    if user.is_plain:
-        sample = sample_of(lambda: user.given)
-    else:
-        sample = sample_of_loader(user)
-    size = length_of(user.given if user.is_plain else user.dataset)
-    is_same = run.sites.has_one_dataset(sample, size)
+    is_same = _compare(run, user, by_epochs=by_epochs)
     cause = "the sites' training data differs"
     if is_same is None:  # with --rounds, a program may have its own shard
         is_same = None if run.sites.has_given_rounds else True

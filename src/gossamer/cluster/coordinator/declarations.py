@@ -8,6 +8,7 @@ have left, the next declarations replace it, so an edited program can continue a
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from gossamer.cluster.coordinator.overlap import check_overlap
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError
 from gossamer.membership.length import rounds_for
@@ -27,7 +28,6 @@ from gossamer.membership.spec import STOPPING, UNDECIDED, EventRefused
 from gossamer.membership.state_machine import RETURN_S, Membership
 
 FRESH_S = 10.0  # a site that has not repeated its declaration for so long may have ended
-_COPIES_APART = 1.1  # in size, as filtering or packing after a random split leaves them
 
 
 class Declarations:
@@ -59,7 +59,7 @@ class Declarations:
     def dump(self) -> dict[str, Any]:
         """Return what the store keeps, as JSON."""
         kept = {"agreed": self.agreed, "reached": self.reached, "first": self._first}
-        elsewhere = {"program", "former_program", "num_values", "size", "may_shard"}
+        elsewhere = {"program", "former_program", "num_values", "key", "marks"}
         return {n: own.model_dump(mode="json", exclude=elsewhere) for n, own in kept.items() if own}
 
     @property
@@ -110,8 +110,11 @@ class Declarations:
         agreement = Agreement(sites=_sites(ready, settings, self.agreed))
         first = ready[min(ready)]
         if own.stage == Stage.DATASET and len(ready) > 1:
-            is_one = _has_one_dataset(first, list(ready.values()))
-            return agreement.model_copy(update={"has_one_dataset": is_one})
+            is_one = not any(difference(first.sample, other.sample) for other in ready.values())
+            found = {"has_one_dataset": is_one, "partners": _partners(own, ready)}
+            return agreement.model_copy(update=found)
+        if own.stage == Stage.OVERLAP:
+            check_overlap(list(ready.values()))
         if own.stage < Stage.START:
             return agreement
         if length := _common_length([other.length for other in ready.values()]):
@@ -220,25 +223,13 @@ def difference(ours: DataSample | None, theirs: DataSample | None) -> str | None
     return None
 
 
-def _has_one_dataset(first: Declaration, sites: list[Declaration]) -> bool:
-    """Return whether Trainers that have not said so read the same data.
-
-    Raises `EventRefused` if they differ, and may be copies with another split or order.
-    """
-    found = next(filter(None, (difference(first.sample, site.sample) for site in sites)), None)
-    if found is None:
-        return True
-    sizes = [site.size for site in sites if site.size]
-    are_sizes_apart = bool(sizes) and max(sizes) > _COPIES_APART * min(sizes)
-    is_settled = any(site.stage > Stage.DATASET for site in sites)  # by an earlier answer
-    if are_sizes_apart or is_settled or any(site.may_shard for site in sites):
-        return False
-    text = (
-        f"the sites' training data differ, and may be copies of one dataset: {found}. If each site "
-        f"has data of its own, add `--set train.data_weights=size`, or give the callback "
-        f"`shard=False`"
-    )
-    raise EventRefused("length", text, permanent=True)
+def _partners(own: Declaration, ready: Mapping[int, Declaration]) -> tuple[str, ...]:
+    """Return the keys of a site's two neighbours by index, if their data differ from its own."""
+    ring = sorted(ready)
+    place = ring.index(own.worker)
+    neighbours = (ready[ring[(place + step) % len(ring)]] for step in (-1, 1))
+    keys = {other.key for other in neighbours if other.key and difference(own.sample, other.sample)}
+    return tuple(sorted(keys))
 
 
 def _common_length(lengths: list[Length | None]) -> Length | None:

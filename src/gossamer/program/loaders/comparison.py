@@ -43,7 +43,7 @@ _DECODING = 0.03  # relative to an image's contrast: JPEG decoders differ by abo
 _IMAGE_VALUES_MIN = 1024
 
 
-def sample_or_warn(read: Callable[[], DataSample | None]) -> DataSample | None:
+def sample_or_warn[T](read: Callable[[], T | None]) -> T | None:
     """Return the data fingerprints from `read()`; if that raises, warn and return None."""
     try:
         return read()
@@ -191,6 +191,24 @@ def sample_of_keys(user: UserLoader, keys: list[Any], order: int = 0) -> DataSam
     with preserved_generators():
         _, *read = _loader(user, user.dataset, keys[:1] + keys * 2, _parts_then_seed)
     return DataSample(order=order, parts=_repeated(read[: len(keys)], read[len(keys) :]))
+
+
+def read_examples[T](
+    user: UserLoader, keys: list[Any] | None, describe: Callable[[Any, _Parts], T], count: int
+) -> list[T]:
+    """Return `describe` of up to `count` examples and their fingerprints, each under one seed.
+
+    Args:
+        keys: indices of the dataset; None for a stream, which is read from its beginning.
+    """
+    dataset = user.dataset if keys else repeatable(spare_copy(user).dataset, is_whole=True)
+    loader = _loader(user, dataset, keys, partial(_described, describe))
+    with preserved_generators():
+        return list(itertools.islice(seeded(loader, 0), count))
+
+
+def _described[T](describe: Callable[[Any, _Parts], T], batch: list[Any]) -> T:
+    return describe(batch[0], _parts_then_seed(batch))
 
 
 def _sample_of_passes(read: Callable[[], Iterable[_Parts]], among: int) -> DataSample:

@@ -3,8 +3,9 @@
 A schedule that counts only the site's steps drifts from the run's, which would go unnoticed.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
+import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
@@ -16,7 +17,10 @@ from gossamer.training.optimizer_state import layers_of
 from gossamer.training.weight_points import is_pytorchs
 
 DRIFT_SHARE = 0.1  # of the run; a schedule that is further off gets a warning
-_STEPS_COMPARED = 4
+_STEPS_WATCHED = 64  # by which even an inverse square root has become smooth
+_STEPS_COMPARED = 9
+_ORDER = 6  # of the differences that vanish for a smooth function of the count
+_ROUGHNESS = 1e-5  # of a step's change; the times of steps vary far more
 _STEP_RATIO_REFUSED = 1.25  # a ratio nearer to 1 may come from rounding the accumulation
 
 
@@ -40,10 +44,16 @@ def _has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
     return hasattr(optimizer.step, "_wrapped_by_lr_sched")
 
 
-class OwnCounterCheck:
-    """Refuses a loop that sets a new learning rate in each step, as if it took all of them.
+def _follows_count(rates: Sequence[float]) -> bool:
+    """Return whether the rates of successive steps are a smooth function of their number."""
+    return bool(abs(np.diff(rates, _ORDER)).max() < _ROUGHNESS * abs(np.diff(rates)).max())
 
-    It is for a program that has neither given the run a scheduler, nor asked for its length.
+
+class OwnCounterCheck:
+    """Refuses a loop that computes its learning rate from a count of steps, as if it took all.
+
+    It is for a program that has neither given the run a scheduler, nor asked for its length. A rate
+    that follows the clock or the loss does not lag, and changes irregularly from step to step.
 
     Args:
         step_ratio: the steps of the program alone, divided by those of a site.
@@ -52,17 +62,19 @@ class OwnCounterCheck:
     def __init__(self, optimizer: UserOptimizer, step_ratio: float) -> None:
         self._optimizer = optimizer
         self._step_ratio = step_ratio
-        self._rates: list[object] = []
+        self._rates: list[float] = []
         # Other optimizers may adapt their `lr` themselves.
         is_constant = is_pytorchs(layers_of(optimizer.optimizers[0])[0])
         self._applies = is_constant and step_ratio >= _STEP_RATIO_REFUSED
 
     def check(self) -> None:
         """Look at the rate after a step. Raises `ConfigError` in the loop's first steps."""
-        if not self._applies or len(self._rates) == _STEPS_COMPARED:
+        if not self._applies:
             return
-        self._rates.append(float(self._optimizer.learning_rate))
-        if len(set(self._rates)) == _STEPS_COMPARED:
+        rates = self._rates
+        rates.append(float(self._optimizer.learning_rate))
+        self._applies = len(set(rates)) == len(rates) < _STEPS_WATCHED
+        if len(rates) >= _STEPS_COMPARED and _follows_count(rates[-_STEPS_COMPARED:]):
             raise ConfigError(
                 f"this loop sets its learning rate by its own count of steps, and a site takes "
                 f"only {1 / self._step_ratio:.0%} of them, so the schedule would lag. Compute it "
