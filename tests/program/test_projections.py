@@ -255,15 +255,20 @@ def test_a_bound_is_followed_from_its_late_beginning_to_its_end(loop: Loop, noti
 
 
 UNREPEATABLE: dict[str, Change] = {
-    "decay": lambda w: w.data.mul_(0.99).clamp_(min=0),
     "small decay": lambda w: w.data.mul_(1 - 2e-7),
     "small decay, foreach": lambda w: torch._foreach_mul_([w.data], 1 - 1e-6),
-    "small decay and clamp": lambda w: w.data.mul_(1 - 1e-6).clamp_(min=0),
-    "small decay and max-norm": lambda w: w.data.mul_(1 - 5e-6).renorm_(2, 0, 9.0),
     "small decay to a point": lambda w: w.data.lerp_(MASK, 1e-6),
     "small L1 shrinkage": lambda w: replace(w, w.data.sign() * (w.data.abs() - 2e-7).relu()),
     "small update": lambda w: w.data.sub_(1e-5 * w.grad),
     "numpy mask": lambda w: w.data.mul_(torch.from_numpy(np.tri(64))[:WIDTH, :WIDTH]),
+    "numpy pruning": lambda w: w.data.numpy()[:2].fill(0),
+    "decay and pruning": lambda w: prune_half(w.data.mul_(0.99)),
+    "idle numpy copy": lambda w: w.data.copy_(torch.tensor(w.data.numpy())),
+}
+BOUNDS_THAT_WOULD_BE_LEFT: dict[str, Change] = {
+    "decay and clamp": lambda w: w.data.mul_(0.99).clamp_(min=0),
+    "small decay and clamp": lambda w: w.data.mul_(1 - 1e-6).clamp_(-0.1, 0.1),
+    "small decay and max-norm": lambda w: w.data.mul_(1 - 5e-6).renorm_(2, 0, 9.0),
     "item": lambda w: w.data.div_(w.norm().item()),
     "numpy in place": lambda w: np.clip(w.data.numpy(), 0, 1, out=w.data.numpy()),
     "numpy copy": lambda w: w.data.copy_(torch.tensor(w.data.numpy().clip(0))),
@@ -278,6 +283,30 @@ def test_a_change_that_cannot_be_repeated_is_named(name: str, loop: Loop, notice
         assert torch.equal(loop.merge(), loop.model.weight)
     (text,) = notices.texts("bound_not_kept")
     assert "'weight'" in text and "bias" not in text
+
+
+@pytest.mark.parametrize("name", BOUNDS_THAT_WOULD_BE_LEFT)
+def test_a_bound_that_cannot_be_repeated_is_refused(name: str, loop: Loop) -> None:
+    loop.train(BOUNDS_THAT_WOULD_BE_LEFT[name])
+    with pytest.raises(ConfigError, match=r"changes 'weight' after.*project=function"):
+        loop.merge()
+
+
+@pytest.mark.extended
+@BOTH
+def test_a_run_whose_model_would_leave_a_bound_has_none(method: gm.Method, tmp_path: Path) -> None:
+    def program(join, worker):
+        model = layer(0)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        refused = pytest.raises(ConfigError, match="project=function")
+        with refused, join(model=model, optimizer=optimizer) as run:
+            while not run.over:
+                descend(optimizer, model.weight - worker)
+                BOUNDS_THAT_WOULD_BE_LEFT["item"](model.weight)
+                run.step(1.0)
+
+    at_two_sites(tmp_path, method, program)
+    assert not list(tmp_path.glob("worker-*/model"))
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ recorded now and then (`projection_trace`), and rerun on the merged weights. So 
 optimizer's own `step` (`step_trace`), and what either does to master weights.
 
 A recorded change counts as a *projection* only while it leaves the site's own weights as they are
-(`projection_checks`). That also rules out masks or bounds that are out of date.
+(`projection_checks`). That also rules out masks or bounds that are out of date. A loop is refused if
+a change that may enforce a bound cannot be repeated, as the final model would leave that bound.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -17,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from gossamer.errors import ConfigError
 from gossamer.printing import tensors_named
 from gossamer.program.ranks.site import Site, local_part, notify_of_site
 from gossamer.program.state.parameters import UserParameters
@@ -62,6 +64,7 @@ class ProjectionSearch(Projections):
         self._recorded: list[Projection] = []
         self._recorded_at: dict[int, int] = {}  # the step, by slot
         self._hidden: set[int] = set()  # slots with a change that cannot be repeated
+        self._may_bound: dict[int, int] = {}  # by slot, the last step with such a change
         self._ever_hidden: set[int] = set()  # at any rank
         self._warned_of: set[int] = set()
         self._merged: set[int] = set()
@@ -156,7 +159,7 @@ class ProjectionSearch(Projections):
         """Begin to record what follows an optimizer's step, if this step of the loop is due."""
         if self._is_recording_step():
             self.stop_recording()
-        expects_changes = self._has_held or self._is_near_end or bool(self._recorded)
+        expects_changes = self._has_held or self._is_near_end or self._recorded or self._hidden
         is_due = self._searches or (expects_changes and self._ends_turn())
         if is_due and not self._recorders:
             self._record(Recorder)
@@ -185,6 +188,7 @@ class ProjectionSearch(Projections):
         found = []
         for trace in traces:
             self._hidden.update(trace.hidden)
+            self._may_bound |= dict.fromkeys(trace.may_bound, self._step)
             for projection in trace.projections:
                 projection.is_of_masters = trace is not traces[0]
             found += [projection for projection in trace.projections if not projection.is_random]
@@ -219,7 +223,8 @@ class ProjectionSearch(Projections):
     def before_merge(self) -> None:
         """Drop the recordings that would change the site's own weights.
 
-        This waits for the device, but only if the loop changes its weights itself.
+        This waits for the device, but only if the loop changes its weights itself. Raises
+        `ConfigError` on all ranks for a bound that cannot be kept.
         """
         if not self._needs_check:
             return
@@ -241,9 +246,31 @@ class ProjectionSearch(Projections):
             self._has_held = True
         # An older recording may only be out of date.
         current = {slot for slot in failed if self._recorded_at.get(slot) == self._step - 1}
+        self._refuse_bounds({*hidden, *failed})
         self._warn_of({*hidden, *current})
         self._ever_hidden.update(hidden)
         self._hidden.clear()
+
+    def _refuse_bounds(self, unrepeatable: set[int]) -> None:
+        """Raise `ConfigError` if the last step may have bounded any of these parameters.
+
+        One with zeros between values of both signs is pruned, and `zero_masks` keeps it so.
+        """
+        if not unrepeatable:
+            return
+        last = (slot for slot in unrepeatable if self._may_bound.get(slot) == self._step - 1)
+        weights = self._values.tensors()
+        own = {slot: local_part(weights[slot]) for slot in self._ranks_with(last)}
+        with_zeros = self._ranks_with(slot for slot in own if (own[slot] == 0).any())
+        negative = self._ranks_with(slot for slot in with_zeros if (own[slot] < 0).any())
+        pruned = self._ranks_with(slot for slot in negative if (own[slot] > 0).any())
+        if bounded := own.keys() - pruned:
+            raise ConfigError(
+                f"the loop changes {tensors_named(self._names_of(bounded))} after the optimizer's "
+                f"step, in a way that cannot be repeated after a merge, so the run's model would "
+                f"leave any bound that this enforces. Give the clamp or renormalisation, without "
+                f"any decay, as `gm.join(project=function)`; if there is none, `project=False`"
+            )
 
     def _holds(self, projection: Projection) -> bool:
         weights = self._masters if projection.is_of_masters else self._values.tensors()

@@ -33,6 +33,10 @@ _LITERAL_BYTES = 1024  # and one of this size that is made of a Python list
 _PLAIN_TYPES: tuple[type, ...] = (Tensor, nn.Parameter)
 _COPIES = ("aten::copy_", "aten::_foreach_copy_")
 _WAIT = "_c10d_functional::wait_tensor"  # completes a collective's result in place
+SCALING = {"add", "sub", "mul", "div", "copy", "to_copy", "clone"}
+# Decays, updates by hand and masks need no others, and a merge commutes with these.
+_LINEAR = SCALING | {"lerp", "addcmul", "addcdiv", "masked_fill", "index_put", "where", "fill"}
+_SHRINKING = {"sign", "sgn", "softshrink"}  # of an L1 penalty
 
 
 @dataclass(frozen=True)
@@ -90,6 +94,7 @@ class _Operation(NamedTuple):
     reads: frozenset[int]
     writes: frozenset[int]  # the storages that it changes or creates
     outputs: Mapping[int, _View]  # new tensors, by their position among the results
+    judges_weights: bool  # its effect may depend on how large the weights are
 
 
 class _Weight(NamedTuple):
@@ -123,9 +128,14 @@ class Projection:
 
     @property
     def names(self) -> set[str]:
-        """The names of its operations, such as "mul" for `mul_` and `_foreach_mul_`."""
-        names = (operation.function.overloadpacket.__name__ for operation in self.operations)
-        return {name.removeprefix("_foreach").strip("_") for name in names}
+        """The names of its operations; see `_name_of`."""
+        return {_name_of(operation.function) for operation in self.operations}
+
+    @property
+    def may_bound(self) -> bool:
+        """False if it only decays, shrinks, updates or masks the weights."""
+        judges = any(operation.judges_weights for operation in self.operations)
+        return judges and self.names.isdisjoint(_SHRINKING)
 
     @property
     def has_collectives(self) -> bool:
@@ -171,10 +181,12 @@ class Trace(NamedTuple):
 
     Attributes:
         hidden: the weights that were changed outside PyTorch, as with NumPy.
+        may_bound: the weights whose change may enforce a bound.
     """
 
     projections: list[Projection]
-    hidden: list[int]
+    hidden: Collection[int] = ()
+    may_bound: Collection[int] = ()
 
 
 class Recorder(dispatch.TorchDispatchMode):
@@ -196,6 +208,7 @@ class Recorder(dispatch.TorchDispatchMode):
         self._operations: list[_Operation] = []
         self._restored: set[int] = set()  # storages overwritten by a copy that the program keeps
         self._hidden: set[int] = set()  # storages overwritten by an imported tensor
+        self._has_read_value = False  # Python has a number that derives from the weights
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
@@ -226,9 +239,17 @@ class Recorder(dispatch.TorchDispatchMode):
                 continue
             if view.storage in written:
                 results[slot] = view
-            elif slot in self._samples and not _are_equal(self._samples[slot], sampled(shard)):
+            elif self._has_moved(slot):
                 hidden.append(slot)
-        return Trace(self._projections(results), hidden)
+        projections = self._projections(results)
+        may_bound = [slot for own in projections if own.may_bound for slot in own.results]
+        return Trace(projections, hidden, [*may_bound, *filter(self._has_moved, hidden)])
+
+    def _has_moved(self, slot: int) -> bool:
+        """Return whether a weight differs from its sample, if it has one."""
+        before = self._samples.get(slot)
+        shard = shard_of(self._parameters[slot])
+        return before is not None and not _are_equal(before, sampled(shard).to(before))
 
     def __torch_dispatch__(
         self, function: Any, types: Collection[type], args: Any = (), kwargs: Any = None
@@ -245,7 +266,11 @@ class Recorder(dispatch.TorchDispatchMode):
         arguments = tree_map_only(Tensor, self._recorded, (args, kwargs))
         reads = _storages_in(arguments)
         if reads and function is torch.ops.aten.detach.default:
-            self._sample(reads)
+            self._sample(reads, on_host=True)
+        elif reads and function is torch.ops.aten._to_copy.default:
+            self._sample(reads, on_host=False)
+        elif function is torch.ops.aten._local_scalar_dense.default:
+            self._has_read_value |= bool(reads & self._derived)
         result = function(*args, **kwargs)
         if function is torch.ops.aten._to_copy.default and self._is_imported(args[0]):
             self._note_import(result)
@@ -280,11 +305,11 @@ class Recorder(dispatch.TorchDispatchMode):
     def _recorded(self, tensor: Tensor) -> _View | Tensor:
         return self._view_of(tensor) or tensor
 
-    def _sample(self, storages: Collection[int]) -> None:
-        """Sample the weights in host memory that are detached, as `Tensor.numpy` does first."""
+    def _sample(self, storages: Collection[int], *, on_host: bool) -> None:
+        """Sample weights on their way to NumPy, which detaches them, or copies them to the host."""
         for slot in [slot for storage in storages for slot in self._slots_in.get(storage, ())]:
             shard = shard_of(self._parameters[slot])
-            if shard.is_cpu and slot not in self._samples:
+            if shard.is_cpu == on_host and slot not in self._samples:
                 self._samples[slot] = sampled(shard).clone()
 
     def _is_imported(self, tensor: Any) -> bool:
@@ -306,11 +331,13 @@ class Recorder(dispatch.TorchDispatchMode):
             if not _is_among(output, arguments)
         }
         writes = storages_changed_by(function, arguments) | _storages_in(list(outputs.values()))
+        judges = False
         if reads & self._derived:
             self._derived |= writes
+            judges = self._has_read_value or _name_of(function) not in _LINEAR
         if writes:
             arguments = tree_map_only(Tensor, self._reference_to, arguments)
-            self._operations.append(_Operation(function, arguments, reads, writes, outputs))
+            self._operations.append(_Operation(function, arguments, reads, writes, outputs, judges))
         self._is_recording = len(self._operations) < _OPERATIONS_MAX
 
     def _reference_to(self, operand: Tensor) -> Tensor | _WeakOperand:
@@ -366,6 +393,12 @@ class Recorder(dispatch.TorchDispatchMode):
             if weight.view.storage in needed:
                 projection_of(weight.view.storage).inputs[slot] = weight
         return list(projections.values())
+
+
+def _name_of(function: Any) -> str:
+    """Return an operation's name, such as "mul" for `mul_` and `_foreach_mul_`."""
+    name: str = function.overloadpacket.__name__
+    return name.removeprefix("_foreach").strip("_")
 
 
 def shard_of(parameter: Tensor) -> Tensor:

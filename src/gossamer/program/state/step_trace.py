@@ -11,13 +11,12 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from gossamer.program.state.projection_trace import (
+    SCALING,
     Projection,
     Recorder,
     Trace,
     storages_changed_by,
 )
-
-_SCALING = {"add", "sub", "mul", "div", "copy", "to_copy", "clone"}
 
 
 def has_own_step(optimizer: object) -> bool:
@@ -35,9 +34,9 @@ class StepRecorder(Recorder):  # type: ignore[no-untyped-call]  # torch leaves i
 
     def stop(self) -> Trace:
         found = super().stop().projections
-        return Trace([projection for projection in found if not _is_decay(projection)], hidden=[])
+        return Trace([projection for projection in found if not _is_decay(projection)])
 
-    def _sample(self, storages: Collection[int]) -> None:
+    def _sample(self, storages: Collection[int], *, on_host: bool) -> None:
         """Sample nothing, as a fused kernel changes weights unseen, and is no bound."""
 
     def _may_remake(self, function: Any) -> bool:
@@ -55,4 +54,4 @@ class StepRecorder(Recorder):  # type: ignore[no-untyped-call]  # torch leaves i
 
 def _is_decay(projection: Projection) -> bool:
     """Return whether recorded operations only scale the weights."""
-    return projection.names <= _SCALING
+    return projection.names <= SCALING
