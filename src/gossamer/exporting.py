@@ -264,7 +264,8 @@ def _write_by_name(selection: Selection, parameters: Shapes, buffers: Shapes, ou
     models = re.findall(r'"([\w-]*)"', settings.get(FOLDERS, '[""]'))  # none leads out of `out`
 
     def values(folder: str, name: str) -> Tensor:
-        return read_average(paths, parts[f"{folder}.{name}".removeprefix(".")], weights)[0]
+        part = parts[f"{folder}.{name}".removeprefix(".")]
+        return read_average(paths, part, weights, as_evaluated=selection.best is not None)[0]
 
     try:
         with written_atomically(out) as root:

@@ -9,16 +9,21 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.storage.selection import select_models
+from gossamer.cluster.storage.selection import Selection, select_models
 from gossamer.decoupled.merge_watch import Unmerged
+from gossamer.exporting import export_selected
 from gossamer.measure.sketches import sketch_parameters
+from gossamer.membership.lineage import Retention
+from gossamer.membership.protocol import BestRound
 from gossamer.methods import Method
 from gossamer.program.engine.evaluation import sums_of
 from harnesses.joining import PATIENCE_S, with_syncers
@@ -50,6 +55,7 @@ class Loop:
         self.method, self.worker, self.ends_at = method, worker, ends_at
         self.model = nn.Sequential(nn.Dropout(0.2), nn.Linear(4, 3))
         self.events = Events(list)
+        self.options: dict[str, Any] = {}
         self.rounds_seen: list[int] = []
         self.asked_at: int | None = None
         self.evaluated: list[tuple[Tensor, Tensor]] = []  # weights and logits
@@ -78,7 +84,7 @@ class Loop:
         self.run = gm.join(
             address, method=self.method, model=self.model, optimizer=optimizer, folder=folder,
             worker=self.worker, evaluate=self.evaluate, predict=lambda model: model(HELD_OUT),
-            events=self.events,
+            events=self.events, **self.options,
         )  # fmt: skip
         with self.run as run:
             while not run.over:
@@ -140,11 +146,36 @@ def test_one_site_ends_the_run_for_all(tmp_path: Path, method: Method, unmerged:
     assert torch.equal(loops[0].weights(), loops[1].weights())
     selection = select_models(tmp_path, result="model")
     assert selection.is_final and selection.rounds == end["round"]
-    assert loops[1].events["held_out"][0]["replica"] != method.workers_agree
+    if not method.num_syncers:  # whose first merges come at no fixed time
+        assert loops[1].events["held_out"][0]["replica"] != method.workers_agree
     for loop in loops:
         last = loop.events["held_out"][-1]
         assert (last["round"], last["count"], last["replica"]) == (end["round"], 5, False)
         assert last["loss_sum"] == loop.model.eval()(HELD_OUT).square().sum().item()
+
+
+@pytest.mark.extended
+def test_merged_weights_are_evaluated_and_a_best_rounds_export_has_them(tmp_path: Path) -> None:
+    def has_evaluated_merged(_: int) -> bool:
+        return all(len(merged_rounds(loop)) > 1 for loop in loops)
+
+    def merged_rounds(loop: Loop) -> list[int]:
+        return [event["round"] for event in loop.events["held_out"] if not event["replica"]]
+
+    method = gm.DecoupledDiLoCo(inner_steps=4)
+    loops = [Loop(method, worker, has_evaluated_merged) for worker in range(2)]
+    for loop in loops:
+        loop.options = {"checkpoint_every": 1}
+    with patch.object(Retention, "kept", lambda _, labels: set(labels)):
+        together(tmp_path, loops, 10_000, 1)
+    number = merged_rounds(loops[0])[0]
+    evaluated, _ = loops[0].evaluated[loops[0].rounds_seen.index(number)]
+    path = tmp_path / f"worker-000/round-{number:06d}/worker.safetensors"
+    assert torch.equal(evaluated, load_file(path)["state.anchor"])
+    best = BestRound(round=number, loss=0.0, workers=(0,))
+    export_selected(Selection(number, False, {0: path}, best=best), tmp_path / "best", None)
+    exported = load_file(tmp_path / "best/model.safetensors")
+    assert torch.equal(torch.cat([exported["1.weight"].view(-1), exported["1.bias"]]), evaluated)
 
 
 @pytest.mark.extended

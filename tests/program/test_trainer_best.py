@@ -20,6 +20,7 @@ from gossamer.cluster.process.measurements import Measurements
 from gossamer.cluster.progress_lines import showing_progress
 from gossamer.exporting import export_run
 from gossamer.integrations import GossamerCallback, LightningCallback
+from gossamer.integrations.early_stopping import PooledMonitor
 from gossamer.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.program.engine.merged_model import MergedModel
 from gossamer.program.ranks.site import Site
@@ -67,15 +68,18 @@ def hugging_face(run, model, out, built, *, shard=True, saves="epoch", patience=
         trainer = Trainer(model, arguments, None, TRAINED, HELD_OUT, callbacks=callbacks)
     built.wait()
     trainer.train()
+    model.best_metric = trainer.state.best_metric
     return load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors")
 
 
-def lightning(run, model, out, built):
-    saving = pl.callbacks.ModelCheckpoint(out, monitor="val_loss")
+def lightning(run, model, out, built, *, shard=None, stops=False):
+    saving = pl.callbacks.ModelCheckpoint(out, monitor=None if stops else "val_loss")
+    stopping = [pl.callbacks.EarlyStopping("val_loss", patience=9)] if stops else []
     pl.Trainer(
         accelerator="cpu", max_epochs=4, logger=False, enable_progress_bar=False,
-        num_sanity_val_steps=0, callbacks=[LightningCallback(run), saving],
+        num_sanity_val_steps=0, callbacks=[LightningCallback(run, shard=shard), saving, *stopping],
     ).fit(model, DataLoader(TRAINED), DataLoader(HELD_OUT))  # fmt: skip
+    model.best_metric = float(saving.best_model_score or 0)
     return torch.load(saving.best_model_path)["state_dict"]
 
 
@@ -85,6 +89,7 @@ def lightning(run, model, out, built):
     [
         (hugging_face, DILOCO, {"patience": 2}),
         (lightning, DECOUPLED, {}),
+        (lightning, DILOCO, {"shard": False}),
         *scheduled(
             (hugging_face, DILOCO, {}),
             (hugging_face, DECOUPLED, {"saves": "best"}),
@@ -100,6 +105,9 @@ def test_all_sites_hold_and_save_the_best_checkpoint(
         disk, model = tmp_path / str(worker), models[worker]
         run = gm.join(address, worker=worker, folder=disk / "run")
         states = [fit(run, model, disk / "out", built, **options)]
+        assert model.best_metric == pytest.approx((states[0]["weight"].item() - 2) ** 2, 1e-4)
+        if not is_shared:  # of the sites' mean
+            assert model.evaluated.pop() == states[0]["weight"].item()
         loads_best = fit is hugging_face and "saves" not in options
         held = states[0]["weight"].item() if loads_best else model.evaluated[-1]
         assert model.weight.item() == held  # as alone
@@ -125,9 +133,11 @@ def test_all_sites_hold_and_save_the_best_checkpoint(
     bests = [min(model.evaluated, key=lambda w: abs(w - 2)) for model in models]
     expected = min(bests, key=lambda w: abs(w - 2)) if is_shared else sum(bests) / 2
     assert weight == pytest.approx(expected)
-    loss = (expected - 2) ** 2 if is_shared else sum((w - 2) ** 2 for w in bests) / 2
     shown = lines[-1].partition("best checkpoint's")[2].split()
-    assert float(shown[1]) == pytest.approx(loss, 1e-3)
+    if is_shared:
+        assert float(shown[1]) == pytest.approx((expected - 2) ** 2, 1e-3)
+    else:
+        assert shown[1] == "is"
     assert "overshoots" not in caplog.text
 
 
@@ -169,3 +179,38 @@ def test_the_best_model_is_the_merged_one_that_was_evaluated(tmp_path, monkeypat
         ThreadPoolExecutor(2) as threads,
     ):
         assert list(threads.map(train, range(2), timeout=PATIENCE_S)) == [2.0, 2.0]
+
+
+@pytest.mark.extended
+def test_early_stopping_sees_merged_weights_without_a_best_checkpoint(tmp_path, monkeypatch):
+    def scripted(site):
+        version = next(versions[site])
+        return global_weights(100.0 + version, [version])
+
+    def train(worker):
+        run, model = gm.join(address, worker=worker), Model()
+        lightning(run, model, tmp_path / str(worker), None, stops=True)
+        return model.evaluated[:3]
+
+    versions = defaultdict(lambda: count(1))
+    monkeypatch.setattr(Measurements, "global_weights", scripted)
+    with (
+        coordinator_and_syncers(tmp_path, DECOUPLED, workers=2, rounds=None) as address,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        assert list(threads.map(train, range(2), timeout=PATIENCE_S)) == [[101, 102, 103]] * 2
+
+
+def test_own_weights_that_improve_use_no_patience_after_better_merged_ones():
+    losses = [(5, True), (2, False), (4, True), (3, True), (3.5, True), (1, True), (2.5, False)]
+    results = [
+        SimpleNamespace(value={"loss": loss}.get, replica=is_own, missing=())
+        for loss, is_own in losses
+    ]
+    part = SimpleNamespace(
+        run=SimpleNamespace(num_workers=2),
+        evaluations=results,
+        data=SimpleNamespace(is_per_site=False),
+    )
+    monitor = PooledMonitor(part, "val_loss", is_maximised=False)
+    assert monitor.take({"val_loss": 0}) == [5, 2, 3.5, 1, 2.5]

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from gossamer.cluster.adapters import is_instance, save_adapters, saves_adapters, without_base
 from gossamer.cluster.job import Job
-from gossamer.cluster.storage.checkpoint import SHARED_MODEL
+from gossamer.cluster.storage.checkpoint import EVALUATES_ANCHOR, SHARED_MODEL
 from gossamer.cluster.storage.results import read_summary
 from gossamer.cluster.storage.selection import read_label, select_models
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
@@ -111,12 +111,14 @@ def _rounds_of_run(path: Path) -> float:
 
 
 def _read_final_model(
-    files: Sequence[StoredTensors], part: range, shares: Sequence[float] | None
+    files: Sequence[StoredTensors], part: range, shares: Sequence[float] | None, as_evaluated: bool
 ) -> Vectors:
     records = [MergeRecord.decoded(file[RECORD]) for file in files]
+    labels = [read_label(file.path.parent) for file in files]
+    is_anchor = as_evaluated and all(EVALUATES_ANCHOR in label for label in labels)
     own = [
-        partial(_read_part, file, read_label(file.path.parent).get(SHARED_MODEL, ""))
-        for file in files
+        partial(_read_part, file, ANCHOR if is_anchor else label.get(SHARED_MODEL, ""))
+        for file, label in zip(files, labels, strict=True)
     ]
     slices = sample_slices(num_parameters_in(files[0].path))
     num_rounds = max(_rounds_of_run(file.path) for file in files)
@@ -131,19 +133,27 @@ def _read_final_model(
 
 
 def read_average(
-    paths: Sequence[Path], part: slice = _ALL, weights: Sequence[float] | None = None
+    paths: Sequence[Path],
+    part: slice = _ALL,
+    weights: Sequence[float] | None = None,
+    *,
+    as_evaluated: bool = False,
 ) -> Vectors:
     """Return the average of the workers' vectors in files; see `read_vectors`.
 
     The bits are those of `gossamer.measure.replicas.average`, but one file is read at a time: the
     models of all workers may not fit into memory. Learners' files give their `final_model`.
+
+    Args:
+        as_evaluated: leave out the unmerged steps, if the learners' evaluations have.
     """
     files = [_stored_vectors(path) for path in paths]
     for file in files:
         if any(file.form(name)[0] != files[0].form(name)[0] for name in VECTORS):
             raise CheckpointError(f"{file.path} is of another model than {paths[0]}")
     if all(RECORD in file for file in files):
-        return _read_final_model(files, range(num_parameters_in(paths[0]))[part], weights)
+        places = range(num_parameters_in(paths[0]))[part]
+        return _read_final_model(files, places, weights, as_evaluated)
     first = read_vectors(paths[0], part, shared=True)
     differences, small = torch.zeros_like(first[0]), [first[1:]]
     shares = [weight / max(weights) for weight in weights] if weights else [1.0] * len(paths)

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,12 +25,15 @@ def _save_as_evaluated(part: TrainerRun, saver: object) -> None:
         with part.shared_model():
             call(*given, **named)
 
-    part.keeps_best = True
+    part.decides = True
     part.hooks.enter_context(wrapped(saver, "_save_checkpoint", _save))
 
 
-def _evaluate_merged_model(part: TrainerRun, trainer: Any) -> None:
-    """Let a Hugging Face Trainer evaluate merged weights, unless it swaps others in."""
+def evaluate_merged_model(part: TrainerRun, trainer: Any) -> None:
+    """Let a Hugging Face Trainer evaluate and save merged weights, unless it swaps others in."""
+    if part.decides:
+        return
+    _save_as_evaluated(part, trainer)
     before: Samples | None = None  # from when an evaluation fell due
 
     def _decide(call: Callable[..., Any], args: Any, state: Any, control: Any, **named: Any) -> Any:
@@ -83,6 +87,27 @@ def _load_best(best: BestWeights, state: Any) -> float | None:
     return metric
 
 
+def _hugging_face_score(trainer: Any, metric: str, sign: int) -> float:
+    """Evaluate the model, without the callbacks that would act on the result."""
+    handler = trainer.callback_handler
+    with wrapped(handler, "on_evaluate", lambda *_, **__: trainer.control):
+        return sign * float(trainer.evaluate()[metric])
+
+
+def _lightning_score(trainer: Any, metric: str, sign: int) -> float:
+    """Validate the module, without callbacks; NaN if the metric is one of its training."""
+    callbacks = trainer.callbacks
+    trainer.callbacks = []
+    trainer.validating = True
+    trainer.callback_metrics.pop(metric, None)
+    try:
+        trainer.fit_loop.epoch_loop.val_loop.run()
+    finally:
+        trainer.callbacks = callbacks
+        trainer.training = True
+    return sign * float(trainer.callback_metrics.get(metric, math.nan))
+
+
 def load_hugging_face_best_alone(part: TrainerRun, trainer: Any) -> None:
     """Let `load_best_model_at_end` load all trained tensors, in a Trainer without other sites."""
     if trainer.args.load_best_model_at_end:
@@ -122,7 +147,8 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
     def _on_train_end(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
         metric = "eval_" + (args.metric_for_best_model or "loss").removeprefix("eval_")
         keeps = args.load_best_model_at_end
-        has_result = part.share_best(offer, save, (metric, sign), keeps=keeps)
+        evaluate = partial(_hugging_face_score, trainer, metric, sign)
+        has_result = part.share_best(offer, save, (metric, sign), keeps=keeps, evaluate=evaluate)
         result = call(*given, **named)
         if keeps and not has_result:  # it has left the run
             load()
@@ -140,8 +166,7 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
 
     handler = trainer.callback_handler
     part.hooks.enter_context(wrapped(handler, "on_pre_optimizer_step", _check_gradients))
-    _evaluate_merged_model(part, trainer)
-    _save_as_evaluated(part, trainer)
+    evaluate_merged_model(part, trainer)
     part.hooks.enter_context(wrapped(trainer, "_load_best_model", lambda _: None))
     part.hooks.enter_context(wrapped(handler, "on_train_end", _on_train_end))
 
@@ -174,7 +199,12 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
         for saving in trainer.checkpoint_callbacks
         if getattr(saving, "monitor", None) not in (None, "step", "epoch")
     )
-    if (saving := next(monitoring, None)) is None:
+    saving = next(monitoring, None)
+    if saving is not None or part.decides:
+        for saver in trainer.checkpoint_callbacks:
+            if hasattr(saver, "_save_checkpoint"):
+                _save_as_evaluated(part, saver)
+    if saving is None:
         return
     module, sign = trainer.lightning_module, -1 if saving.mode == "max" else 1
     best = part.stored_best
@@ -218,10 +248,10 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
         trainer.save_checkpoint(saving.best_model_path, saving.save_weights_only)
 
     def on_run_end(call: Callable[[], None]) -> None:
-        part.share_best(load, save, (saving.monitor, sign), keeps=False)
+        evaluate = partial(_lightning_score, trainer, saving.monitor, sign)
+        part.share_best(load, save, (saving.monitor, sign), keeps=False, evaluate=evaluate)
         call()
 
     part.hooks.enter_context(wrapped(trainer.strategy, "save_checkpoint", _keep_weights))
     part.hooks.enter_context(wrapped(trainer.precision_plugin, "_after_closure", _check_gradients))
-    _save_as_evaluated(part, saving)
     part.hooks.enter_context(wrapped(trainer.fit_loop, "on_run_end", on_run_end))

@@ -1,5 +1,6 @@
 """Gives a Trainer's evaluations to the run, and the pooled results to its early stopping."""
 
+import math
 import re
 from collections.abc import Iterable, Mapping
 from itertools import islice
@@ -47,10 +48,16 @@ def report_metrics(
 
 
 class PooledMonitor:
-    """Hands out each pooled value of a monitored metric once."""
+    """Hands out each pooled value of a monitored metric once.
 
-    def __init__(self, part: TrainerRun, key: str) -> None:
+    Between merges, sites evaluate their own weights, which score otherwise than merged ones. So a
+    value that beats all of its kind, but not the other kind's, is left out: it shows no stagnation.
+    """
+
+    def __init__(self, part: TrainerRun, key: str, *, is_maximised: bool) -> None:
         self._part, self._key = part, key
+        self._sign = -1 if is_maximised else 1
+        self._lowest = {False: math.inf, True: math.inf}  # score, by `HeldOutLoss.replica`
         self._num_taken = 0
         self._told: set[str] = set()
 
@@ -68,12 +75,17 @@ class PooledMonitor:
             value = result.value(name)
             if result.missing:
                 self._tell(f"skips evaluations that lack {workers_named(result.missing)}")
-            elif value is not None:
+            elif value is not None and self._counts(self._sign * value, is_own=result.replica):
                 values.append(value)
                 if result.replica and self._part.data.is_per_site:
                     self._tell(_OF_REPLICAS)
         self._num_taken = len(results)
         return values
+
+    def _counts(self, score: float, *, is_own: bool) -> bool:
+        is_outdone = self._lowest[not is_own] <= score < self._lowest[is_own]
+        self._lowest[is_own] = min(self._lowest[is_own], score)
+        return not is_outdone
 
     def _tell(self, text: str) -> None:
         if text not in self._told and self._part.is_leader:

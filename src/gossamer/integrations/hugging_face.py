@@ -15,6 +15,7 @@ from torch.utils.data import IterableDataset
 
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.integrations.best_checkpoint import (
+    evaluate_merged_model,
     load_hugging_face_best_alone,
     share_hugging_face_best,
 )
@@ -393,7 +394,7 @@ def _by_pooled(part: TrainerRun, args: Any) -> Callable[..., Any]:
     """Return the hook by which an `EarlyStoppingCallback` sees pooled values, and their best."""
     key = _monitored(args)
     choose = max if args.greater_is_better else min
-    monitor = PooledMonitor(part, key)
+    monitor = PooledMonitor(part, key, is_maximised=bool(args.greater_is_better))
     seen = list[float]()
 
     def on_evaluate(
@@ -444,4 +445,5 @@ def _share_decisions(part: TrainerRun, trainer: Any) -> None:
     kind = import_module("transformers.trainer_callback").EarlyStoppingCallback
     for stopping in trainer.callback_handler.callbacks:
         if isinstance(stopping, kind):
+            evaluate_merged_model(part, trainer)
             hooks.enter_context(wrapped(stopping, "on_evaluate", _by_pooled(part, trainer.args)))

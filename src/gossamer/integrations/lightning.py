@@ -381,7 +381,9 @@ def _share_decisions(part: TrainerRun, trainer: Any, report: Callable[[], None])
                 trainer.should_stop = part.end_early(f"early stopping by {stopping.monitor}")
 
     for stopping in trainer.early_stopping_callbacks:
-        around = partial(check, stopping, PooledMonitor(part, stopping.monitor))
+        part.decides = True
+        pooled = PooledMonitor(part, stopping.monitor, is_maximised=stopping.mode == "max")
+        around = partial(check, stopping, pooled)
         part.hooks.enter_context(wrapped(stopping, "_run_early_stopping_check", around))
 
 

@@ -148,7 +148,7 @@ class BestRound(Message):
     round: Counter
     loss: float
     workers: tuple[Index, ...]
-    replica: bool = False  # the loss is that of the sites' own models, not of their average
+    replica: bool = False  # the loss is of other weights than the export's, as of the sites' own
 
 
 class BestVerdict(Message):

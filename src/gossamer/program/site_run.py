@@ -1010,6 +1010,7 @@ class SiteRun(Run):
             position=self.engine.setup.position,
             loader_length=self.given.state.loader_length(),
             has_own_data=self.sites.has_own_data,
+            has_evaluate=self.options.evaluate is not None,
             batch_growth=float(self.engine.setup.plan.batch_growth),
             batch_divisor=float(self.engine.setup.plan.batch_divisor),
             can_divide_batch=self.sites.division.would_gain_by_keep,

@@ -273,7 +273,9 @@ def _loaders_in(given: object) -> list[DataLoader[Any]]:
     for held in getattr(given, "__dict__", {}).values():
         several = list(held.values()) if isinstance(held, Mapping) else held
         parts += several if isinstance(several, list | tuple) else [held]
-    return [] if isinstance(given, Iterator) else [own for own in parts if isinstance(own, DataLoader)]
+    return (
+        [] if isinstance(given, Iterator) else [own for own in parts if isinstance(own, DataLoader)]
+    )
 
 
 def _group_ranks(run: SiteRun, loader: UserLoader) -> None:

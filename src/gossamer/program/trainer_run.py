@@ -48,7 +48,7 @@ class TrainerRun:
     Attributes:
         first_step: the Trainer's step at the run's beginning: 0, or that of an earlier checkpoint.
         resumed_step: that of a checkpoint which lacks this run's `mark`; otherwise 0.
-        keeps_best: set by an adapter that will call `share_best` with a checkpoint.
+        decides: set by an adapter whose evaluations choose a best checkpoint, or may stop the run.
         hooks: changes to the Trainer, which are undone when the run is left.
     """
 
@@ -67,7 +67,7 @@ class TrainerRun:
         self._within = 0  # highest `data.uncounted` in this step of the run, which may repeat
         self._num_samples: Tensor | int = 0  # samples since the last call of `run.step`
         self.has_started = False
-        self.keeps_best = False
+        self.decides = False
         self.hooks = ExitStack()
         self._pause_at_most = pause_at_most
         self.resume_option = resume_option
@@ -274,7 +274,7 @@ class TrainerRun:
         """
         run = self.run
         data = self.data
-        if self.keeps_best and is_site(run):
+        if self.decides and is_site(run):
             run.engine.queries.merged.release()
         before = self.step
         completed = self.run.steps_completed
@@ -321,13 +321,13 @@ class TrainerRun:
         self._pause.close()
 
     def begin_evaluation(self, *, is_replaced: bool = False) -> None:
-        """With `keeps_best`, let `shared_model` give the newest merged weights until the next step.
+        """With `decides`, let `shared_model` give the newest merged weights until the next step.
 
         Args:
             is_replaced: the program has swapped other weights in, which then stay.
         """
         run = self.run
-        if self.keeps_best and is_site(run) and not run.over:
+        if self.decides and is_site(run) and not run.over:
             run.engine.queries.hold_merged_model(is_replaced=is_replaced)
 
     def shared_model(self) -> AbstractContextManager[None]:
@@ -370,6 +370,7 @@ class TrainerRun:
         metric: tuple[str, int],
         *,
         keeps: bool,
+        evaluate: Callable[[], float] | None = None,
     ) -> bool:
         """Make the best checkpoint among all sites the run's final model.
 
@@ -380,6 +381,7 @@ class TrainerRun:
             save: saves the model as the best checkpoint, with this score.
             metric: the metric's name, and the sign that turns its value into a score.
             keeps: True if the program continues with the best weights, and False for the last ones.
+            evaluate: returns the model's score at this site, for a mean of several checkpoints.
         """
         run = self.run
         self.end_pause()
@@ -401,7 +403,8 @@ class TrainerRun:
         score = load()
         self._site.offer_weights(math.inf if score is None else score)
         if (best := run.summary.get("best")) is not None:
-            save(float(best["score"]))
+            is_mean = len(best["workers"]) > 1  # which no site has evaluated
+            save(evaluate() if is_mean and evaluate else float(best["score"]))
         if best is None or not keeps:
             values.restore(last)
         if best is None and score is not None and run.summary.get("came_late"):

@@ -50,9 +50,10 @@ def judge(run: Membership, store: Store, history: History, *, has_own_data: bool
         is_lower = row["round"] > judged and (best is None or loss <= best.loss)
         judged = row["round"]
         if is_lower and (holders := _holders(workers, judged, _evaluators(store, run, row))):
-            best = BestRound(
-                round=judged, loss=row["eval_loss"], replica=row["replica"], workers=holders
-            )
+            # A Trainer evaluates at steps of its own, and syncers merge between these.
+            has_moved = "step" in row and any(own.role == "syncer" for own in run.seats)
+            is_other = row["replica"] or has_moved
+            best = BestRound(round=judged, loss=row["eval_loss"], replica=is_other, workers=holders)
     verdict = verdict.model_copy(update={"best": best, "judged": judged})
     if verdict != (run.checkpoints.verdict or BestVerdict(generation=run.generation)):
         run.checkpoints = run.checkpoints.model_copy(update={"verdict": verdict})

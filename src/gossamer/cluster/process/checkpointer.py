@@ -30,6 +30,7 @@ from gossamer.cluster.process.state_copies import (
 )
 from gossamer.cluster.storage.checkpoint import (
     ANCHORED,
+    EVALUATES_ANCHOR,
     SHARED_MODEL,
     Snapshot,
     WorkerCheckpoints,
@@ -44,10 +45,12 @@ from gossamer.membership.protocol import (
     Rollback,
     View,
 )
+from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import notify, notify_once
 from gossamer.runtime.context import WorkerContext
 from gossamer.training.replica import Replica
 
+_UNMERGED_MAX = 2  # rounds of a site's steps that merged weights may lack, to be evaluated
 _LAST_COPY_S = 2.0  # the wait for the last copy of `state=` to be stored
 
 
@@ -60,6 +63,7 @@ class Checkpointer:
         may_overlap: the model is large enough to write checkpoints while it trains.
         defers_last: the checkpoint of the run's end is written after the program's loop.
         state_copies, write_template: of a program.
+        has_evaluate: the program has given `evaluate=`.
     """
 
     schedule: SaveSchedule
@@ -69,6 +73,7 @@ class Checkpointer:
     state_copies: StateCopySender | None
     write_template: Callable[[Path], None] | None
     defers_last: bool = False
+    has_evaluate: bool = False
     saver: Saver | None = None
     rollbacks: Sequence[Rollback] = ()  # of the run, until the worker's last entry
     _folder: ProcessFolder = field(default_factory=ProcessFolder)
@@ -102,6 +107,15 @@ class Checkpointer:
         is_end = index >= ctx.num_rounds
         is_first = any(index == last.to_round for last in self.rollbacks[-1:])
         return is_first or self.schedule.is_due(self.member().view(), index, is_end=is_end)
+
+    def evaluates_anchor(self, anchored: Anchored) -> bool:
+        """Return whether `evaluate=` gets the merged weights, which a best round's export then has.
+
+        It does not if they are old, as its result would stand still while training goes on.
+        """
+        record = anchored.record
+        is_recent = all(record.versions) and max(record.steps) <= _UNMERGED_MAX * record.round_steps
+        return self.has_evaluate and self.member().has_peers and is_recent
 
     def note_trainer_save(self, first_step: int) -> None:
         """Ask for an interim checkpoint if a Trainer saves more often than the run.
@@ -336,6 +350,8 @@ class Checkpointer:
         if anchored := job.method.anchored(state, replica.layout, job.training.workers):
             snapshot.tensors.update(anchored.tensors())
             snapshot.document[ANCHORED] = True
+            if self.evaluates_anchor(anchored):
+                snapshot.document[EVALUATES_ANCHOR] = True
         snapshot.document.update(self.schedule.label(view.checkpoints))
         if snapshot.number > member.progress.rounds_completed:
             snapshot.document[INTERIM] = True

@@ -217,7 +217,10 @@ class Ending:
             await self._with_all_sites(self._share_best(score, summary))
         if "best" in summary:
             name, sign = self.program.best_metric() or ("score", 1)
-            member.client.best_score = f"{name:.80} {sign * summary['best']['score']:.4g}"
+            value = f"{sign * summary['best']['score']:.4g}"
+            if len(summary["best"]["workers"]) > 1:  # a mean of scores is not that of their mean
+                value = "is in each Trainer's log"
+            member.client.best_score = f"{name:.80} {value}"
 
     async def _share_best(self, score: float, summary: dict[str, Any]) -> None:
         """Make the best-scoring of the sites' models the run's result, and write it.

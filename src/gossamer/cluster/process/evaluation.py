@@ -109,6 +109,7 @@ class Evaluator:
     _awaited: tuple[int, bool] | None = None
     _sending: set[asyncio.Task[None]] = field(default_factory=set)
     _evaluated: tuple[int, bool, bool] | None = None
+    _of_shared: tuple[int, Sums] | None = None  # the newest result, if it is of a shared model
     _sketched: int | None = None
     _has_sent_losses: bool = False
 
@@ -125,9 +126,15 @@ class Evaluator:
             return
         self._evaluated = round_index, is_own, shared is None
         if sums := await self._announced(lambda: self._held_out(shared)):
+            self._of_shared = None if shared is None else (round_index, sums)
             await self.report(round_index, sums, is_own=is_own)
             if not isinstance(self.engine, Engine):  # a recipe has no early stopping
                 await self.pool(round_index, self.replica.steps_completed, sums, is_own=is_own)
+
+    async def precede_final(self, round_index: int) -> None:
+        """Keep a result of this round from passing for the final model's, as the run ends early."""
+        if self._of_shared is not None and self._of_shared[0] == round_index:
+            await self.report(*self._of_shared, is_own=True)
 
     async def pool(self, round_index: int, step: int, sums: Sums, *, is_own: bool) -> None:
         """Have an evaluation pooled for early stopping, and wait briefly for the answer."""

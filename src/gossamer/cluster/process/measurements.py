@@ -43,6 +43,7 @@ class Measurements:
         self._first_round = 0  # at which the worker has entered the run
         self._recorded_round: int | None = None  # of a Trainer's newest evaluations
         self._evaluated_step: int | None = None
+        self._merged: Tensor | None = None  # the weights of the `evaluate=` that is under way
 
     @contextmanager
     def following(self, ctx: WorkerContext, state: MethodState, entry: Entry) -> Iterator[None]:
@@ -72,17 +73,27 @@ class Measurements:
         if member.has_own_replica:
             await self.evaluator.sketch(index)
         if is_end and ends_with_average(member.job, ctx.replica):
+            await self.evaluator.precede_final(index)
             return  # the final average is evaluated instead
-        is_own = self.evaluates_own_model(is_at_boundary=True)
-        shared = self.shared_model(is_at_boundary=True)
-        await self.evaluator.evaluate(index, is_own=is_own, shared=shared)
+        anchored = self.global_weights()
+        if anchored is not None and self._checkpointer.evaluates_anchor(anchored):
+            self._merged = anchored.anchor
+        try:
+            is_own = self.evaluates_own_model(is_at_boundary=True)
+            shared = self.shared_model(is_at_boundary=True)
+            await self.evaluator.evaluate(index, is_own=is_own, shared=shared)
+        finally:
+            self._merged = None
 
     def shared_model(self, is_at_boundary: bool) -> Tensor | None:
         """Return the last synchronised weights, if they should be evaluated instead of the replica.
 
         That applies if sites have their own datasets (data weights), as a replica then fits its
-        site's data far better than the run's model does. Otherwise the result is None.
+        site's data far better than the run's model does, and during an `evaluate=` of recently
+        merged weights. Otherwise the result is None.
         """
+        if (merged := self._merged) is not None:
+            return merged
         running = self._running  # once, as a program's thread calls this
         if running is None:
             return None

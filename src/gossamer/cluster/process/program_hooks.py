@@ -26,6 +26,7 @@ class ProgramHooks(NamedTuple):
     position: Position | None = None  # if the program has given its length or its loader
     loader_length: int | None = None  # of a loader in `state=`
     has_own_data: bool = False  # see `Registration.has_own_data`
+    has_evaluate: bool = False
     batch_growth: float = 1.0  # see `StepPlan`
     batch_divisor: float = 1.0  # likewise
     can_divide_batch: bool = False  # see `Workload`

@@ -177,6 +177,7 @@ class WorkerProcess(Process, Worker):
             state_copies=StateCopySender(self._engine, self._copy_store) if program else None,
             write_template=self._program.write_template,
             defers_last=job.shares_final_model and self._model_bytes >= SMALL_BYTES,
+            has_evaluate=self._program.has_evaluate,
         )
         self.measurements = Measurements(member, self._checkpointer, evaluates=evaluates)
         self._reporter = Reporter(

@@ -103,6 +103,7 @@ SMALL_BYTES = 4 << 20  # verifying so much costs less than joining again with an
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.anchored_average`
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
+EVALUATES_ANCHOR = "evaluates_anchor"  # in `state.json`: see `Checkpointer.evaluates_anchor`
 OF_PARAMETERS = "equal_to_parameters"  # in `state.json`: the tensors that are left out for that
 WEIGHTS_ONLY = "weights_only"  # in `state.json`: see `Snapshot.weights_only`
 REMAINDER_STEM = "learner-"

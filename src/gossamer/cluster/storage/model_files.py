@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, Literal
 
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
 from gossamer.cluster.storage.best_record import BestRecord
-from gossamer.cluster.storage.checkpoint import SHARED_MODEL, WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import EVALUATES_ANCHOR, SHARED_MODEL, WorkerCheckpoints
 from gossamer.membership.protocol import Counter, Index, Message, Short
 from gossamer.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
 from gossamer.utils.checkpoint_folders import STATE, complete
@@ -97,7 +97,9 @@ class ModelFiles:
         file = self._files[name]
         self._ranges[name] = [(file, 0, file.seek(0, io.SEEK_END))]
         if name.startswith(ROUND_PREFIX) and name.endswith(WorkerCheckpoints.file):
-            shared = self._verified_label(name).get(SHARED_MODEL)
+            label = self._verified_label(name)
+            is_anchor = request.only_evaluated and EVALUATES_ANCHOR in label
+            shared = ANCHOR if is_anchor else label.get(SHARED_MODEL)
             self._ranges[name] = _model_ranges(file, shared, only_evaluated=request.only_evaluated)
             for other in self._files.keys() - {name}:  # the reader has chosen
                 if other.startswith(ROUND_PREFIX):

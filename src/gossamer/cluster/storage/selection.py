@@ -115,7 +115,7 @@ class Selection:
         elif self.is_final and any("best" in read_summary(p.parent) for p in self.paths.values()):
             state += ", with its Trainers' best model"
         if self.best is not None:
-            whose = " of the sites' own models" if self.best.replica else ""
+            whose = " in training, which is not this model's" if self.best.replica else ""
             state = f"the best saved round: held-out loss {self.best.loss:.4g}{whose}"
         elif self.is_named and not self.is_final:
             state = "a checkpoint"

@@ -5,8 +5,8 @@ recorded now and then (`projection_trace`), and rerun on the merged weights. So 
 optimizer's own `step` (`step_trace`), and what either does to master weights.
 
 A recorded change counts as a *projection* only while it leaves the site's own weights as they are
-(`projection_checks`). That also rules out masks or bounds that are out of date. A loop is refused if
-a change that may enforce a bound cannot be repeated, as the final model would leave that bound.
+(`projection_checks`). That also rules out masks or bounds that are out of date. A loop is refused
+if a change that may enforce a bound cannot be repeated, as the final model would leave that bound.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

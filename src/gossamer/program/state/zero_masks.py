@@ -104,6 +104,12 @@ class ZeroMasks(WeightObserver):
         """Return the parameters that are pruned on this rank; see `collect`."""
         return {slot for slot in self._masks if slot in changed or self._is_pruned[slot]}
 
+    def apply(self, changed: Collection[int]) -> None:
+        """Prune merged weights that stand in for the site's own; see `collect`."""
+        weights = self._weights()
+        for slot in self.pruned(changed):
+            local_part(weights[slot]).masked_fill_(self._masks[slot], 0)
+
     def collect(self, site: Site, changed: Collection[int] = ()) -> dict[int, Tensor]:
         """Gather uint8 masks of the zero weights on rank 0, by parameter index; a collective.
 
