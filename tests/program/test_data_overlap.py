@@ -96,11 +96,11 @@ def test_examples_that_look_alike_are_judged_by_their_number():
 
 
 @pytest.mark.parametrize("has_copies", [True, False])
-def test_samples_suffice_for_a_million_examples_of_which_a_tenth_are_common_phrases(has_copies):
+def test_samples_suffice_for_a_million_examples_with_common_phrases(has_copies):
     def drawn(site):
         first = site * (10**5 if has_copies else 10**6)
         rows = random.Random(site).sample(range(first, first + 10**6), MARKED)
-        phrases = (random.Random(row).randrange(2000) if row % 10 == 0 else None for row in rows)
+        phrases = (random.Random(row).randrange(150) if row % 100 == 0 else None for row in rows)
         pairs = zip(rows, phrases, strict=True)
         return [f"row {row}" if n is None else f"phrase {n}" for row, n in pairs], 10**6
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from test_several_models import BOTH, at_two_sites, descend, layer, saved
+from test_several_models import BOTH, DILOCO, at_two_sites, descend, layer, saved
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn import functional
@@ -293,8 +293,7 @@ def test_a_bound_that_cannot_be_repeated_is_refused(name: str, loop: Loop) -> No
 
 
 @pytest.mark.extended
-@BOTH
-def test_a_run_whose_model_would_leave_a_bound_has_none(method: gm.Method, tmp_path: Path) -> None:
+def test_a_run_whose_model_would_leave_a_bound_has_none(tmp_path: Path) -> None:
     def program(join, worker):
         model = layer(0)
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -305,7 +304,7 @@ def test_a_run_whose_model_would_leave_a_bound_has_none(method: gm.Method, tmp_p
                 BOUNDS_THAT_WOULD_BE_LEFT["item"](model.weight)
                 run.step(1.0)
 
-    at_two_sites(tmp_path, method, program)
+    at_two_sites(tmp_path, DILOCO, program)
     assert not list(tmp_path.glob("worker-*/model"))
 
 

@@ -185,10 +185,11 @@ class TrainerData:
             return
         is_own = self.is_per_site or run.sites.may_shard_by_hand
         if by_epochs and run.tokens is None and not is_own and self._reads_same(run, user):
+            sites = run.num_workers  # which would reserve the index again afterwards
             run.sites.withdraw()
             raise ConfigError(
                 f"{obstacle}, so the run cannot divide the data, and would train "
-                f"{run.num_workers} times the Trainer's epochs. Change that, or give the steps of "
+                f"{sites} times the Trainer's epochs. Change that, or give the steps of "
                 f"each site as `max_steps`; if each has data of its own, give the callback "
                 f"`shard=False`"
             )

@@ -4,6 +4,7 @@ Sites whose data differ send *marks* of randomly drawn examples (`program.loader
 of two sites draws n of N examples, and they have all in common, about n² / N marks are equal.
 """
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from itertools import combinations
@@ -14,6 +15,7 @@ from gossamer.membership.spec import EventRefused
 
 _SHARE_OF_COPIES = 1 / 3  # two random splits have as much in common as each keeps for training
 _MATCHES_LEAST = 16  # that equal datasets must be expected to have, for a measurement by samples
+_DEVIATIONS = 3  # of the matches by chance, that the share of copies must exceed
 _DISTINCT_LEAST = 0.25  # of the examples; fewer are told apart if only their labels have marks
 
 
@@ -47,10 +49,12 @@ def common_share(ours: Drawn, theirs: Drawn) -> float | None:
         common = ours.counts.keys() & theirs.counts.keys()
         return 0.0 if 2 * len(common) < max(len(own.counts) for own in pair) else None
     expected = ours.share * theirs.share * max(ours.size, theirs.size)
-    if ours.share * theirs.share < 1 and expected < _MATCHES_LEAST:
+    # Frequent examples, such as "Thanks!", meet between two samples as readily as within one.
+    within = len(ours.drawn(2) - theirs.counts.keys()) * len(theirs.drawn(2) - ours.counts.keys())
+    by_chance = 2 * math.sqrt(within)
+    least = max(_MATCHES_LEAST, _DEVIATIONS * math.sqrt(2 * by_chance) / _SHARE_OF_COPIES)
+    if ours.share * theirs.share < 1 and expected < least:
         return None
-    # Frequent examples, such as "Thanks!", meet between two samples twice as often as within one.
-    by_chance = 2 * min(len(own.drawn(2)) for own in pair)
     return (len(ours.drawn(1) & theirs.drawn(1)) - by_chance) / expected
 
 
