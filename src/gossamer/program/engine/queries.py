@@ -184,7 +184,8 @@ class Queries:
                 whole = values.whole if shared is None else shared  # only rank 0's is read
                 with self.handoff.worker.copying():
                     stack.enter_context(values.replaced_by(values.share_of(whole)))
-                self.zeros.apply(self.projections.unrecorded_slots)
+                pruned = self.zeros.pruned(self.projections.unrecorded_slots)
+                self.zeros.apply(pruned.difference(self.projections.slots))
             stack.enter_context(self.projections.applied())
             yield
 

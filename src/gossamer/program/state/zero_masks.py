@@ -104,10 +104,10 @@ class ZeroMasks(WeightObserver):
         """Return the parameters that are pruned on this rank; see `collect`."""
         return {slot for slot in self._masks if slot in changed or self._is_pruned[slot]}
 
-    def apply(self, changed: Collection[int]) -> None:
-        """Prune merged weights that stand in for the site's own; see `collect`."""
+    def apply(self, slots: Collection[int]) -> None:
+        """Prune merged weights that stand in for the site's own, in some of the `pruned` slots."""
         weights = self._weights()
-        for slot in self.pruned(changed):
+        for slot in slots:
             local_part(weights[slot]).masked_fill_(self._masks[slot], 0)
 
     def collect(self, site: Site, changed: Collection[int] = ()) -> dict[int, Tensor]:
