@@ -116,9 +116,9 @@ def faults_of(kind: str, target: str) -> Iterator[Fault]:
 def check_end(fault: Fault | None) -> Findings:
     """Raise `InvariantViolated` if a run ends with a bad model, or with a false exit code.
 
-    A run must fail if it lacks more than a round's examples, and must warn if it lacks any.
-    It cannot know whether a lost site's last answer was merged, and may count that as missing.
-    Otherwise it may fail only if a site has ended with a third of the run's steps unmerged.
+    A run must fail if it lacks any example. Otherwise it may fail only if a site has ended with a
+    third of the run's steps unmerged, or if it has no checkpoints: it cannot know whether a lost
+    site's last answer was merged, and needs one to train those examples again.
     """
     trial, found = _trial(fault), Findings()
     with noticed() as notices:
@@ -128,12 +128,10 @@ def check_end(fault: Fault | None) -> Findings:
     missing = len(missing_marks(torch.stack([*result.averaged.values()])[:2, :places]))
     warns, failure = "examples_skipped" in notices.codes, trial.failure
     check(warns or not missing, f"{missing} examples are lost without a word")
-    answer = INNER_STEPS * Marks.batch_size
-    allowed = answer * len(SPEEDS)
     records = [trial.programs.run.anchored[worker].record for worker in result.workers]
     is_unmerged = max(max(record.steps) for record in records) > ROUNDS * INNER_STEPS // 3
-    may_fail = missing + answer > allowed or is_unmerged
-    check(bool(failure) or missing <= allowed, f"exit code 0 without {missing} examples")
+    may_fail = missing > 0 or is_unmerged or (warns and not trial.plan.faults.has_crashes)
+    check(bool(failure) or not missing, f"exit code 0 without {missing} examples")
     check(not failure or may_fail, f"exit code 3 with {missing} examples missing: {failure}")
     found.counts["exits with 3"] += bool(failure)
     found.counts["says that examples are missing"] += warns

@@ -4,6 +4,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from itertools import count
 from pydoc_data.topics import topics
 from typing import Any
 from unittest.mock import patch
@@ -12,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.process.position import DataPlan
+from gossamer.decoupled.default.handover import Handover
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.decoupled.updates.downlink import KEPT_ERROR
 from gossamer.errors import RunFailed, check
@@ -36,16 +38,24 @@ STEP_S = 0.25  # at speed 1
 REPEATS_MAX = 1.5  # merge intervals
 FINAL_RATIO_MAX, RETURN_RATIO_MAX = 1.02, 1.05
 _MARK, _FAINTEST = 2**-6, 2e-6  # on weights of 1, where rounding leaves 1e-7
+_WILD = 4000  # times a usual gradient
 _ROUNDS_WATCHED = 5  # after a syncer's return
 
 
 class Marks:
-    """A task in which each place of the data order moves a weight of its own, in two tensors."""
+    """A task in which each place of the data order moves a weight of its own, in two tensors.
+
+    Args:
+        wild_step, broken_place: see `Plan`.
+    """
 
     batch_size = 2
 
-    def __init__(self, places: int) -> None:
-        self._places = places
+    def __init__(
+        self, places: int, wild_step: int | None = None, broken_place: int | None = None
+    ) -> None:
+        self._places, self._wild_step, self._broken_place = places, wild_step, broken_place
+        self._steps = count()
         self.drawn: dict[int, list[int]] = defaultdict(lambda: [0, 1])
 
     def build(self) -> nn.Module:
@@ -55,7 +65,9 @@ class Marks:
         return (model[0] + model[1]).index_select(0, batch).sum()
 
     def train_batch(self, worker: int, step: int) -> Tensor:
-        return torch.tensor(self.drawn[worker])
+        places = self.drawn[worker]
+        is_wild = next(self._steps) == self._wild_step or self._broken_place in places
+        return torch.tensor(places).repeat(_WILD if is_wild else 1)
 
     def eval_batches(self) -> list[Tensor]:
         return [torch.tensor([0])]
@@ -89,7 +101,12 @@ class Letters:
 
 @dataclass(frozen=True)
 class Plan:
-    """One run of two epochs; the same for the same system and seed."""
+    """One run of two epochs; the same for the same system and seed.
+
+    Args:
+        wild_step: the number, among all sites' steps, of one whose gradient is an outlier.
+        broken_place: the place of an example that makes each of its steps so.
+    """
 
     seed: int
     method: Method
@@ -98,6 +115,8 @@ class Plan:
     faults: Faults
     latency_s: float = 0.01
     deadline_s: float = 8
+    wild_step: int | None = None
+    broken_place: int | None = None
 
     def data_plan(self, size: int) -> DataPlan:
         """Return the programs' data, whose last step of an epoch is not full."""
@@ -117,11 +136,19 @@ class Plan:
         )
 
 
-def random_plan(system: str, seed: int, rounds: int = 6, inner_steps: int = 4) -> Plan:
-    """Return a plan with one to four faults, a third of them around the last round."""
+def random_plan(
+    system: str, seed: int, rounds: int = 6, inner_steps: int = 4, *, spreads: bool = False
+) -> Plan:
+    """Return a plan with one to four faults, a third of them around the last round.
+
+    Args:
+        spreads: each site has a syncer, and so has the first one that is added.
+    """
     draw, (kind, preset) = Draw("model plan", seed), find_method(system)
     workers, fragments = draw.choice([2, 2, 3]), draw.choice([1, 2])
     merges = {"fragments": fragments} if system == RECOMMENDED else {}
+    if spreads:
+        merges = {"fragments": workers + 1, "syncers": workers + 1, "syncers_at": "sites"}
     method = kind(**preset | merges | {"inner_steps": inner_steps})
     speeds = (1.0, *(draw.choice([1.0, 1.0, 0.7, 1 / 3]) for _ in range(workers - 1)))
     pace = sum(speeds) / workers if method.num_syncers else min(speeds)
@@ -138,7 +165,7 @@ def random_plan(system: str, seed: int, rounds: int = 6, inner_steps: int = 4) -
         crash = fault | {"return_after": length_s, "loses_disk": loses_disk}
         if name == "hub":  # the coordinator with its syncer
             faults["coordinator_restarts"].append(fault | {"duration": length_s})
-            faults["crashes"] += [crash | {"worker": workers}] * method.num_syncers
+            faults["crashes"] += [crash | {"worker": workers}] * bool(method.num_syncers)
         elif name == "crashes":
             for_good = {"return_after": None} if draw.random() < 0.3 else {}
             own = {"loses_disk": False} if worker == stays else for_good
@@ -150,6 +177,16 @@ def random_plan(system: str, seed: int, rounds: int = 6, inner_steps: int = 4) -
         else:
             faults[name].append(fault | {"worker": worker, "duration": length_s})
     return Plan(seed, method, rounds, speeds, Faults(**faults), draw.choice([0.001, 0.01, 0.05]))
+
+
+def mixed_plan(system: str, seed: int) -> Plan:
+    """Return a `random_plan`, of which some have an outlier for the guard, or spread syncers."""
+    draw = Draw("mixed plan", seed)
+    plan = random_plan(system, seed, spreads=draw.random() < 0.25 and system == RECOMMENDED)
+    steps = plan.rounds * plan.method.inner_steps * len(plan.speeds)
+    at = draw.randint(steps // 3, steps - 2)  # the guard has to know the usual norm
+    outliers = [{}, {}, {"wild_step": at}, {"broken_place": at * Marks.batch_size}]
+    return replace(plan, **draw.choice(outliers))
 
 
 def lost_host_plan(system: str, seed: int) -> Plan:
@@ -231,12 +268,13 @@ class Trial(NullListener):
         self.merges: dict[int, list[tuple[float, dict[int, int]]]] = defaultdict(list)
         # The weights whose whole change was in a syncer's rounding error, and was never sent.
         self.rounded_away: set[int] = set()
+        self.has_handover = False
 
     def on_steps(self, num_steps: int) -> None:
         self.after_step()
 
     def run(self, training: Training) -> SimulationResult:
-        plan, save = self.plan, Syncers._after_merge
+        plan, save, add = self.plan, Syncers._after_merge, Handover._add
 
         async def note_merge(syncers: Syncers, ctx: Any, state: Any) -> None:
             learners = _indices(state.merged_in[state.newest] == state.step)
@@ -245,7 +283,15 @@ class Trial(NullListener):
             self._note_rounding(state)
             await save(syncers, ctx, state)
 
-        with self.programs.as_workers(), patch.object(Syncers, "_after_merge", note_merge):
+        def note_handover(*given: Any) -> None:
+            self.has_handover = True
+            add(*given)
+
+        with (
+            self.programs.as_workers(),
+            patch.object(Syncers, "_after_merge", note_merge),
+            patch.object(Handover, "_add", note_handover),
+        ):
             return simulate(
                 method=plan.method,
                 task=self._task,
@@ -343,9 +389,12 @@ def missing_marks(weights: Tensor) -> list[int]:
 
 
 def check_marks(plan: Plan, *, limits_repeats: bool = True) -> Findings:
-    """Raise `InvariantViolated` if marks are lost without a word, or a kill repeats too much."""
+    """Raise `InvariantViolated` if a run succeeds without some marks, or a kill repeats too much.
+
+    It may lack only those that the guard has dropped twice, and has to count them.
+    """
     places, found = 2 * plan.data_plan(Marks.batch_size).batching.examples, Findings()
-    trial = Trial(plan, Marks(places))
+    trial = Trial(plan, Marks(places, plan.wild_step, plan.broken_place))
     with noticed() as notices:
         try:
             result = trial.run(marking(plan.method))
@@ -353,24 +402,34 @@ def check_marks(plan: Plan, *, limits_repeats: bool = True) -> Findings:
             if "has a checkpoint of it" not in str(error):
                 raise
             return Findings(Counter(["fails, as no site has a state left"]))
+    if plan.broken_place is not None and "has diverged" in trial.failure:
+        # Two sites had it at once, so the guard kept it, and the other marks drown in its rounding.
+        return Findings(Counter(["fails, as it has diverged"]))
     weights = torch.stack([*result.averaged.values()])
     missing = missing_marks(weights)
     says_so = "examples_skipped" in notices.codes
-    unsaid = [] if says_so else sorted({*missing})
+    rejected = trial.programs.rejected
+    trained = Counter(place for step in trial.programs.steps for place in step.places)
+    check(all(trained[place] > 1 for place in rejected), "examples are rejected at once")
+    unsaid = [] if says_so else sorted({*missing} - rejected)
     rounded = {index % places for index in trial.rounded_away}.intersection(unsaid)
     cause = f"; {len(rounded)} of them in a syncer's rounding error" if rounded else ""
     check(not unsaid, f"{len(unsaid)} marks are lost without a word: {unsaid[:6]}{cause}")
     lost = {*missing}
     found.counts["says so of too few"] += len(lost) > trial.programs.num_missing
-    is_tolerated = len(lost) <= trial.programs.data_plan.round_examples
     has_failed = trial.programs.is_spoilt or bool(trial.failure)
-    check(is_tolerated or has_failed, f"exit code 0 without {len(lost)} examples")
+    check(lost <= rejected or has_failed, f"exit code 0 without {len(lost)} examples")
+    has_drop = any(event["kind"] == "update_rejected" for event in result.history)
+    found.counts["drops an update"] += has_drop
+    found.counts["rejects examples"] += bool(rejected)
+    found.counts["hands a rounding error over"] += trial.has_handover
     found.counts["exits with 3"] += has_failed
     found.counts["has all examples"] += not missing
     found.counts["says that examples are missing"] += says_so
     found.counts["says so, and none is"] += says_so and not missing
     found.counts["spoilt, and none is missing"] += trial.programs.is_spoilt and not missing
     found.counts["resumes after losing all sites"] += bool(trial.resumes_s())
+    limits_repeats &= not has_drop
     for kill in plan.faults.crashes if plan.method.num_syncers and limits_repeats else ():
         if kill.worker not in trial.programs.run.syncers:
             found.hold("merge intervals repeated", trial.intervals_repeated(kill), REPEATS_MAX)

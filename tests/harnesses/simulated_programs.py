@@ -27,6 +27,7 @@ from gossamer.membership.protocol import Entry
 from gossamer.membership.records import Offer
 from gossamer.order.ledger import DataLedger, Sites
 from gossamer.order.messages import Answer, Claim
+from gossamer.order.ranges import Ranges
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim import disks, world
 from gossamer.sim.clock import VirtualLoop
@@ -56,6 +57,7 @@ class Programs:
         trained: by worker, its parameters after its newest step.
         is_spoilt: a site has called its result so.
         num_missing: the most examples that a site has reported as missing.
+        rejected: the places that the guard has dropped for good, as the sites know at their end.
     """
 
     data_plan: DataPlan
@@ -65,6 +67,7 @@ class Programs:
     ledgers: dict[object, DataLedger] = field(default_factory=dict)  # one a coordinator's process
     is_spoilt: bool = False
     num_missing: int = 0
+    rejected: set[int] = field(default_factory=set)
     run: RunState = field(init=False)
 
     @contextmanager
@@ -273,11 +276,16 @@ class _Site(SimWorker):
             failure = await self._order.check_end(self._reopening_offer)
             self.training_failure = self.training_failure or failure
             self.programs.num_missing = max(self.programs.num_missing, self.in_data.missing)
+            self.programs.rejected.update(Ranges(self.in_data.claims.account.claim.rejected))
             self.programs.is_spoilt |= bool(self.training_failure)
         finally:
             self.in_data.claims.is_closed = True
             repeating.cancel()
             self.thread.pool.shutdown(wait=False)
+
+    async def _write_results(self, state: MethodState) -> None:
+        await self._disk.clock.finish()  # a real site can reopen from a checkpoint in its memory
+        await super()._write_results(state)
 
     async def _agree_on_model(self, ctx: WorkerContext, state: MethodState) -> tuple[int, ...]:
         workers = await super()._agree_on_model(ctx, state)

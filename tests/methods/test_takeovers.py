@@ -1,6 +1,7 @@
 """Simulated spread syncers, which take each other's fragments over on slow links."""
 
 from collections import defaultdict
+from functools import partialmethod
 from pathlib import Path
 from typing import Any
 
@@ -9,11 +10,13 @@ import torch
 
 import gossamer as gm
 from gossamer.decoupled.syncer import GlobalModel
+from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.updates.recovery import REPLAYED_UPDATES, GlobalWeights
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.sim.faults.settings import CrashAt, JoinAt, Outage
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
+from gossamer.training.layout import gather
 from harnesses.decoupled_runs import QUIET, total
 from harnesses.log_cases import checking_bits
 from harnesses.stops import assert_same, interrupted
@@ -139,6 +142,31 @@ def test_a_planned_move_merges_no_token_twice(merges: Merges) -> None:
         result = run(gm.Faults(joins=[JoinAt(start=start)]), 4, rounds=3, numerics="none")
         assert total(result, "merged_tokens") <= 4 * result.summary["samples"]
     assert any(owner == 3 for own in merges.values() for _, owner in own)
+
+
+def test_a_planned_move_keeps_the_progress_in_the_rounding_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Only merges may change a fragment's weights less its error."""
+    after: dict[int, torch.Tensor] = {}
+    moved: list[tuple[torch.Tensor, torch.Tensor]] = []  # the error, and what is gone of it
+
+    def noting(sender: UpdateSender, step: Any, part: Any, *given: Any) -> Any:
+        weights = gather(sender._state.point, part.slices)
+        before = weights - sender.kept_error(part, weights)
+        if not before.equal(expected := after.get(part.index, before)):
+            moved.append((weights - expected, before - expected))
+        result = step(sender, part, *given)
+        weights = gather(sender._state.point, part.slices)
+        after[part.index] = weights - sender.kept_error(part, weights)
+        return result
+
+    for name in "take_step", "take_partial_step":
+        monkeypatch.setattr(UpdateSender, name, partialmethod(noting, getattr(UpdateSender, name)))
+    timing = gm.Timing(step_time=1.0, parameters=10**6)
+    run(gm.Faults(joins=[JoinAt(start=20)]), 4, rounds=2, timing=timing)
+    ((error, gone),) = moved
+    assert gone.norm() < 0.02 * error.norm()
 
 
 def test_a_resumed_simulation_has_its_owners(tmp_path: Path) -> None:

@@ -18,7 +18,6 @@ from gossamer.cluster.outcome import LAUNCHED_VARIABLE, read_outcome
 from gossamer.cluster.process import last_round, stranding
 from gossamer.decoupled.token_budget import ROUND_UNITS
 from gossamer.errors import RunFailed
-from gossamer.membership.protocol import Peer, View
 from gossamer.sim.clock import VirtualLoop
 from gossamer.training.settings import Training
 from harnesses.joining import PATIENCE_S, coordinator, with_syncers
@@ -39,22 +38,6 @@ def test_a_recipe_reopens_its_last_round_if_the_syncers_have_counted_too_little(
     training = Training(workers=2, rounds=4, tokens=tokens)
     offer = last_round.reopening_offer({2: label, 4: label}, METHOD, training)
     assert (offer and offer.numbers) == offered
-
-
-@pytest.mark.parametrize(
-    ("is_asynchronous", "lost", "tolerated"),
-    [(True, [1], 0), (True, [1, 2], 20), (True, [], 20), (False, [1], 20)],
-)
-def test_few_missing_examples_reopen_the_last_round_only_for_a_lost_site_with_a_live_syncer(
-    is_asynchronous: bool, lost: list[int], tolerated: int
-) -> None:
-    peers = tuple(
-        Peer.model_construct(worker=index, role=role, phase="lost" if index in lost else "running")
-        for index, role in enumerate(["worker", "worker", "syncer"])
-    )
-    batching = SimpleNamespace(sizes=(1, 1))
-    plan = SimpleNamespace(is_asynchronous=is_asynchronous, batching=batching, round_examples=20)
-    assert last_round.tolerated_examples(plan, View.model_construct(peers=peers)) == tolerated
 
 
 def test_a_stranded_site_waits_five_deadlines_anew_after_its_coordinator_was_back() -> None:

@@ -26,9 +26,11 @@ from harnesses.model_plans import (
     lost_host_plan,
     marking,
     missing_marks,
+    mixed_plan,
     paused_holder_plan,
     random_plan,
 )
+from harnesses.notices import noticed
 
 pytestmark = pytest.mark.extended
 
@@ -49,7 +51,7 @@ def hub_outage(start_s: float, length_s: float) -> dict[str, list[dict[str, floa
 @pytest.mark.parametrize("system", SYSTEMS)
 def test_each_example_reaches_the_final_model_or_the_run_says_so(system: str) -> None:
     for seed in range(8 if system == RECOMMENDED else 3):
-        check_marks(random_plan(system, seed))
+        check_marks(mixed_plan(system, seed))
 
 
 @pytest.mark.parametrize("kind", ["killed", "paused"])  # a paused syncer still seems to be there
@@ -177,10 +179,64 @@ def test_a_drained_site_takes_no_examples_with_it_in_gossip(worker: int) -> None
     assert not check_marks(plan).counts[SAYS_SO]
 
 
-def test_the_last_round_of_a_gossip_site_that_misses_the_final_average_is_not_trained() -> None:
+def test_the_last_round_of_a_gossip_site_that_misses_the_final_average_is_trained_again() -> None:
     crash = {"worker": 1, "start": 18.2}  # just after its last round, in which it has no partner
     counts = check_marks(written_plan("factored_gossip", (1, 1 / 3, 1), crashes=[crash])).counts
-    assert counts[SAYS_SO] and not counts["has all examples"] and not counts["says so of too few"]
+    assert counts["has all examples"] and not counts["exits with 3"]
+
+
+@pytest.mark.parametrize("wild_step", [21, 46])  # of 48
+@pytest.mark.parametrize("system", [RECOMMENDED, "diloco"])
+def test_the_examples_of_a_dropped_update_are_trained_again(system: str, wild_step: int) -> None:
+    plan = written_plan(system, (1, 1), crashes=[{"worker": 0, "start": 1000}])  # for checkpoints
+    counts = check_marks(replace(plan, wild_step=wild_step)).counts
+    assert counts["drops an update"] and counts["has all examples"] and not counts["exits with 3"]
+
+
+def test_a_run_fails_if_its_last_update_is_dropped_while_the_coordinator_is_away() -> None:
+    counts = check_marks(mixed_plan("gasloc", 11)).counts
+    assert counts["drops an update"] and counts["exits with 3"] and not counts["has all examples"]
+
+
+@pytest.mark.parametrize("system", [RECOMMENDED, "diloco"])
+def test_a_broken_example_is_tried_at_two_sites_and_not_counted(system: str) -> None:
+    plan = replace(written_plan(system, (1, 1)), broken_place=40)
+    trial = Trial(plan, Marks(94, broken_place=plan.broken_place))
+    with noticed("examples_rejected"):
+        weights = torch.stack([*trial.run(marking(plan.method)).averaged.values()])
+    assert sorted(step.worker for step in trial.programs.steps if 40 in step.places) == [0, 1]
+    assert 40 in missing_marks(weights) and weights.min() > 0.9 and not trial.failure
+    assert {*missing_marks(weights)} <= trial.programs.rejected
+    assert trial.programs.num_missing == len(trial.programs.rejected) <= 4 * Marks.batch_size
+
+
+def surplus_of_marks(plan: Plan) -> float:
+    """Return by how many steps the deepest mark exceeds its example's steps, in equal shares."""
+    trial = Trial(plan, Marks(2 * plan.data_plan(Marks.batch_size).batching.examples))
+    training = marking(plan.method)
+    weights = torch.stack([*trial.run(training).averaged.values()])
+    assert not missing_marks(weights)
+    steps = torch.tensor([place for step in trial.programs.steps for place in step.places])
+    depths = (1 - weights) / training.learning_rate * len(plan.speeds)
+    return float((depths - steps.bincount()).max())
+
+
+@pytest.mark.parametrize("codec", ["auto", "none"])
+def test_a_checkpoints_steps_that_were_merged_before_a_crash_are_applied_once(codec: str) -> None:
+    plan = written_plan(RECOMMENDED, (1,), crashes=[{"worker": 0, "start": 2.9, "return_after": 1}])
+    method = plan.method.model_copy(update={"codec": codec, "codec_down": codec})
+    assert surplus_of_marks(replace(plan, method=method)) < 0.2
+
+
+def test_an_answer_that_a_crashed_syncer_has_merged_is_applied_once() -> None:
+    plan = written_plan(
+        RECOMMENDED,
+        (1, 1),
+        outages=[{"worker": 1, "start": 2.565, "duration": 1}],  # it misses only the update
+        crashes=[{"worker": 2, "start": 2.6, "return_after": 1, "loses_disk": True}],
+    )
+    method = plan.method.model_copy(update={"codec": "none", "codec_down": "none"})
+    assert surplus_of_marks(replace(plan, method=method)) < 0.5
 
 
 def test_gasloc_shares_a_stragglers_examples_so_that_no_site_waits() -> None:

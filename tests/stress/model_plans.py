@@ -35,12 +35,13 @@ from harnesses.model_plans import (
     check_losses,
     check_marks,
     lost_host_plan,
+    mixed_plan,
     paused_holder_plan,
     random_plan,
 )
 
 RULES = {
-    "marks": (check_marks, random_plan),
+    "marks": (check_marks, mixed_plan),
     "hosts": (partial(check_marks, limits_repeats=False), lost_host_plan),
     "pauses": (partial(check_marks, limits_repeats=False), paused_holder_plan),
     "losses": (check_losses, partial(random_plan, rounds=14, inner_steps=30)),

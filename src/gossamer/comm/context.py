@@ -98,6 +98,9 @@ class MethodState:
     def note_rounded(self) -> None:
         """Note that the tensors were received from a donor in a format with fewer bits."""
 
+    def note_dropped(self) -> None:
+        """Note that the update guard has returned the parameters to the `update_base`."""
+
     def note_lost(self) -> None:
         """Mark a syncer's initial state as a placeholder, because its checkpoints are lost.
 

@@ -28,6 +28,7 @@ from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import TrainReport
 
 SENT = "sent."  # key prefix of sent weights or payloads in `residuals`, which joiners never get
+_ANSWERS_KEPT = 2  # of a fragment, while no update says which of them was merged
 _STEPS_KEPT = 9  # a step's time is their median, so that a single interruption does not count
 
 
@@ -56,6 +57,7 @@ class LearnerState(MethodState):
         highest_rate: the highest inner learning rate at a report; only with `tells_rates`.
         held_steps: by fragment, those of `steps` that partial answers have sent only as factors.
         last_syncers: by fragment, the syncer of its newest answer; only where fragments move.
+        in_doubt: by fragment, a global step and the `Work` of each payload of `doubt`.
         dense_ms, partial: those of the newest `Pull` on measured links.
     """
 
@@ -87,6 +89,7 @@ class LearnerState(MethodState):
     highest_rate: float = field(default=0.0, metadata=OPTIONAL)
     held_steps: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
     last_syncers: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
+    in_doubt: dict[str, list[list[float]]] = field(default_factory=dict, metadata=OPTIONAL)
     dense_ms: int = field(default=0, metadata=OPTIONAL)
     partial: list[int] = field(default_factory=list, metadata=OPTIONAL)
 
@@ -101,8 +104,7 @@ class LearnerState(MethodState):
             self.step_times = []
             self.told = [0, 0]
             self.asked.zero_()  # from its own checkpoint, so earlier pulls were its own too
-            for p in self.sent:
-                self.residuals.pop(SENT + p, None)
+            self._forget_answers()  # the codec or the ranks may be others now
             self.owed = {}
             self.sent = {}
             self.answered = {}
@@ -120,6 +122,44 @@ class LearnerState(MethodState):
             self.settled_s = []
         if not self.settled_s:
             self.settled_s = [self.train_s] * len(self.versions)
+
+    def doubt(self, p: int, step: int, work: Work, payload: Tensor) -> None:
+        """Keep a part of a fragment's progress that the merge of global `step` may have taken.
+
+        After a crash of this learner or its syncer, an update may turn out to have it. It then has
+        to leave the parameters' own progress, or the next answer would apply it a second time.
+        """
+        kept = self.in_doubt.setdefault(str(p), [])
+        if any(step == own for own, *_ in kept):
+            return
+        if len(kept) == _ANSWERS_KEPT:  # the first is the likeliest to be merged
+            self.residuals.pop(f"{SENT}{p}.{kept.pop()[0]}", None)
+        kept.append([step, *work])
+        self.residuals[f"{SENT}{p}.{step}"] = payload
+
+    def doubt_answer(self, record: FragmentRecord) -> None:
+        """Put a fragment's newest answer in `doubt`, if its update is still awaited."""
+        payload = self.residuals.pop(f"{SENT}{record.index}", None)
+        if payload is not None and record.sent is not None and record.sent.tokens:
+            self.doubt(record.index, record.answered_pull_step, record.sent, payload)
+
+    def end_doubts(self, p: int) -> dict[int, tuple[Work, Tensor]]:
+        """Forget what is in `doubt` of a fragment, and return it by global step."""
+        found = {}
+        for step, steps, tokens, until_s in self.in_doubt.pop(str(p), ()):
+            if (payload := self.residuals.pop(f"{SENT}{p}.{step}", None)) is not None:
+                found[int(step)] = Work(int(steps), int(tokens), until_s), payload
+        return found
+
+    def note_dropped(self) -> None:
+        # The parameters no longer have what was sent. If its update subtracted it from them, the
+        # next answer would undo it.
+        self._forget_answers()
+
+    def _forget_answers(self) -> None:
+        self.in_doubt = {}
+        for name in [name for name in self.residuals if name.startswith(SENT)]:
+            del self.residuals[name]
 
     def count(self, report: TrainReport, seconds: float) -> None:
         """Add finished steps, which have taken so long, to the unmerged work."""

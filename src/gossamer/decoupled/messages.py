@@ -439,6 +439,14 @@ class Version(Message):
     version: int
 
 
+@dataclass(frozen=True, kw_only=True)
+class UnsentError(Message):
+    """A former owner's rounding error of a fragment, for the new one; `step` is its version."""
+
+    kind = "unsent_error"
+    traffic = PAYLOAD
+
+
 class LogRequest(RestoreRequest):
     """A syncer's request for the newest updates of a fragment in a learner's log."""
 

@@ -105,7 +105,7 @@ class WorkAccount:
         steps, tokens, until_s = replaced
         # Below zero where an update came between answer and merge: those counted as discarded.
         ctx.record("discarded_tokens", float(tokens - merged))
-        overwritten = (1 - self._rule.blend) * (1 - merged / max(1, tokens))
+        overwritten = (1 - self._rule.blend) * (1 - min(1, merged / max(1, tokens)))
         self._discard(part, overwritten * (until_s - state.settled_s[p]))
         ctx.encoding.settle(str(p), is_merged=merged > 0)
         if merged and steps and state.versions[p]:  # first merges come early, one after the other

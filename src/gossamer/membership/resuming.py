@@ -24,7 +24,7 @@ from gossamer.membership.spec import RunSpec
 ROUNDS_BACK_MAX = 2  # workers save a round or two apart
 LISTING_FRESH_S = 5.0
 LOANS_MAX = 3  # of one checkpoint, which may be damaged
-REOPENS = "a lost site has left examples untrained, so the run resumes to train them"
+REOPENS = "the model lacks some examples, so the run resumes to train them"
 """The reason with which a worker leaves a run's end, to join its last round again."""
 
 

@@ -2,7 +2,7 @@
 
 A fragment's *owner* is the syncer that merges it. A table of owners repeats: fragment p belongs to
 `owners[p % len(owners)]`. A new owner takes the weights from the worker on its own machine, but the
-fragment loses its outer momentum, so as few as possible move.
+fragment's rounding error crosses a link and its outer momentum is lost, so as few as possible move.
 """
 
 import math

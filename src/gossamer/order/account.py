@@ -86,6 +86,8 @@ class Account:
         state: dict[str, Any] = {"division": asdict(self.claim.division), "done": done.spans}
         if self.claim.unmerged:
             state["unmerged"] = self.claim.unmerged
+        if self.claim.rejected:
+            state["rejected"] = self.claim.rejected
         return state
 
     def resume_unmerged(self, places: Ranges) -> None:
@@ -121,6 +123,7 @@ class Account:
             done=done.spans,
             merged=(Ranges.of(claim.merged + answer.merged) - done).spans,
             ahead=answer.ahead,
+            rejected=Ranges.of(claim.rejected + answer.rejected).spans,
         ).holding(answer.grant)
         self.claim = self.claim.holding_stream(answer.stream_grant)
         if answer.has_all:
@@ -165,6 +168,45 @@ class Account:
             unmerged=(Ranges(claim.unmerged) - places).spans,
         )
         return True
+
+    def drop(self, places: Ranges, *, may_repeat: bool) -> Ranges:
+        """Free the positions of steps that the update guard has dropped, and return those.
+
+        Broken examples would be dropped without end. So positions that were dropped before are
+        *rejected* instead: they become done with their round, but do not count as trained.
+
+        Args:
+            may_repeat: false if the data cannot be read again, so that all are rejected.
+        """
+        claim, division = self.claim, self.claim.division
+        counted = places - cursors_in(places)
+        unused = Ranges.union(division.dropped(epoch) for epoch, _ in division.by_epoch(counted))
+        places = (places if may_repeat else counted) - unused
+        freed = places - Ranges.of(claim.dropped + self.answer.dropped) if may_repeat else NONE
+        self._lost |= freed - cursors_in(freed)
+        self.claim = replace(
+            claim,
+            held=(Ranges(claim.held) - freed).spans,
+            unmerged=(Ranges(claim.unmerged) - freed).spans,
+            dropped=(Ranges(claim.dropped) | freed).spans,
+            rejected=(Ranges(claim.rejected) | (places - freed)).spans,
+        )
+        return freed
+
+    def drop_unmerged(self, *, may_repeat: bool) -> bool:
+        """Do `drop` for all of an asynchronous site's unmerged steps; return if any is freed."""
+        self._enter_steps()
+        freed = self.drop(Ranges.union(self._unmerged), may_repeat=may_repeat)
+        self._unmerged = deque(places - freed for places in self._unmerged)
+        self.settle(self.num_steps)
+        return bool(freed)
+
+    @property
+    def num_rejected(self) -> int:
+        """The number of examples that `drop` has rejected, at any site."""
+        rejected = Ranges(self.claim.rejected)
+        of_stream = cursors_in(rejected)  # beside which the other positions only count steps
+        return len(of_stream or rejected)
 
     def _enter_steps(self) -> None:
         """Move the steps that the training thread has recorded into `claim.unmerged`."""

@@ -9,6 +9,9 @@ that positions are done only once its own weights include their merge. After suc
 ledger trusts only the surviving sites, and frees the positions of lost merges. It also frees those
 of merges that the run has continued without, because the sites that have them were paused or had
 ended. A stop is no exception, as the run may resume without the syncers' checkpoints.
+
+Positions whose steps a site's update guard has dropped go to another site if possible, as only that
+tells broken examples from a broken site; see `Account.drop`.
 """
 
 import math
@@ -93,6 +96,8 @@ class DataLedger:
         self._first: dict[int, Claim] = {}  # by worker: its first claim since the syncers changed
         self._suspects = set[int]()  # sites that may have merges which the current syncers lack
         self._lost = NONE  # the positions of lost merges, until they are granted again
+        self._dropped = NONE  # it outlasts a restart, which would else drop them for ever anew
+        self._rejected = NONE
         self._step = 0  # the global step; it stands still while lost positions are trained again
 
     def answer(self, worker: int, claim: Claim, sites: Sites) -> Answer:
@@ -151,6 +156,8 @@ class DataLedger:
             done=done.spans,
             merged=merged.spans,
             ahead=(max(known_done.by_round), ahead.spans),
+            dropped=self._dropped.spans,
+            rejected=self._rejected.spans,
             taken=(taken - unconfirmed).spans,
             grant=grant,
             stream_grant=stream_grant,
@@ -229,7 +236,9 @@ class DataLedger:
             kept = {index: done for index, done in self._done.by_round.items() if index <= last}
             self._done = _Done(kept, self._done.versions if last >= 0 else ())
             self._untold, self._division, self._step, self._lost = {}, None, 0, NONE
-            self._backlogs = {}
+            self._backlogs, self._rejected = {}, NONE
+        self._dropped |= Ranges.of(claim.dropped)
+        self._rejected |= Ranges.of(claim.rejected)
         if worker not in self._claims and not self._has_missed_merges(claim):
             self._suspects.discard(worker)
         self._claims[worker] = claim
@@ -284,6 +293,9 @@ class DataLedger:
         assert division is not None
 
         free = self._free(claim, request.until, taken, sites)
+        if claim.dropped and self._other_unfinished(worker, sites):
+            rest = free - Ranges.of(claim.dropped)
+            free = rest if rest or request.until < claim.last_step else free
         if request.steps is None:
             self._served[worker] = request.until
             takers = 1 + sum(self._served.get(site, 0) < request.until for site in self._claims)

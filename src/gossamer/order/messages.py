@@ -56,6 +56,8 @@ class Claim:
             of merges that these versions include.
         held: the positions granted to the site that are neither done nor merged.
         unmerged: the held positions that the site has already trained on.
+        dropped: the positions whose steps this site's update guard has dropped.
+        rejected: those of any site that were dropped for good. They are done, but not trained.
         epoch: the latest epoch of which the site was granted positions.
         speed: the share of its last round's data that the site has trained; a straggler skips some.
         wish, stream_wish: a request for more data, from a dataset or from a stream.
@@ -77,6 +79,8 @@ class Claim:
     versions: tuple[int, ...] = ()
     held: Spans = ()
     unmerged: Spans = ()
+    dropped: Spans = ()
+    rejected: Spans = ()
     epoch: int = -1
     speed: float = 1.0
     wish: DataRequest | None = None
@@ -112,6 +116,7 @@ class Answer:
         division: the run's division of the data among the sites; None until it is decided.
         done, merged: as in `Claim`, for the claim's round.
         ahead: as in `Claim`.
+        dropped, rejected: as in `Claim`, of all sites.
         taken: the positions that were trained in any round, or that a site is known to hold.
         overdue: the number of positions due by the claim's step that no site holds or has trained.
         step: the global step, derived from the examples that all asynchronous sites have trained.
@@ -125,6 +130,8 @@ class Answer:
     done: Spans = ()
     merged: Spans = ()
     ahead: tuple[int, Spans] = (0, ())
+    dropped: Spans = ()
+    rejected: Spans = ()
     taken: Spans = ()
     grant: Grant = Grant()
     stream_grant: StreamGrant | None = None

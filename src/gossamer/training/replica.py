@@ -61,6 +61,8 @@ class Replica:
         paused_round: likewise, of one that goes on after a checkpoint.
         on_settled: called between steps with a count of a learner's steps since its method began,
             whether those not named before are lost instead of merged, and its fragments' versions.
+        on_dropped: called between steps when the update guard has undone the steps since the last
+            exchange, or some of them.
         model: the description that processes compare (`gossamer.runtime.identity`); empty in a
             simulation, whose workers share one module.
         schedule: state of the user's own schedulers, as JSON; empty where the recipe has one.
@@ -122,6 +124,7 @@ class Replica:
     cut_round: int | None = field(default=None, kw_only=True)
     paused_round: int | None = field(default=None, kw_only=True)
     on_settled: Callable[[int, bool, list[int]], None] = lambda steps, are_lost, versions: None
+    on_dropped: Callable[[], None] = field(default=lambda: None, kw_only=True)
 
     @property
     def used_rate(self) -> float:

@@ -1,13 +1,17 @@
 """Milestones, the merges that a syncer keeps, and rollbacks that are killed half-way."""
 
+import asyncio
 import itertools
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
 
 from gossamer.cluster.process.retention import Keeper
-from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.process.syncer_saving import MergeSaver
+from gossamer.cluster.storage.checkpoint import Snapshot, SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
@@ -59,6 +63,27 @@ def test_a_saved_round_waits_for_learners_until_one_has_completed_the_next(tmp_p
         rounds.note({0: (fast, 0), 1: (slow, 0)}, lambda number: number % 4 == 3)
         taken.append(rounds.take_due((0, 1)))
     assert taken == [{}, {}, {3: [0, 1]}, {}, {7: [0]}, {}, {11: [0]}]
+
+
+def test_a_kept_round_has_no_merge_from_after_the_next_round(tmp_path: Path) -> None:
+    merges, rounds = syncer_in(tmp_path)
+
+    async def at_once(what: str, work: Callable[..., Any], *given: Any) -> Any:
+        return work(*given)
+
+    def snapshot(state: Any, number: int) -> Snapshot:
+        return merges.snapshot(state, {}, None, number)
+
+    async def merge_after(passed: list[int]) -> None:
+        saver = MergeSaver(rounds, snapshot, merges.write, at_once, lambda: None)
+        for number, done in enumerate(passed, 1):
+            rounds.note({0: (done, 0)}, lambda _: True)
+            await saver.save_if_due(trained(0)[1], number, [0])
+            await saver.finish()
+
+    rounds.retention = Retention(None)
+    asyncio.run(merge_after([1, 4]))  # the syncer was cut off in between
+    assert {n: label["merge"] for n, label in rounds.labels().items()} == {1: 1, 2: 1, 3: 1, 4: 2}
 
 
 def test_a_learner_that_lags_is_not_part_of_a_kept_round(tmp_path: Path) -> None:

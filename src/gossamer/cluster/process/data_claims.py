@@ -76,7 +76,7 @@ class DataClaims:
         if answer is not None:
             return answer.overdue
         if sharers:  # they have trained the absent sites' shards too
-            return self.account.answer.overdue
+            return max(self.account.answer.overdue, self.account.missed(()))
         present = {
             peer.worker for peer in self.view().peers if peer.phase in ("running", "finished")
         }

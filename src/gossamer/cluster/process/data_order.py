@@ -6,7 +6,6 @@ from functools import partial
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.process.data_claims import DataClaims
-from gossamer.cluster.process.last_round import tolerated_examples
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.run_end import finished_workers
 from gossamer.comm.context import MethodState
@@ -89,7 +88,7 @@ class DataOrder:
         )
 
     async def check_end(self, reopening_offer: Callable[[], Offer | None]) -> str | None:
-        """Report the examples that the final model lacks; return the failure, if they are many.
+        """Return the run's failure if the final model lacks any example.
 
         If they can still be trained, raises `OutOfSync` instead, so that the sites join again and
         reopen the last round. That is tried once.
@@ -97,8 +96,7 @@ class DataOrder:
         view = self._view()
         can_join_again = view.phase == "running" and not finished_workers(view)
         can_go_back = self._may_go_back and can_join_again and reopening_offer() is not None
-        tolerated = tolerated_examples(self.position.data_plan, view)
-        if can_go_back and await self.position.lacks_more_than(tolerated):
+        if can_go_back and await self.position.lacks_examples():
             self._may_go_back = False
             notify("last_round_reopened", REOPENS)
             raise Reopening(REOPENS)

@@ -119,7 +119,7 @@ class Ending:
         """Return why this worker's model is spoilt; None if it is sound."""
         return (
             self._training_failure  # too many steps had no exchange, or the loss has diverged
-            or self._data_failure  # many of the run's examples were never trained
+            or self._data_failure  # some of the run's examples were never trained
             or self._lost_data()  # a site with data of its own is gone
             or self._earlier_failure()  # one of these, before this worker's restart
         )
@@ -163,7 +163,7 @@ class Ending:
         exchanges.warn_of_missing(workers)
 
     async def _check_data(self) -> None:
-        """Fail if the model lacks many examples; raise `OutOfSync` if they can be trained yet."""
+        """Fail if the model lacks examples; raise `OutOfSync` if they can be trained yet."""
         if self.order is not None and not self._has_checked_data:
             unwritten = None if self.saver is None else self.saver.last
             reopening = partial(self.offers.reopening, self.member.job, unwritten)

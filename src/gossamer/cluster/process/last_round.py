@@ -11,11 +11,9 @@ beginning, and loses nothing. A synchronous site offers its earlier checkpoints.
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.cluster.process.position import DataPlan
 from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.decoupled.token_budget import ROUND_UNITS
 from gossamer.membership.lineage import INTERIM
-from gossamer.membership.protocol import View
 from gossamer.membership.records import Offer
 from gossamer.methods.base import Method
 from gossamer.order.account import undone_in
@@ -53,17 +51,3 @@ def _may_lack_data(label: Mapping[str, Any], training: Training) -> bool:
     if order:
         return bool(undone_in(order, label["steps_completed"]))
     return bool(0 < counted < training.workers * training.rounds * ROUND_UNITS)
-
-
-def tolerated_examples(plan: DataPlan, view: View) -> int:
-    """Return how many missing examples get only a warning, and do not reopen the last round.
-
-    Asynchronous sites repeat nothing for a lost site's examples. Going back by a checkpoint, or
-    waiting for a lost syncer, pays only if the run would fail otherwise.
-    """
-    needed = (peer for peer in view.peers if peer.role == "worker" or not peer.retired)
-    away = {peer.role for peer in needed if peer.phase != "running"}
-    lacks_site = "worker" in away or len(view.running_workers()) < len(plan.batching.sizes)
-    if plan.is_asynchronous and lacks_site and "syncer" not in away:
-        return 0
-    return plan.round_examples

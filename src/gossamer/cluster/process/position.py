@@ -72,11 +72,6 @@ class DataPlan:
         """True if the program has given its loader to `run.prepare`."""
         return self.shares_data or self.cursor is not None
 
-    @property
-    def round_examples(self) -> int:
-        """The data positions that all planned sites together train in a round."""
-        return self.inner_steps * sum(self.batching.sizes)
-
     def by_cursor(self) -> DataPlan:
         """Return this plan, adapted to a run in which each site reads a fixed part of the data."""
         if self.fixed_cursor is None:
@@ -171,6 +166,7 @@ class Position:
             self._done_at_entry |= cursors_in(Ranges(answer.taken))
             replica.steps_completed = max(claim.step, min(answer.step, last_step - 1))
             replica.on_settled = partial(self._settle, replica)
+        replica.on_dropped = partial(self._drop, replica)
         claims.account.claim = replace(claim, inner_steps=plan.inner_steps, last_step=last_step)
         self._next_grant = None
         self._entry = {
@@ -215,6 +211,7 @@ class Position:
             round=round_index,
             step=replica.steps_completed,
             done=done.spans,
+            rejected=Ranges.of(saved.get("rejected", ()) if is_same else ()).spans,
         )
         account = Account(replica.worker, claim)
         if keeps_unmerged and saved and is_same and plan.shares_data:
@@ -321,8 +318,7 @@ class Position:
     ) -> None:
         """Record that this site's first `num_steps` steps were merged, or discarded (`are_lost`).
 
-        This is the callback `Replica.on_settled`. If examples may be left to train, a site that had
-        finished goes back one step, so that it requests data again.
+        This is the callback `Replica.on_settled`.
         """
         account = self.claims.account
         shares_data = self.data_plan.shares_data
@@ -333,12 +329,29 @@ class Position:
         if are_lost and not shares_data:  # a cursor cannot go back
             notify(
                 "own_data_discarded",
-                "some steps of this site were too old to be merged. The run makes up for them, but "
+                "some steps of this site could not be merged. The run makes up for them, but "
                 "their examples return only in this site's next pass over its data",
             )
         self.claims.has_news.set()
-        may_have_more = are_lost or account.has_run_out
-        if may_have_more and self.queue is not None and self.queue.is_over:
+        if are_lost or account.has_run_out:
+            self._ask_again(replica)
+
+    def _drop(self, replica: Replica) -> None:
+        """Take back the examples of the steps that no other site has; `Replica.on_dropped`."""
+        account = self.claims.account
+        plan = self.data_plan
+        if not plan.has_loader:
+            return
+        if plan.is_asynchronous:
+            if account.drop_unmerged(may_repeat=plan.shares_data):
+                self._ask_again(replica)
+        elif self.queue is not None and self._entry is None:
+            self.queue.trained -= account.drop(self.queue.trained, may_repeat=plan.shares_data)
+        self.claims.has_news.set()
+
+    def _ask_again(self, replica: Replica) -> None:
+        """Let an asynchronous site that had finished go back one step, to request data again."""
+        if self.queue is not None and self.queue.is_over:
             last_step = self.queue.settings.last_step
             replica.steps_completed = last_step - 1
             replica.rounds_passed = self._rounds_passed(last_step - 1, last_step)
@@ -377,7 +390,9 @@ class Position:
         claims = self.claims
         queue = self.queue
         if queue is not None and self._entry is None:
-            queue.skip_to(replica.steps_completed)
+            # Steps that are dropped at the run's last boundary can only reopen its last round.
+            if not (queue.is_over and round_index >= self.data_plan.rounds):
+                queue.skip_to(replica.steps_completed)
             replica.steps_completed = queue.step
             claims.account.settle(claims.account.num_steps - unmerged)
             places = NONE, NONE
@@ -409,17 +424,17 @@ class Position:
         account.settle_last_round(is_lost=not has_own_work)
         self.claims.has_news.set()
 
-    async def lacks_more_than(self, examples: int) -> bool:
-        """At the run's end, return whether the coordinator misses more than so many examples."""
+    async def lacks_examples(self) -> bool:
+        """At the run's end, return whether the coordinator misses any example."""
         if not (self.data_plan.shares_data and self.claims.account.claim.has_ended):
             return False
         answer = await self.claims.send(until=lambda answer: answer.has_all)
-        return answer is not None and answer.overdue > examples
+        return answer is not None and answer.overdue > 0
 
     async def check_coverage(self) -> str | None:
-        """At the run's end, warn about examples that no site has trained on.
+        """At the run's end, return a failure message if examples are missing from the model.
 
-        Returns a failure message if they amount to more than one round's data, and otherwise None.
+        Those that the update guard has rejected for good are only counted, with a warning.
         """
         queue = self.queue
         plan = self.data_plan
@@ -437,20 +452,27 @@ class Position:
                     f"this site has trained on {queue.read} of its {planned} planned examples: it "
                     f"was late, away or slow, and no other site reads its data",
                 )
-        if not plan.shares_data:
-            return None
-        count = await self.claims.count_skipped(queue.sharers if queue else ())
-        self.missing = count
+        count = 0
+        if plan.shares_data:
+            count = await self.claims.count_skipped(queue.sharers if queue else ())
+        if rejected := self.claims.account.num_rejected:
+            why = "twice" if plan.shares_data else "and a site's own data cannot go back"
+            notify(
+                "examples_rejected",
+                f"{rejected * plan.examples_per_place} examples do not count as trained: the "
+                f"update guard has dropped their steps {why}. Look for broken examples",
+            )
+        self.missing = count + rejected
         if not count:
             return None
         # A merge or a gossip partner may have a lost site's last update, unconfirmed or in part.
         text = (
-            f"{count} examples may be missing from the model: their site was lost or cut off in "
-            f"the last round, or while the coordinator was away. A run that resumes with more "
-            f"epochs trains them"
+            f"{count} examples may be missing from the model: their steps were lost in the last "
+            f"round, or while the coordinator was away. A run that resumes with more epochs trains "
+            f"them"
         )
         notify("examples_skipped", text)
-        return text if count > plan.round_examples else None
+        return text
 
     # ---------------------------------------------------------------------------- the user's thread
 

@@ -175,7 +175,7 @@ class Shutdown:
     def _limit_last_merge(self, limit_s: float, *, begins_in_s: float) -> None:
         """Await a last merge for `limit_s` from now, or not at all if it would end later.
 
-        Work whose update does not arrive stays in the checkpoint too, and would count twice.
+        Work whose update does not arrive stays in the checkpoint, in doubt until the resume.
         """
         if self._last_merge_s and begins_in_s + self._last_merge_s > limit_s:
             limit_s = 0.0

@@ -582,8 +582,8 @@ class SyncerProcess(Process):
         may_save = self._folder.disk.allowed or self._newest_view().phase != "ended"
         if self._is_unsaved and may_save and method.cancelled() and not self._pending:
             self._note_rounds()
-            snapshot = self._snapshot(state, self._merges + 1)
-            await self._saver.try_to_save(snapshot, self._rounds.take_due())
+            due = await self._saver.keep_overtaken(self._rounds.take_due())
+            await self._saver.try_to_save(self._snapshot(state, self._merges + 1), due)
 
     def _snapshot(self, state: MethodState, number: int) -> Snapshot:
         # For a small model one file is faster than a link for each part.

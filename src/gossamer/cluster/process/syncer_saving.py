@@ -61,6 +61,13 @@ class MergeSaver:
         except OSError as error:
             _tell_failure(error)
 
+    async def keep_overtaken(self, due: Rounds) -> dict[int, list[int]]:
+        """Retain the last saved merge for the rounds that learners are past; return the others."""
+        overtaken = self.rounds.overtaken(due)
+        if overtaken and self.rounds.merges.numbers():
+            await self.keep(overtaken)
+        return {number: learners for number, learners in due.items() if number not in overtaken}
+
     async def save_if_due(self, state: MethodState, number: int, running: Collection[int]) -> None:
         """Start a background checkpoint if the `running` workers have ended a round to be saved.
 
@@ -79,6 +86,7 @@ class MergeSaver:
                 f"is still being written to {self.rounds.root}. Raise `checkpoint_every`",
             )
             return
+        due = await self.keep_overtaken(due)
         snapshot = self.snapshot(state, number)
         if self.disk is not None and not self.disk.room.budget.copies_in_memory:
             await self.try_to_save(snapshot, due)

@@ -4,6 +4,8 @@ A syncer has no rounds, and each learner its own. A merge is kept for a round wh
 completed that round and none the next. So it is at least as new as the checkpoints of the learners
 that it names. Those of slower learners would have later merges in them, and are not used.
 A syncer that does not save each merge saves one for such a round, when it can name most learners.
+If a learner has completed the next round by then, the round gets the merge that was saved before,
+and after a rollback the syncer takes the newer weights from the learners' checkpoints.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -65,6 +67,11 @@ class SyncerRounds(Checkpoints):
         due = self._due - ({leading} if is_open else set())
         self._due -= due
         return {n: sorted(m for m, done in self._passed.items() if done >= n) for n in due}
+
+    def overtaken(self, due: Mapping[int, list[int]]) -> dict[int, list[int]]:
+        """Return the rounds of `take_due` for which the syncer's present weights are too new."""
+        leading = max(self._passed.values(), default=0)
+        return {number: learners for number, learners in due.items() if number < leading}
 
     def keep(self, due: Mapping[int, list[int]]) -> bool:
         """Keep the newest saved merge for the rounds of `take_due`.

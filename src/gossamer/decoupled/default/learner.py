@@ -12,6 +12,10 @@ it needs them. No tensor arithmetic happens between two turns.
 If the update guard suspects a copy of being an outlier or not finite, the copy is not sent. The
 guard then checks all parameters, and perhaps restores them, and the fragment is copied again.
 
+After a crash, of the learner or of a syncer, an update may have steps that the learner still counts
+as unmerged. Steps that it *may* have are taken out of the learner's own progress, and their
+examples are trained again. So a step is in the global weights at most once.
+
 Before the learner exits, at the run's end or at a stop or drain, it requests a *last merge* of each
 fragment with unmerged steps, and waits for the updates.
 """
@@ -53,7 +57,7 @@ from gossamer.decoupled.merging.last_merge import (
     rounding_for,
 )
 from gossamer.decoupled.merging.outer_step import WHOLE_RUN
-from gossamer.decoupled.merging.rounding import codec_of_payload
+from gossamer.decoupled.merging.rounding import Rounding, codec_of_payload
 from gossamer.decoupled.merging.sizes import budget_for, time_of_a_rank
 from gossamer.decoupled.messages import (
     Capacity,
@@ -81,7 +85,7 @@ from gossamer.decoupled.updates.fragment_record import (
     Work,
 )
 from gossamer.decoupled.vectors import partial_merge
-from gossamer.decoupled.vectors.answers import AnswerDraft, advance_anchor
+from gossamer.decoupled.vectors.answers import AnswerDraft, advance_anchor, encode_answer
 from gossamer.decoupled.work_account import WorkAccount
 from gossamer.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
 from gossamer.mixing.anchored_average import kept_age_max
@@ -169,6 +173,7 @@ class DefaultLearner:
         """Train for all rounds, while answering the syncers and applying their updates."""
         with reusing_fragments(self.state.anchor, self.fragments), ExitStack() as stack:
             if not self.ctx.continues:
+                await self._doubt_saved_work()
                 await self._receive()  # updates may have been merged during the state transfer
                 self.state.store(self.records)
             stack.enter_context(self._account.whole_run())
@@ -176,6 +181,20 @@ class DefaultLearner:
             async for round_ in self.ctx.rounds(self.state):
                 with self._account.round(round_.index):
                     await self._round(round_.index)
+
+    async def _doubt_saved_work(self) -> None:
+        """Note a checkpoint's unmerged work, which its process may have sent before it crashed."""
+        ctx = self.ctx
+        state = self.state
+        for part in self.fragments:
+            p = part.index
+            if not state.tokens[p]:
+                continue
+            values = await ctx.compute(gather, ctx.replica.parameters, part.slices)
+            if ctx.encoding.keeps_error:
+                codec = Rounding.PRECISE.codec(ctx.encoding.codec, part.numel)
+                values = await ctx.compute(encode_answer, state.anchor, part.slices, values, codec)
+            state.doubt(p, int(state.versions[p]) + 1, state.unmerged_work(p), values)
 
     async def _round(self, round_index: int) -> None:
         self._step_receiver.begin_round()
@@ -641,9 +660,9 @@ class DefaultLearner:
         record.enter(State.COPYING)
         if self.rule.moves_fragments:
             self.state.last_syncers[str(record.index)] = pull.sender
+        self.state.doubt_answer(record)
         record.answered_pull_step = pull.step
         work = record.sent = self._work_in_answer(pull)
-        self.state.residuals.pop(f"{SENT}{record.index}", None)
         message = self._account.new_answer(record.index, pull.step)
         record.answer = PendingAnswer(pull, replace(message, steps=work.steps, tokens=work.tokens))
         return record.answer
@@ -826,18 +845,7 @@ class DefaultLearner:
         await spend_on(self.ctx, MergeWork.APPLY, part.numel, state.form)
         merged = self._account.merged_tokens(update)
         steps = int(state.steps[p])
-        sent = state.residuals.pop(f"{SENT}{p}", None)
-        work = record.sent
-        age_max = kept_age_max(self.rule.schedule.period, self.ctx.num_rounds)
-        # A learner that was paused right after its answer finds that answer merged long ago.
-        is_stale = update.version - update.merged_in > age_max
-        includes_answer = sent is not None and work is not None and 0 < merged == work.tokens
-        if is_stale or not includes_answer:
-            # The steps are kept for the next merge. After a restart the update may have some of
-            # them already, which then count twice.
-            age = self._age_of_steps(update)
-            sent = None
-            work = Work(0, 0, state.settled_s[p]) if age <= age_max else None
+        work, sent, is_in_doubt = self._replaced_by(update, merged)
         replaces = True
         if work is not None:
             keeps_progress = is_training or self.rule.blend or steps > work.steps
@@ -849,7 +857,34 @@ class DefaultLearner:
 
         write = await self.ctx.compute(move_anchor)
         holds_steps = not replaces and (sent is None or is_partial(sent, part.numel))
-        record.update = PendingUpdate(update.version, write, merged, work, holds_steps)
+        record.update = PendingUpdate(update.version, write, merged, work, holds_steps, is_in_doubt)
+
+    def _replaced_by(self, update: Update, merged: int) -> tuple[Work | None, Tensor | None, bool]:
+        """Return the work that an update replaces, its payload, and whether it may lack that work.
+
+        The work is None if the update overwrites all, as the unmerged steps are too old.
+
+        Args:
+            merged: this learner's tokens that the update has for the first time.
+        """
+        state = self.state
+        p = update.part
+        record = self.records[p]
+        sent = state.residuals.get(f"{SENT}{p}")
+        state.doubt_answer(record)
+        doubts = state.end_doubts(p)
+        age_max = kept_age_max(self.rule.schedule.period, self.ctx.num_rounds)
+        # A learner that was paused right after its answer finds that answer merged long ago.
+        is_recent = update.version - update.merged_in <= age_max
+        if is_recent and sent is not None and record.sent and 0 < merged == record.sent.tokens:
+            return record.sent, sent, False
+        if self._age_of_steps(update) > age_max:
+            return None, None, True
+        earlier = [step for step in doubts if step <= update.merged_in]
+        if not earlier or update.merged_in <= int(state.versions[p]):
+            return Work(0, 0, state.settled_s[p]), None, False  # all is kept for the next merge
+        work, sent = doubts[max(earlier)]
+        return work, sent, merged != work.tokens
 
     def _age_of_steps(self, update: Update) -> int:
         """Return how many of the unmerged steps repeat the progress that an update has."""
@@ -892,6 +927,7 @@ class DefaultLearner:
         """Record the decoded updates as applied, and return their pending parameter writes."""
         state = self.state
         updates = [(record, record.update) for record in self.records if record.update]
+        lost = []  # for each update that may lack them, the number of this learner's first steps
         for record, update in updates:
             p = record.index
             if update.replaced is None:
@@ -904,6 +940,8 @@ class DefaultLearner:
             if self._is_idle:  # the gap then includes the wait, in which nobody has trained
                 interval = min(interval, state.merge_gaps.get(str(p), interval))
             self._account.settle(self.fragments[p], update.merged_tokens, replaced, interval)
+            if update.is_in_doubt:
+                lost.append(max(0, self._steps_here - int(state.steps[p])))
             if not update.holds_steps:
                 state.held_steps.pop(str(p), None)
             needs_gaps = self.ctx.encoding.keeps_error or self.rule.by_interval
@@ -914,9 +952,8 @@ class DefaultLearner:
             record.end_merge(carried_steps=state.new_steps(p))
             record.release()
         if updates:
-            is_lost = any(update.replaced is None for _, update in updates)
-            num_settled = self._steps_here if is_lost else self._num_merged_steps()
-            self.ctx.replica.on_settled(num_settled, is_lost, state.versions.tolist())
+            num_settled = max(lost, default=self._num_merged_steps())
+            self.ctx.replica.on_settled(num_settled, bool(lost), state.versions.tolist())
         return [update.write for _, update in updates]
 
     def _num_merged_steps(self) -> int:

@@ -59,6 +59,10 @@ class RollCall:
             for learner, version in sorted(versions.items())
         ]
 
+    def is_current(self, p: int) -> bool:
+        """Return whether this syncer is known to have every merge of a fragment."""
+        return p in self._current
+
     def note_current(self, p: int) -> None:
         """Note that this syncer has the newest version that any learner has of a fragment."""
         self._current.add(p)

@@ -10,6 +10,7 @@ from gossamer.decoupled.codec_costs import spend_on, spend_on_masks
 from gossamer.decoupled.default.buffer_merges import merge_buffers
 from gossamer.decoupled.default.buffer_pulls import BufferPulls
 from gossamer.decoupled.default.freezing import FrozenAtSyncer, clear_error
+from gossamer.decoupled.default.handover import Handover
 from gossamer.decoupled.default.merge_policy import Merged, MergePolicy
 from gossamer.decoupled.default.message_size import MessageSizes, may_be_partial
 from gossamer.decoupled.default.pulls import ClosedPull, Pulls
@@ -69,6 +70,7 @@ class DefaultSyncer:
         has_all_merges = ctx.continues or not state.step
         current = {p for p, is_held in enumerate(state.held()) if is_held and has_all_merges}
         self._roll_call = RollCall(ctx, self._reports, current, rule.schedule.period)
+        self._handover = Handover(ctx, state, self._model.updates, saved)
         self._buffer_pulls = BufferPulls(ctx, saved)
         self._frozen = FrozenAtSyncer(ctx)
         self._sizes = None
@@ -108,7 +110,7 @@ class DefaultSyncer:
         # After a crash or a takeover, first take the newest weights back from a learner.
         absent = [] if self._rule.beside else await self._roll_call.of_absent(part.index, answers)
         is_outdated = self._shards.is_outdated(part, [*answers, *absent])
-        if is_outdated and not await self._restorer.restore(part, [*answers, *absent]):
+        if is_outdated and not await self._restore(part, [*answers, *absent]):
             state.step = pull.step
             return
         if answers:
@@ -128,6 +130,8 @@ class DefaultSyncer:
         began_s = ctx.stopwatch_s() if self._sizes else 0.0
         await self._spend_on(answers, pull)
         plan = plan_merge(occasion, self._facts(answers, pull, occasion), self._rule.outer)
+        if self._rule.moves_fragments:
+            await self._handover.take(part)
         await self._stop_frozen(pull, answers)
         merged = await ctx.compute(self._take_step, part, answers, plan)
         del answers  # before the update takes up memory
@@ -141,6 +145,13 @@ class DefaultSyncer:
             state.reports = self._saved()
             await self._model.save(part, plan.occasion)
             await self._send_update(part)
+
+    async def _restore(self, part: Fragment, answers: Sequence[Answer]) -> bool:
+        is_takeover = self._rule.moves_fragments and not self._state.held()[part.index]
+        has_come = await self._restorer.restore(part, answers)
+        if is_takeover:
+            self._handover.note_takeover(part)
+        return has_come
 
     async def _read_answers(self, pull: ClosedPull) -> list[Answer]:
         """Return the sound answers to a pull."""
@@ -273,6 +284,7 @@ class DefaultSyncer:
 
     def _saved(self) -> dict[str, Any]:
         saved = self._reports.saved() | self._policy.saved() | self._buffer_pulls.saved()
+        saved |= self._handover.saved()
         return saved | self._sizes.saved() if self._sizes else saved
 
     async def _send_update(self, part: Fragment) -> None:
@@ -337,6 +349,11 @@ class DefaultSyncer:
         ctx = self._ctx
         for part, is_held in zip(self._fragments, self._state.held(), strict=True):
             is_own = self._shards.merges(part)
+            if not is_own and self._roll_call.is_current(part.index):
+                owners = self._shards.owners
+                is_slow = self._sizes is not None and self._sizes.format_of(part) is not None
+                owner = owners[part.index % len(owners)]
+                await self._handover.give(part, owner, is_link_slow=is_slow)
             if not is_own:
                 self._policy.release(part.index)
                 self._roll_call.release(part.index)

@@ -159,7 +159,7 @@ class UpdateSender:
     ) -> list[Overlap]:
         """Do `take_step` with the weighted mean of partial answers; the update has their format."""
         state = self._state
-        error = self._kept_error(part, state.point[: part.numel])
+        error = self.kept_error(part, state.point[: part.numel])
         base = self._logged_base(part)
         payload = answers[0]
         result = 0
@@ -179,7 +179,7 @@ class UpdateSender:
             return delta
         return delta.decoded(self._state.point[: part.numel])
 
-    def _kept_error(self, part: Fragment, like: Tensor) -> Tensor | None:
+    def kept_error(self, part: Fragment, like: Tensor) -> Tensor | None:
         """Return a fragment's accumulated rounding error; None if the run does not keep it."""
         residuals = self._state.residuals
         name = f"{KEPT_ERROR}{part.index}"
@@ -211,7 +211,7 @@ class UpdateSender:
             codec.sections(payload, part.numel),
             weights=weights,
             momentum=momentum if coefficients.uses_momentum else (),
-            error=self._kept_error(part, like),
+            error=self.kept_error(part, like),
         )
         check_encodable(like.new_tensor([refused]), codec, LARGEST)
         return payload, checksum_from_sums(weights, [total]) % CHECKSUMS
@@ -245,7 +245,7 @@ class UpdateSender:
             error = state.residuals[name]
             error.copy_(values.add_(error))
         vector = Coding(codec).of(values)
-        kept = self._kept_error(part, values)
+        kept = self.kept_error(part, values)
         if kept is None:
             payload = vector.round_step(before)
         else:

@@ -73,6 +73,7 @@ class PendingUpdate(NamedTuple):
     merged_tokens: int  # of this learner
     replaced: Work | None  # None: the update overwrites all work so far
     holds_steps: bool = False  # `LearnerState.held_steps` stay unmerged
+    is_in_doubt: bool = False  # the update may lack the `replaced` work, or a part of it
 
 
 @dataclass(eq=False)

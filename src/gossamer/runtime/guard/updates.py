@@ -154,6 +154,8 @@ class UpdateGuard:
         if self._parts is not None:
             await self._parts.refresh([slice(0, parameters.numel())], to_write=True)
         await self._ctx.compute(self._restore, base)
+        self._state.note_dropped()
+        self._replica.on_dropped()
         if self._trainings == 1:
             self._ctx.progress.lose_round()
 
@@ -225,6 +227,7 @@ class UpdateGuard:
         if await self._verdict(rejects()):
             await self._ctx.compute(gradient.zero_)
             self._restore_buffers()
+            self._replica.on_dropped()
         return gradient
 
     async def check_gradients(self, gradients: Sequence[Tensor]) -> None:
@@ -237,6 +240,7 @@ class UpdateGuard:
             for gradient in gradients:
                 await self._ctx.compute(gradient.zero_)
             self._restore_buffers()
+            self._replica.on_dropped()
 
     def estimates_round(self) -> bool:
         """Return whether this round's checked copies can give its norm."""
