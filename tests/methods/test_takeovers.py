@@ -108,9 +108,10 @@ def test_a_syncer_that_is_cut_off_pauses_and_the_others_do_not(merges: Merges) -
     result = run(
         gm.Faults(outages=[Outage(worker=1, start=20, duration=70)]), rounds=10, numerics="none"
     )
-    during = [any(30 < time_s < 90 for time_s, _ in merges[p]) for p in range(SITES)]
+    # A pull that is open at the cut still closes, at its timeout.
+    during = [any(45 < time_s < 90 for time_s, _ in merges[p]) for p in range(SITES)]
     assert during == [True, False, True]
-    assert all(any(90 < time_s < 125 for time_s, _ in own) for own in merges.values())
+    assert all(any(90 < time_s < 135 for time_s, _ in own) for own in merges.values())
     assert result.summary["records"].get(OVERWRITTEN_STEPS, {"count": 0})["count"] <= 2
 
 

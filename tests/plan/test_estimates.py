@@ -210,8 +210,8 @@ def two_sites(**changes: Any) -> Question:
         ("diloco", "fp32", (8 + 5) / 2),  # all wait for the site of two ranks
         ("diloco", "bf16", (1.5 * 8 + 5) / 2),
         ("data_parallel", "fp32", (10 * 8 + 3) / 2),  # an exchange in each step
-        # Each site for itself, with one merge in a round: its copies, and 24 hand-offs.
-        ("decoupled_diloco", "fp32", (0.5 + 4) * (1 / 2 + 1 / 8) / 2 + 24 * 0.006),
+        # Each site for itself, with one merge in a round: its kernels, and 24 hand-offs.
+        ("decoupled_diloco", "fp32", (0.1 + 4) * (1 / 2 + 1 / 8) / 2 + 24 * 0.006),
     ],
 )
 def test_the_pause_lengthens_each_round(method: str, dtype: str, pause_s: float) -> None:

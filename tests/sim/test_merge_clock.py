@@ -11,7 +11,7 @@ from gossamer.cluster.coordinator.adviser import Adviser
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.decoupled.codec_costs import costs_with
 from gossamer.membership.protocol import ArithmeticTime, ModelSize, Report, RoundSums
-from gossamer.mixing.costs import COMPILED, FRAGMENT_S, loop_s
+from gossamer.mixing.costs import COMPILED, FRAGMENT_S, SiteWork, partial_costs
 from gossamer.plan.estimate import estimate
 from gossamer.plan.model import planned_model
 from gossamer.plan.question import build_question
@@ -21,6 +21,7 @@ from harnesses.listeners import Advice
 SIZE = 2_000_000_000
 ROUNDS, H = 7, 30
 FRAGMENTS = 6  # enough to overlap, and quicker to simulate than the 24 of this size
+STREAMED_S = 1.225e-9 * SIZE  # the arithmetic of one GPU, which has no room for the state
 TINY = planned_model("1M")
 
 
@@ -30,6 +31,7 @@ def simulated(
     cores: int,
     *,
     rounds: int = ROUNDS,
+    size: int = SIZE,
     on_cpu: bool = False,
     plain_bf16: bool = False,
     **settings: Any,
@@ -44,7 +46,7 @@ def simulated(
         network=gm.Network(bandwidth="1Tbit/s"),
         timing=gm.Timing(
             step_time=step_s,
-            parameters=SIZE,
+            parameters=size,
             ranks=ranks,
             syncer_cores=cores,
             trains_on_cpu=on_cpu,
@@ -95,7 +97,7 @@ def test_with_enough_cores_the_loop_gives_a_twentieth_of_its_time_to_merges() ->
 
 def test_a_loop_on_a_cpu_also_gives_time_to_the_arithmetic() -> None:
     step_s = 16.0
-    on_gpu_s = loop_s(SIZE, FRAGMENTS, ranks=1)
+    on_gpu_s = FRAGMENTS * FRAGMENT_S + 0.5e-9 * SIZE
     cost_s = on_gpu_s + COMPILED.learner_s(SIZE)
     steps = math.ceil(cost_s / step_s / 0.05)
     assert steps > 2 * max(3, on_gpu_s / step_s / 0.05)
@@ -128,19 +130,20 @@ def test_a_syncer_uses_eight_cores_at_most() -> None:
 
 @pytest.mark.extended
 def test_the_ranks_of_a_site_share_its_arithmetic() -> None:
-    step_s = 0.1  # a round of one rank is shorter than its arithmetic
-    summary, lines = simulated(step_s, ranks=1, cores=8, rounds=12)
+    step_s = 0.1  # a round is shorter than the arithmetic of two ranks, whose GPUs have no room
+    summary, lines = simulated(step_s, ranks=2, cores=8, rounds=12, size=2 * SIZE)
     merges = summary["records"]["merged_learners"]["count"] / FRAGMENTS  # of the whole model
     merge_s = summary["time_s"] / merges
     assert COMPILED.learner_s(SIZE) * 0.9 < merge_s < COMPILED.learner_s(SIZE) * 1.5
-    assert planned_interval(step_s, 1, 8) == pytest.approx(COMPILED.learner_s(SIZE) / step_s)
+    planned = planned_interval(step_s, 2, 8, parameters=2 * SIZE)
+    assert planned == pytest.approx(COMPILED.learner_s(SIZE) / step_s)
     assert [line.split(":")[0][8:] for line in lines] == [" lacks CPU time"]
     assert lines[0].startswith("worker") and "its ranks free cores" in lines[0]
 
 
 def test_the_site_with_the_fewest_ranks_sets_the_planned_interval() -> None:
-    step_s = 0.1
-    steps = COMPILED.learner_s(SIZE) / step_s
+    step_s = 0.01
+    steps = STREAMED_S / step_s
     assert planned_interval(step_s, ranks=8, cores=8, other_ranks=1) == pytest.approx(steps)
 
 
@@ -155,7 +158,26 @@ def test_only_large_models_with_a_codec_have_the_kernels_costs() -> None:
     assert costs_with("ternary", SIZE) is costs_with("int4", SIZE) is COMPILED
     assert costs_with("ternary", 1e6) is costs_with("bf16", SIZE) is not COMPILED
     assert costs_with("none", SIZE) is costs_with("fp32", 1e6) is not COMPILED
-    assert loop_s(SIZE, 3, ranks=4) == pytest.approx(3 * FRAGMENT_S + 0.25)
+
+
+@pytest.mark.parametrize(
+    ("site", "pause_s", "dense_s", "partial_s"),
+    [
+        (SiteWork(model_values=1e9), 0.1, 0.1, 0.1),
+        (SiteWork(model_values=8e9, ranks=8, plain_bf16=True), 0.15, 0.1, 0.1),
+        (SiteWork(model_values=2e9), 0.5, 1.2, 1.2),
+        (SiteWork(model_values=16e9, ranks=8), 0.5, 3, 1.2),
+        (SiteWork(model_values=1e9, is_on_cpu=True), 3.5, 3, 11.2),
+    ],
+)
+def test_a_site_pays_for_a_cpus_arithmetic_only_where_a_cpu_does_it(
+    site: SiteWork, pause_s: float, dense_s: float, partial_s: float
+) -> None:
+    """The seconds for 1B values at each rank, as the manual has them."""
+    assert site.pause_s(1e9 * site.ranks, 3, COMPILED) == pytest.approx(3 * FRAGMENT_S + pause_s)
+    costs = site.costs(COMPILED)
+    assert costs.learner_s(1e9) == pytest.approx(dense_s, rel=0.04)
+    assert partial_costs(costs, 32, 255).learner_s(1e9) == pytest.approx(partial_s, rel=0.04)
 
 
 @pytest.mark.parametrize(

@@ -1,16 +1,17 @@
-"""The CPU time of merges through a syncer, for the simulator, the planner and the interval rule.
+"""The time of merges through a syncer, for the simulator, the planner and the interval rule.
 
-A merge takes time in three places. A site's loop copies the values to its host and back. Beside the
-loop, each rank encodes and applies its share of them. The syncer decodes the sites' answers and
-takes the outer step. Both use several threads where they have the cores.
+A merge takes time in three places. A site's loop copies the values and adds the update. Beside the
+loop, each rank encodes and applies its share of them, on its GPU if it has one. The syncer decodes
+the sites' answers and takes the outer step, with several threads where it has the cores.
 
 `COMPILED` is measured between real processes, by `benchmarks/merge_costs.py`. It leaves out the
-part that falls with a fragment's size, and that other threads do. The other costs are estimates.
+part that falls with a fragment's size, and that other threads do. A GPU's costs are calculated from
+its memory traffic, and not measured. The other costs are estimates.
 """
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from statistics import median_low
 
@@ -19,10 +20,18 @@ from gossamer.utils.cores import THREADS_MAX
 FRAGMENT_S = 0.006
 """The loop's time for each fragment: two hand-offs, and messages that hold the interpreter."""
 
+PRODUCT_S = 0.035e-9
+"""One core's time for a matrix product with a thin factor, for each value and rank."""
+
 _COPIES_S = 0.5e-9  # for each value, between a GPU and its host in both directions
 # Plain bf16 weights are updated with their fp32 copy, so 14 bytes travel in place of 8. The loop
 # also copies that one into pinned memory, in 0.5 ns.
 _PLAIN_BF16_COPIES_S = _COPIES_S * 14 / 8 + 0.5e-9
+_KERNELS_S = 0.1e-9  # for each value: about 150 bytes of a GPU's memory traffic, at 1.5 TB/s
+_PLAIN_BF16_KERNELS_S = 1.5 * _KERNELS_S  # with the passes over their fp32 copy
+_STREAMING_S = _COPIES_S * 18 / 8  # 16 to 20 bytes travel in place of 8
+# Of a rank. Training takes 16 bytes for each, and their state a quarter of the rest of 80 GB.
+_RESIDENT_VALUES_MAX = 1.4e9
 _HANDLING_S = 11e-9  # for each value: messages and the log, at a site (6) and for it at a syncer
 _COSTS_KEPT = 4
 
@@ -43,15 +52,16 @@ class MergeWork(Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class MergeCosts:
-    """The seconds of one core for each value, by the names in `MergeWork`."""
+    """The seconds of one core or GPU for each value, by the names in `MergeWork`."""
 
     encode_s: float
     decode_s: float
     step_s: float
     apply_s: float
+    product_s: float = PRODUCT_S
 
     def learner_s(self, num_values: float) -> float:
-        """Return a site's CPU seconds beside its loop, for one merge."""
+        """Return a site's seconds beside its loop, for one merge."""
         return num_values * (self.encode_s + self.apply_s)
 
     def syncer_s(self, num_values: float, num_learners: int) -> float:
@@ -73,9 +83,6 @@ UNCOMPRESSED = MergeCosts(encode_s=1.5e-9, decode_s=8.5e-9, step_s=7e-9, apply_s
 """Without a codec."""
 
 
-PRODUCT_S = 0.035e-9
-"""One core's time for a matrix product with a thin factor, for each value and rank."""
-
 # A pass over memory takes as long as a product of rank 16.
 _PRODUCTS_AND_PASSES = {
     MergeWork.ENCODE: (3, 5),
@@ -85,6 +92,7 @@ _PRODUCTS_AND_PASSES = {
     MergeWork.REPLAY: (1, 3),
 }
 _PASS_RANK = 16
+_USUAL_RANK = 32  # at which a GPU takes as long for a partial merge as for a dense one
 # A site's ranks send a tile's change to its owner, and each decodes the factors for its own rows.
 _PASSES_OF_RANKS = {MergeWork.ENCODE: 1, MergeWork.APPLY: 1}
 
@@ -93,7 +101,7 @@ MASK_PRODUCTS = 14 * _PASS_RANK
 
 
 def factor_products(work: MergeWork, rank: int, *, is_sharded: bool = False) -> int:
-    """Return the cost of this work with factors, in `PRODUCT_S` for each value."""
+    """Return the cost of this work with factors, in `MergeCosts.product_s` for each value."""
     products, passes = _PRODUCTS_AND_PASSES[work]
     if is_sharded:
         passes += _PASSES_OF_RANKS.get(work, 0)
@@ -106,7 +114,8 @@ def partial_costs(
     """Return the costs of a partial merge, whose slice has those of a `dense` one."""
 
     def cost(work: MergeWork, dense_s: float) -> float:
-        return PRODUCT_S * factor_products(work, rank, is_sharded=is_sharded) + dense_s / num_slices
+        products = factor_products(work, rank, is_sharded=is_sharded)
+        return dense.product_s * products + dense_s / num_slices
 
     return MergeCosts(
         encode_s=cost(MergeWork.ENCODE, dense.encode_s),
@@ -116,31 +125,51 @@ def partial_costs(
     )
 
 
-def loop_s(num_values: float, num_fragments: int, ranks: int, *, plain_bf16: bool = False) -> float:
-    """Return the seconds for which one merge stops the loop of a site with GPUs."""
-    copies_s = _PLAIN_BF16_COPIES_S if plain_bf16 else _COPIES_S
-    return num_fragments * FRAGMENT_S + num_values * copies_s / ranks
+@dataclass(frozen=True, kw_only=True)
+class SiteWork:
+    """The facts about a site that decide where the work of its merges is done.
+
+    Args:
+        model_values: the trained values of the whole model.
+        plain_bf16: its weights have no fp32 copy besides Gossamer's.
+    """
+
+    model_values: float
+    ranks: int = 1
+    is_on_cpu: bool = False
+    plain_bf16: bool = False
+
+    @property
+    def _is_resident(self) -> bool:
+        """True if its GPUs are assumed to have room for the state."""
+        return not self.is_on_cpu and self.model_values <= _RESIDENT_VALUES_MAX * self.ranks
+
+    def costs(self, on_cpu: MergeCosts) -> MergeCosts:
+        """Return the costs of its ranks' arithmetic, given those on a CPU."""
+        if self.is_on_cpu:
+            return on_cpu
+        merge_s = _KERNELS_S if self._is_resident else _KERNELS_S + _STREAMING_S
+        works = MergeWork.ENCODE, MergeWork.APPLY
+        product_s = merge_s / sum(factor_products(work, _USUAL_RANK) for work in works)
+        if self.ranks > 1 and not self._is_resident:  # they stream only partial merges
+            return replace(on_cpu, product_s=product_s)
+        return replace(on_cpu, encode_s=merge_s / 2, apply_s=merge_s / 2, product_s=product_s)
+
+    def pause_s(self, num_values: float, num_fragments: int, on_cpu: MergeCosts) -> float:
+        """Return the time that a merge of so many values takes from its loop."""
+        if self._is_resident:  # the kernels take the GPU from the steps
+            value_s = _PLAIN_BF16_KERNELS_S if self.plain_bf16 else _KERNELS_S
+        else:
+            value_s = _PLAIN_BF16_COPIES_S if self.plain_bf16 else _COPIES_S
+        seconds = num_fragments * FRAGMENT_S + num_values * value_s / self.ranks
+        if self.is_on_cpu:  # the loop also shares its cores with the codecs
+            seconds += on_cpu.learner_s(num_values) / self.ranks
+        return seconds
 
 
 def syncer_threads(cores: int) -> int:
     """Return how many of its machine's cores a syncer uses."""
     return min(cores, THREADS_MAX)
-
-
-def merge_cost_s(
-    num_values: float,
-    num_fragments: int,
-    *,
-    ranks: int = 1,
-    is_on_cpu: bool = False,
-    plain_bf16: bool = False,
-    costs: MergeCosts = NOT_COMPILED,
-) -> float:
-    """Return the estimated time that one merge of all fragments takes from a site's loop."""
-    seconds = loop_s(num_values, num_fragments, ranks, plain_bf16=plain_bf16)
-    if is_on_cpu:  # the loop also shares its cores with the codecs
-        seconds += costs.learner_s(num_values) / ranks
-    return seconds
 
 
 class MergeCost:

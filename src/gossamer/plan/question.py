@@ -14,7 +14,7 @@ from gossamer.decoupled.codec_costs import costs_with
 from gossamer.errors import ConfigError, nearest
 from gossamer.measure.epoch_factor import Kind
 from gossamer.membership.settings import Interval
-from gossamer.mixing.costs import MergeCosts, merge_cost_s
+from gossamer.mixing.costs import MergeCosts, SiteWork
 from gossamer.notices import notify_once
 from gossamer.plan.hardware import GPUS, Gpu, parse_gpus
 from gossamer.plan.links import (
@@ -479,16 +479,18 @@ class Question(Settings):
         """Return the CPU time for each value of a merge through a syncer."""
         return costs_with(self.payload_dtype, self.num_trained)
 
-    def merge_pause_s(self, site: PlannedSite, num_fragments: int) -> float:
-        """Return the seconds that such a merge takes from a site's training, as its loop sees."""
-        seconds = merge_cost_s(
-            self.num_trained,
-            num_fragments,
+    def site_work(self, site: PlannedSite) -> SiteWork:
+        """Return the facts that decide the cost of such a merge at a site."""
+        return SiteWork(
+            model_values=self.num_trained,
             ranks=site.num_gpus,
             is_on_cpu=site.trains_on_cpu,
             plain_bf16=self.plain_bf16,
-            costs=self.merge_costs(),
         )
+
+    def merge_pause_s(self, site: PlannedSite, num_fragments: int) -> float:
+        """Return the seconds that such a merge takes from a site's training, as its loop sees."""
+        seconds = self.site_work(site).pause_s(self.num_trained, num_fragments, self.merge_costs())
         if site.cores is not None:
             copies_s = CPU_COPIES_S_PER_PARAMETER * self.num_trained / site.num_gpus
             seconds += copies_s / site.thread_speed

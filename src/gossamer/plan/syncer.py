@@ -101,15 +101,24 @@ class CpuTimes(NamedTuple):
     site_s: float
 
 
-def cpu_times(question: Question, method: Method, costs: MergeCosts | None = None) -> CpuTimes:
-    """Return the durations of a merge's arithmetic, on the cores that it really uses."""
-    costs = costs or question.merge_costs()
+def cpu_times(question: Question, method: Method, *, is_partial: bool = False) -> CpuTimes:
+    """Return the durations of a merge's arithmetic, on the cores and GPUs that it really uses."""
+    is_sharded = all(site.num_gpus > 1 for site in question.sites)
+
+    def of_merge(dense: MergeCosts) -> MergeCosts:
+        if not is_partial:
+            return dense
+        return partial_costs(dense, RANK_MAX, SLICES_MAX, is_sharded=is_sharded)
+
+    def site_s(site: PlannedSite) -> float:
+        costs = of_merge(question.site_work(site).costs(question.merge_costs()))
+        return costs.learner_s(question.num_trained) / site.num_gpus
+
     largest_share = max(syncer_shares(question, method)) * question.num_trained
-    syncer_cpu_s = costs.syncer_s(largest_share, question.num_sites)
-    fewest_ranks = min(site.num_gpus for site in question.sites)
+    syncer_cpu_s = of_merge(question.merge_costs()).syncer_s(largest_share, question.num_sites)
     return CpuTimes(
         syncer_s=syncer_cpu_s / syncer_threads(question.syncer_cores),
-        site_s=costs.learner_s(question.num_trained) / fewest_ranks,
+        site_s=max(map(site_s, question.sites)),
     )
 
 
@@ -181,13 +190,11 @@ def _partial_size(question: Question, method: Method, transfer_s: float, step_s:
     """Return a merge's size as a share of a dense one, as `gossamer.decoupled.merging.sizes`."""
     if question.is_partly_frozen:  # adapters stay dense
         return 1.0
-    is_sharded = all(site.num_gpus > 1 for site in question.sites)
-    costs = partial_costs(question.merge_costs(), RANK_MAX, SLICES_MAX, is_sharded=is_sharded)
     size, _ = budget_for(
         wanted_steps=wanted_interval(question, method, step_s),
         step_s=step_s,
         dense_s=transfer_s,
-        rank_s=time_of_a_rank(max(cpu_times(question, method, costs)), RANK_MAX),
+        rank_s=time_of_a_rank(max(cpu_times(question, method, is_partial=True)), RANK_MAX),
     )
     return fitting_size(size)
 

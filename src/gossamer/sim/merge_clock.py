@@ -3,7 +3,7 @@
 from functools import partial
 
 from gossamer.decoupled.codec_costs import costs_with
-from gossamer.mixing.costs import PRODUCT_S, MergeWork, merge_cost_s, syncer_threads
+from gossamer.mixing.costs import MergeWork, SiteWork, syncer_threads
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.disk_clock import READ_BYTES
 from gossamer.sim.run_state import RunState
@@ -20,25 +20,24 @@ class MergeClock:
         ranks = timing.ranks or 1
         threads = syncer_threads(timing.syncer_cores or THREADS_MAX)
         codec = timing.payload_dtype or run.method.codec_in_use
-        costs = costs_with(codec, timing.parameters or run.engine.layout.numel)
-        cores = threads if peer_id in run.syncers else ranks
+        site = SiteWork(
+            model_values=timing.parameters or run.engine.layout.numel,
+            ranks=ranks,
+            is_on_cpu=bool(timing.trains_on_cpu),
+            plain_bf16=bool(timing.plain_bf16),
+        )
+        on_cpu = costs_with(codec, site.model_values)
+        costs, cores = (on_cpu, threads) if peer_id in run.syncers else (site.costs(on_cpu), ranks)
         self._value_s = {
             MergeWork.ENCODE: costs.encode_s / ranks,
             MergeWork.DECODE: costs.decode_s / threads,
             MergeWork.STEP: costs.step_s / threads,
             MergeWork.APPLY: costs.apply_s / ranks,
-            MergeWork.FACTORS: PRODUCT_S / cores,
+            MergeWork.FACTORS: costs.product_s / cores,
             MergeWork.REPLAY: costs.apply_s / cores,
             MergeWork.DISK: 1 / timing.disk_bytes_per_s,
         }
-        self._loop_s = partial(
-            merge_cost_s,
-            num_fragments=1,
-            ranks=ranks,
-            is_on_cpu=bool(timing.trains_on_cpu),
-            plain_bf16=bool(timing.plain_bf16),
-            costs=costs,
-        )
+        self._loop_s = partial(site.pause_s, num_fragments=1, on_cpu=on_cpu)
 
     async def spend(self, work: MergeWork, num_values: int) -> None:
         """Wait for the time of this work on `num_values` of the trained model."""

@@ -89,7 +89,7 @@ from gossamer.decoupled.vectors.answers import AnswerDraft, advance_anchor, enco
 from gossamer.decoupled.work_account import WorkAccount
 from gossamer.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
 from gossamer.mixing.anchored_average import kept_age_max
-from gossamer.mixing.costs import MergeCost, MergeWork, merge_cost_s
+from gossamer.mixing.costs import MergeCost, MergeWork, SiteWork
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
@@ -158,14 +158,13 @@ class DefaultLearner:
         rules = self.ctx.rules
         size = self.state.anchor.numel() * rules.size_scale
         costs = costs_with(self.ctx.encoding.codec, size)
-        estimate_s = merge_cost_s(
-            size,
-            len(self.fragments),
+        site = SiteWork(
+            model_values=size,
             ranks=rules.ranks,
             is_on_cpu=rules.trains_on_cpu,
             plain_bf16=rules.plain_bf16,
-            costs=costs,
         )
+        estimate_s = site.pause_s(size, len(self.fragments), costs)
         handling_s = costs.handling_s(size, self.ctx.num_workers) / rules.ranks
         return MergeCost(estimate_s, len(self.fragments), self.ctx.overhead_s, handling_s)
 
