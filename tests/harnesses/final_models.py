@@ -55,7 +55,7 @@ CASES = {
     "no syncer, one paused": Case([_UNMERGED[0], learner([1, 2], [9, 9], 6)], [5, 6], 2),
     "apart": Case(
         [learner([0, 0], [9, 9], 2, progress=own, steps=900) for own in ([21, 0], [0, 21])],
-        [20, 1],
+        [21, 0],
         2,
     ),
 }

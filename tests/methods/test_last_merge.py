@@ -63,10 +63,14 @@ def test_replicas_that_have_moved_apart_are_not_averaged(monkeypatch: pytest.Mon
     monkeypatch.setattr("gossamer.decoupled.merging.plan.APART_STEPS", 4 * H)
     away, heard = Faults(crashes=[CrashAt(worker=2, start=2, return_after=5 * H)]), Warnings()
     case = LoadedLinks(workers=2, inner_steps=H, rounds=8, tensors=2, busy=0.1)
-    first, second = case.run(AVERAGING, faults=away, listener=heard).averaged.values()
+    result = case.run(AVERAGING, faults=away, listener=heard)
+    first, second = result.averaged.values()
     kept = [marks[1 : 1 + 2 * 5 * H] > 0.9 for marks in (first, second)]  # marks are orthogonal
     assert torch.equal(*kept) and kept[0].sum() == 5 * H
     assert any("too far apart" in line for line in heard.said)
+    # The other learner's steps are not in the model, and it knows that they are lost.
+    assert int((first[1 : 1 + 2 * 5 * H] == 0).sum()) == 5 * H
+    assert 2 * 8 * H - marked_steps(result) == total(result, OVERWRITTEN_STEPS) / case.tensors
 
 
 def test_a_syncer_that_is_gone_for_the_last_rounds_spoils_nothing() -> None:

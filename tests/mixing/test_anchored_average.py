@@ -82,7 +82,8 @@ def test_programs_agree_on_the_same_model(name: str) -> None:
     (workers, first), (_, second) = ended
     case.check(first)
     assert all(map(torch.equal, first, second, strict=True))
-    assert workers == ((1,) if name.startswith("cut off") else (0, 1))
+    in_model = {"apart": (0,), "cut off in a short run": (1,), "cut off for long": (1,)}
+    assert workers == in_model.get(name, (0, 1))
 
 
 def test_programs_average_different_weights_of_one_version() -> None:

@@ -20,7 +20,7 @@ from gossamer.utils.tensors import as_one_call
 APART_STEPS = 500
 """Steps without a merge after which replicas may be in different basins."""
 
-_ALIKE_COSINE, _APART_COSINE, _APART_SHARE = 0.75, 0.6, 0.1
+_ALIKE_COSINE, _APART_COSINE = 0.75, 0.6
 CANCELLED = 1e-6
 """A mean direction shorter than this has none: the weighted average is taken instead."""
 
@@ -214,14 +214,19 @@ def relative_weights(vectors: Sequence[object], weights: Sequence[float]) -> lis
     return [weight / largest for weight in weights]
 
 
-def weights_if_apart(weights: Sequence[float], replica: Callable[[int], Tensor]) -> list[float]:
+def weights_if_apart(
+    weights: Sequence[float], replica: Callable[[int], Tensor], least: float = 0.0
+) -> list[float]:
     """Return the weights of a merge, less for the replicas that are far from a leading one.
 
     Below a cosine of about 0.7, the mean of two replicas has a higher loss than either.
+
+    Args:
+        least: the factor for those that are too far to be averaged.
     """
     # Not the largest: with equal speeds, each fragment would have another.
     leader = next(index for index, own in enumerate(weights) if own >= 0.6 * max(weights))
-    leading, least = replica(leader), _APART_SHARE / len(weights)
+    leading = replica(leader)
 
     def factor(index: int) -> float:
         cosine = round(float(torch.cosine_similarity(leading, replica(index), 0)), 2)

@@ -35,10 +35,13 @@ from gossamer.decoupled.vectors.partial_merge import (
     refers_to_weights,
 )
 from gossamer.errors import PayloadCorrupt
+from gossamer.mixing.anchored_average import ROUNDS_KEPT_MAX
 from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.merge import weights_if_apart
+from gossamer.mixing.merge import token_weight, weights_if_apart
 from gossamer.outer.zero_pages import clear
+
+_FAR_SHARE = 0.1  # of a merge, for all replicas that are too far to be averaged
 
 
 class DefaultSyncer:
@@ -130,6 +133,8 @@ class DefaultSyncer:
         began_s = ctx.stopwatch_s() if self._sizes else 0.0
         await self._spend_on(answers, pull)
         plan = plan_merge(occasion, self._facts(answers, pull, occasion), self._rule.outer)
+        if self._may_be_apart(part, plan):
+            answers = await ctx.compute(self._without_far_ones, part, answers, plan)
         if self._rule.moves_fragments:
             await self._handover.take(part)
         await self._stop_frozen(pull, answers)
@@ -229,6 +234,25 @@ class DefaultSyncer:
         if frozen:
             await self._ctx.compute(stop)
 
+    def _may_be_apart(self, part: Fragment, plan: MergePlan) -> bool:
+        has_weights = not (self._state.point.is_meta or part.index in self._ctx.pending_weights)
+        return plan.may_be_apart and has_weights
+
+    def _without_far_ones(
+        self, part: Fragment, answers: list[Answer], plan: MergePlan
+    ) -> list[Answer]:
+        """Leave out the answers that are too far to be averaged; their examples are then repeated.
+
+        A learner would keep younger steps for the next merge, so those get a small weight instead.
+        """
+        age_max = ROUNDS_KEPT_MAX * self._rule.schedule.period
+        if not answers or plan.occasion.steps <= age_max:
+            return answers
+        given = [token_weight(own.tokens, own.steps) for own in answers]
+        weights = weights_if_apart(given, lambda i: self._mean.replica_of(part, answers[i].payload))
+        self._were_apart |= weights != given
+        return [own for i, own in enumerate(answers) if weights[i] or not given[i]]
+
     def _take_step(self, part: Fragment, answers: Sequence[Answer], plan: MergePlan) -> MergedWork:
         """Average the answers, and take the planned outer step."""
         with self._state.merging(part, answers, self._ctx.data_weights) as admitted:
@@ -246,10 +270,11 @@ class DefaultSyncer:
     ) -> Tensor | EncodedMean:
         """Return the mean of dense answers, as other syncers will decode it."""
         like = self._state.point[: part.numel]
-        has_weights = not (like.is_meta or part.index in self._ctx.pending_weights)
-        if plan.may_be_apart and has_weights:
+        if self._may_be_apart(part, plan):
             given = list(weights)
-            weights = weights_if_apart(given, lambda i: self._mean.replica_of(part, payloads[i]))
+            weights = weights_if_apart(
+                given, lambda i: self._mean.replica_of(part, payloads[i]), _FAR_SHARE / len(given)
+            )
             self._were_apart |= weights != given
         codec = self._mean.common_codec(part, payloads)
         if codec is None:
@@ -278,8 +303,7 @@ class DefaultSyncer:
             self._ctx.warn_once(
                 "replicas apart",
                 "without merges the sites' models have moved too far apart to be averaged: the "
-                "run continues mostly from one of them, and the others' unmerged steps count "
-                "little",
+                "run continues mostly from one of them, and gives up the others' unmerged steps",
             )
 
     def _saved(self) -> dict[str, Any]:
