@@ -414,7 +414,12 @@ def test_a_tape_lists_its_events_and_names_its_release(
 
 @pytest.mark.standard
 @pytest.mark.parametrize("release", [release for release, _ in stored("*/partial")])
-def test_partial_merges_are_resumed(release: str, tmp_path: Path) -> None:
+def test_partial_merges_are_resumed(
+    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The losses compare only if the merges fall on the same steps, so they get their former costs.
+    monkeypatch.setattr("gossamer.mixing.costs._RESIDENT_VALUES_MAX", 0)
+    monkeypatch.setattr("gossamer.mixing.costs.SiteWork.costs", lambda _, on_cpu: on_cpu)
     run = copy(release, "partial/train-partial", tmp_path)
     ended = json.loads((run / "summary.json").read_text())
     (run / "summary.json").unlink()

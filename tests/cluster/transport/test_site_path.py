@@ -225,7 +225,7 @@ async def test_each_rank_copies_its_part_from_its_device_once_and_to_its_device(
         return local + 1
 
     monkeypatch.setattr("gossamer.cluster.transport.copier.to_host", to_host)
-    monkeypatch.setattr("gossamer.cluster.transport.copier.to_device", lambda local, _: local * 2)
+    monkeypatch.setattr("gossamer.comm.state.to_device", lambda local, _: local * 2)
     async with workers(2, 2, 2) as (here, *peers):
         payload = here.vector()
         for worker in (here, *peers):
