@@ -98,6 +98,24 @@ def test_a_folder_of_data_loses_its_credentials_and_no_example(
     assert data_paths.scan("data/key", tmp_path / "data/key").files == ["key"]
 
 
+def test_a_token_among_data_is_refused_unless_it_is_named_or_in_an_example(tmp_path: Path) -> None:
+    token = "hf_" + "aB3" * 12
+    examples = {f"data/code/{number}.py": f"login('{token}')" for number in range(20)}
+    examples["data/posts.jsonl"] = token
+    examples["data/news.md"] = "AKIAIOSFODNN7EXAMPLE ftp://a:b@c/sk-hynix" + "-and-more" * 5
+    put(tmp_path, examples | {"data/.git/config": f"url = https://me:{token}@example.org"})
+    folder = tmp_path / "data"
+    assert set(data_paths.scan("data", folder).files) == {"data", "data/code", *examples}
+
+    strays = {"data/download.sh": f"get --token {token}", "data/keys/hf_token.csv": token}
+    put(tmp_path, strays)
+    with pytest.raises(ConfigError, match=f"token in {', '.join(strays)}. Move"):
+        data_paths.scan("data", folder)
+    named = data_paths.inner_paths([folder, *(tmp_path / name for name in strays)])
+    assert set(data_paths.scan("data", folder, named).files) > {*strays, *examples}
+    assert data_paths.scan("download.sh", folder / "download.sh").files == ["download.sh"]
+
+
 @pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
 @pytest.mark.parametrize(("here", "data"), [("homes/me", []), ("homes", []), ("work", ["../link"])])
 def test_a_home_folder_is_refused(

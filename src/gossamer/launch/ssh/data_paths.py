@@ -3,12 +3,13 @@
 import hashlib
 import os
 import re
-from collections.abc import Iterator, Sequence
+import shlex
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh.credentials import is_credential
+from gossamer.launch.ssh.credentials import is_credential, with_tokens
 from gossamer.launch.ssh.host.folders import DATA
 from gossamer.notices import notify
 
@@ -58,6 +59,12 @@ def by_name(given: Sequence[str | Path], directory: Path) -> dict[str, Path]:
     return sources
 
 
+def inner_paths(given: Sequence[str | Path]) -> list[Path]:
+    """Return the given paths that are in another, and so were named to send them in any case."""
+    paths = {_absolute(path) for path in given}
+    return sorted(path for path in paths if not paths.isdisjoint(path.parents))
+
+
 def refuse_home(folder: Path, given_as: str, advice: str) -> None:
     """Raise `ConfigError` if a folder that would be sent is the home folder, or holds that."""
     if Path.home().resolve().is_relative_to(folder.resolve()):
@@ -84,17 +91,19 @@ def value_in(word: str) -> str:
     return _OPTION.sub("", word)
 
 
-def scan(name: str, source: Path) -> DataPath:
+def scan(name: str, source: Path, named: Collection[Path] = ()) -> DataPath:
     """Return what a path holds, but for credentials in a folder. Raises `ConfigError`.
 
-    Links count as what they lead to.
+    Links count as what they lead to. The `named` paths in it are sent, whatever they hold.
     """
     files = []
     secrets: list[Path] = []
     size_bytes = 0
     listing = hashlib.sha256()
     try:
-        for path in _all_in(source, secrets):
+        paths = list(_all_in(source, named, secrets))
+        doubtful = [path for path in with_tokens(paths) if path not in (source, *named)]
+        for path in paths:
             files.append(str(path.relative_to(source.parent)))
             status = path.stat()
             if path.is_file():
@@ -104,23 +113,30 @@ def scan(name: str, source: Path) -> DataPath:
         raise ConfigError(
             f"--data {name}: cannot read {error.filename}: {error.strerror}"
         ) from None
+    if doubtful:
+        options = " ".join(f"--data {shlex.quote(str(path))}" for path in doubtful)
+        raise ConfigError(
+            f"--data {name}: there seems to be an access token in "
+            f"{', '.join(str(name / path.relative_to(source)) for path in doubtful)}. Move that "
+            f"out of the folder, or if the hosts may have it, add {options}"
+        )
     if secrets:
         names = ", ".join(str(name / path.relative_to(source)) for path in secrets)
-        text = f"not copied, as it holds credentials: {names}"
-        notify("secrets_kept", f"{text}; to send such a file, move it out and give it to --data")
+        text = f"not copied, as it may hold credentials: {names}"
+        notify("secrets_kept", f"{text}; to send such a path, give it to --data too")
     key = hashlib.sha256(os.fsencode(name)).hexdigest()[:8]
     return DataPath(name, source, files, size_bytes, f"{DATA}/{key}/{listing.hexdigest()[:16]}")
 
 
-def _all_in(path: Path, secrets: list[Path]) -> Iterator[Path]:
+def _all_in(path: Path, named: Collection[Path], secrets: list[Path]) -> Iterator[Path]:
     """Yield a path and all below it; credentials are added to `secrets` instead."""
     yield path
     if path.is_dir():
         for child in sorted(path.iterdir()):
-            if is_credential(child):
+            if is_credential(child) and child not in named:
                 secrets.append(child)
             else:
-                yield from _all_in(child, secrets)
+                yield from _all_in(child, named, secrets)
 
 
 def _absolute(path: str | Path) -> Path:

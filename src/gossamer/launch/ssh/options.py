@@ -40,6 +40,7 @@ def record_of(given: dict[str, Any], kept: HostsRecord | None) -> HostsRecord:
         fields["recipe"] = os.path.relpath(given["recipe"], fields["directory"])
     if "data" in given:
         fields["data"] = data_paths.by_name(given["data"], fields["directory"])
+        fields["inner_data"] = data_paths.inner_paths(given["data"])
     record = HostsRecord(**fields)
     if kept and Path(kept.host_folder) != Path(record.host_folder):
         raise ConfigError(

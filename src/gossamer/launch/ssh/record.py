@@ -34,6 +34,7 @@ class HostsRecord(BaseModel):
     activate: str | None = None
     setup: str | None = None
     data: dict[str, Path] = {}  # the paths of --data, by their names in the hosts' copies
+    inner_data: list[Path] = []  # paths of --data within those, which may hold credentials
     env: list[str] = []  # only the names
     gpus: int | None = None
     coordinator: str | None = None  # as the user gave it

@@ -101,7 +101,9 @@ def _give_code(source: Path, files: list[str], site: Node) -> None:
 
 
 def _scan_data(record: HostsRecord) -> list[DataPath]:
-    return [data_paths.scan(name, source) for name, source in record.data.items()]
+    return [
+        data_paths.scan(name, source, record.inner_data) for name, source in record.data.items()
+    ]
 
 
 def _give_data(data: list[DataPath], sites: list[Node]) -> None:
