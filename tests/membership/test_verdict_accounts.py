@@ -17,7 +17,7 @@ STEPS, BATCH = 100, 8
 
 
 def session(
-    stored: list[Any], first: int, last: int, sites: int = 2, **work: Any
+    stored: list[Any], first: int, last: int, sites: int = 2, gpus: str = "", **work: Any
 ) -> tuple[Verdict, list[Any]]:
     """Train in steps of a second and a byte; return the verdict and the stored accounts."""
     accounts = Accounts(range(0))
@@ -34,7 +34,8 @@ def session(
         round_s=1, tally=tally, workload=workload, first_step=first, step=last,
     )  # fmt: skip
     for site in range(sites):
-        accounts.note(site, effort, 5000.0, is_founder=site < 2)
+        own = effort.model_copy(update={"gpu_id": gpus[site : site + 1]})
+        accounts.note(site, own, 5000.0, is_founder=site < 2)
         accounts.end(site, "finished" if last == STEPS else "drained")
     verdict = verdict_of(accounts.costs(str, is_finished=last == STEPS))
     return verdict, json.loads(json.dumps(accounts.dump()))
@@ -52,6 +53,13 @@ def test_an_undivided_batch_saves_no_time() -> None:
     assert verdict.alone_s == verdict.time_s
     assert "for 50% of the examples" in verdict.lines()[-1]
     assert (verdict.cause, verdict.remedy) == ("undivided_batch", "Set train.global_batch=keep")
+
+
+def test_sites_that_share_a_gpu_have_no_time_alone() -> None:
+    own, shared = (session([], 0, STEPS, gpus=gpus)[0] for gpus in ("ab", "aa"))
+    assert "gain: 2.0 times as fast, so the sites pay" in own.lines()
+    assert "gain: unknown, as sites share a GPU" in shared.lines()
+    assert shared.answer().endswith("alone is not measured, as sites share a GPU.")
 
 
 def test_steps_that_were_unreported_or_repeated_count_once() -> None:

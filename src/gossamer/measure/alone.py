@@ -15,10 +15,11 @@ from gossamer.measure.pace import Pace
 CLOSE = 1.3  # the middle of such a range is within 15 % of both ends
 PAYS_FROM = 1.1  # a smaller speed-up is within the estimate's error
 _TOO_FEW_STEPS = "no site has timed enough steps"
+_SHARED_GPU = "sites share a GPU"
 
 
 class TimeAlone(NamedTuple):
-    """Seconds. The ends differ only if whole batches were not timed, for the reason given."""
+    """Seconds. The ends differ only for the reason given; `least_s` is 0 if that has no bound."""
 
     least_s: float
     most_s: float
@@ -104,6 +105,8 @@ def time_alone_with(run: RunCosts, steps_s: float, other_s: float) -> TimeAlone:
     uncrowded = 1 - crowded_share(run)
     steps_s *= uncrowded
     other_s *= uncrowded
+    if run.has_shared_gpu and not run.workload.has_imitated_steps:
+        return TimeAlone(0.0, steps_s + other_s, _SHARED_GPU)  # no site sees its waits for the GPU
     share = whole_batch_share(run)
     if share is not None:
         return TimeAlone(share * steps_s + other_s, share * steps_s + other_s)

@@ -216,6 +216,7 @@ class RunCosts(NamedTuple):
     replanned: float = 0.0
     is_simulated: bool = False
     bill: Bill | None = None
+    has_shared_gpu: bool = False
 
     @property
     def with_moves(self) -> Span | None:

@@ -12,6 +12,7 @@ that goes back to a checkpoint loses the rounds since.
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from itertools import pairwise
 from statistics import fmean
 from typing import Any
 
@@ -235,6 +236,16 @@ class Accounts:
             is_finished=is_finished,
             is_whole=is_whole,
             replanned=accounts[first].replanned,
+            has_shared_gpu=self._has_shared_gpu(),
+        )
+
+    def _has_shared_gpu(self) -> bool:
+        """Return whether two sites have trained on one GPU at the same time."""
+        on_gpus = [account for account in self._accounts.values() if account.effort.gpu_id]
+        on_gpus.sort(key=lambda account: (account.effort.gpu_id, account.began_s))
+        return any(
+            first.effort.gpu_id == second.effort.gpu_id and second.began_s < first.heard_s
+            for first, second in pairwise(on_gpus)
         )
 
     def _cpu_s_of_machines(self, machines: Mapping[int, str]) -> dict[int, float]:

@@ -707,6 +707,7 @@ class Effort(Message):
     workload: Workload | None = None  # of a worker
     first_step: Counter = 0  # the run's, when this process began
     step: Counter = 0
+    gpu_id: Short = ""  # of a worker's first rank
 
 
 class RoundSums(Message):

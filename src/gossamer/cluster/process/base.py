@@ -45,7 +45,7 @@ from gossamer.cluster.process.outer_values import changed_outer_warning, with_ou
 from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.run_end import left_alone, too_late
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
-from gossamer.cluster.process.versions import gpus_of, platform_of
+from gossamer.cluster.process.versions import gpu_id_of, gpus_of, platform_of
 from gossamer.cluster.process.wait_log import WaitLog
 from gossamer.cluster.progress_lines import ProgressPoint, showing_progress
 from gossamer.cluster.relay.protocol import TunnelSettings
@@ -159,6 +159,7 @@ class Process(Participant):
         model_device = self._replica.model_device or self._device
         self._platform = platform_of(model_device)
         self._gpus = gpus_of(model_device, self._num_ranks())
+        self._gpu_id = gpu_id_of(model_device)
         self._thread = device_thread(self._device, self.role)
         self._arithmetic = device_thread(self._device, f"{self.role}-arithmetic")
         if self._is_large:

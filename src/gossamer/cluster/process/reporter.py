@@ -36,6 +36,7 @@ class Reporter:
     used_rates: Callable[[], tuple[UsedRate, ...]]
     platform: str
     gpus: str
+    gpu_id: str
     boundary_step: int = 0  # steps completed at the last boundary
     _first_step: int | None = None  # see `Effort`
     _step_offset: int | None = None
@@ -130,6 +131,7 @@ class Reporter:
             "workload": workload.model_copy(update={"why_untimed": whole.why_unknown}),
             "first_step": self._first_step or 0,
             "step": replica.steps_completed,
+            "gpu_id": self.gpu_id,
         }
         return effort.model_copy(update=update)
 

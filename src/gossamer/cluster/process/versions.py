@@ -17,6 +17,11 @@ def gpus_of(device: torch.device, num_ranks: int) -> str:
     return "none" if device.type == "cpu" else f"{num_ranks} x {kind}"[:256]
 
 
+def gpu_id_of(device: torch.device) -> str:
+    """Return a text that is equal for all processes on one CUDA GPU; empty for other devices."""
+    return str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
+
+
 def platform_of(device: torch.device) -> str:
     """Return one line with this process's library and Python versions, and its device."""
     found = ((name, getattr(sys.modules.get(name), "__version__", None)) for name in _LIBRARIES)

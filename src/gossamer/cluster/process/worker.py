@@ -188,6 +188,7 @@ class WorkerProcess(Process, Worker):
             used_rates=self._program.used_rates,
             platform=self._platform,
             gpus=self._gpus,
+            gpu_id=self._gpu_id,
         )
         self._order: DataOrder | None = None
         if self._program.position is not None:
