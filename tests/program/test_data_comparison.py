@@ -8,7 +8,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler
 
-from gossamer.cluster.coordinator.declarations import difference
+from gossamer.cluster.coordinator import declarations
+from gossamer.membership.protocol import Declaration, Stage
 from gossamer.program.loaders.comparison import sample_of, sample_of_map, sample_of_stream
 from gossamer.program.loaders.sampling import Sampling
 from gossamer.program.loaders.user_loader import UserLoader
@@ -44,6 +45,12 @@ class Streamed(Examples, IterableDataset):
 
     def __iter__(self):
         return (self[index] for index in range(len(self)))
+
+
+def difference(*samples):
+    """Compare samples as the coordinator gets them."""
+    sent = (Declaration(worker=0, stage=Stage.START, sample=own).sample for own in samples)
+    return declarations.difference(*sent)
 
 
 def sample(dataset, size=2, **options):

@@ -27,6 +27,7 @@ from pydantic import (
 from gossamer.measure.costs import Tally, Workload
 from gossamer.measure.site_shares import SiteShare
 from gossamer.measure.verdict import Verdict
+from gossamer.membership.fingerprints import Fingerprint, coarse
 from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.membership.sent_events import SENT
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S, Interval, StateOn
@@ -79,7 +80,6 @@ RoundOrNone = Annotated[int, Field(ge=-1, lt=1 << 53)]  # -1: before the first
 Seconds = Annotated[float, Field(ge=0)]
 Short = Annotated[str, Field(max_length=_SHORT_MAX)]
 Text = Annotated[str, AfterValidator(lambda text: text[:2048])]  # for people: cut, not refused
-Fingerprint = tuple[float, float]  # a number, and by how much it may differ between machines
 _Weight = Annotated[float, Field(ge=0)]
 _SumAndCount = tuple[float, _Weight]
 Identity = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
@@ -347,6 +347,17 @@ class DataSample(Message):
         dict[Short, Annotated[tuple[Fingerprint, ...], Field(max_length=SAMPLED)]],
         Field(max_length=SAMPLED),
     ]
+    is_coarse: bool = False  # see `membership.fingerprints`
+
+    def coarsened(self) -> DataSample:
+        """Return the sample in the only form that leaves a site."""
+        if self.is_coarse:
+            return self
+        try:
+            parts = {path: coarse(column) for path, column in self.parts.items()}
+        except OverflowError:
+            raise ValueError("a fingerprint does not fit its tolerance") from None
+        return DataSample(order=self.order, parts=parts, is_coarse=True)
 
 
 class DataMarks(Message):
@@ -425,7 +436,8 @@ class Declaration(Message):
 
     worker: Index
     stage: Stage
-    sample: DataSample | None = None  # before `Stage.BATCH`, and of shared data at `Stage.START`
+    # Before `Stage.BATCH`, and of shared data at `Stage.START`.
+    sample: Annotated[DataSample, AfterValidator(DataSample.coarsened)] | None = None
     key: Annotated[str, Field(pattern="^([0-9a-f]{64})?$")] = ""  # public, before `Stage.BATCH`
     marks: DataMarks | None = None  # at `Stage.OVERLAP`
     data: SiteData | None = None

@@ -1,10 +1,11 @@
 """The sites' agreement on batches and length, without a network."""
 
+import random
 from pathlib import Path
 
 import pytest
 
-from gossamer.cluster.coordinator.declarations import Declarations
+from gossamer.cluster.coordinator.declarations import Declarations, difference
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.membership.persistence import begun
 from gossamer.membership.protocol import DataSample, Declaration, Length, SiteData, Stage
@@ -63,6 +64,31 @@ def test_restarted_and_added_sites_are_compared_with_the_stored_sample():
     desk.declarations = Declarations(desk.declarations.dump(), lambda: 0.0)
     desk.membership = begun(desk.settings.plan(), "0" * 32, now_s=0.0)
     assert "item['x']" in warning(0, 2.0) and warning(2, 2.0) and not warning(2, 1.05)
+
+
+def sent(column):
+    sample = DataSample(parts={"['x']": tuple(column)})
+    message = Declaration(worker=0, stage=Stage.START, sample=sample).model_dump_json()
+    return Declaration.model_validate_json(message).sample
+
+
+@pytest.mark.parametrize("rounding", [0.0, 1e-5], ids=["checksums", "floats"])
+def test_what_the_coordinator_gets_of_a_value_fits_many_guesses(rounding):
+    columns = [sent([(guess, rounding * guess)] * 16).parts["['x']"] for guess in range(1, 2001)]
+    assert len({column[0] for column in columns}) <= (64 if rounding else 16)
+    assert len(set(columns)) > 1000
+
+
+def test_coarse_samples_allow_for_rounding_and_show_other_values():
+    draws = random.Random(0)
+    for _ in range(200):
+        values = [draws.gauss() * 10 ** draws.uniform(-3, 3) for _ in range(16)]
+        ours = sent((value, 0.01 * abs(value)) for value in values)
+        rounded = (
+            (v * draws.uniform(0.991, 1.009), draws.uniform(0.009, 0.011) * abs(v)) for v in values
+        )
+        assert not difference(ours, sent(rounded))
+        assert "item['x']" in difference(ours, sent((v, 0.01 * abs(v)) for v in values[::-1]))
 
 
 def test_a_store_with_the_checksum_of_0_5_0_has_the_same_agreement():

@@ -11,6 +11,7 @@ from typing import Any
 from gossamer.cluster.coordinator.overlap import check_overlap
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError
+from gossamer.membership.fingerprints import count_apart, count_coarse_apart
 from gossamer.membership.length import rounds_for
 from gossamer.membership.lineage import is_abandoned, last_generation
 from gossamer.membership.protocol import (
@@ -211,12 +212,13 @@ def difference(ours: DataSample | None, theirs: DataSample | None) -> str | None
         return (
             "its sampler gives another order. Build it with the same seed and arguments everywhere"
         )
+    count_of = count_coarse_apart if ours.is_coarse else count_apart
     for path in sorted(ours.parts.keys() & theirs.parts.keys()):
-        pairs = list(zip(ours.parts[path], theirs.parts[path], strict=False))
-        count = sum(abs(one[0] - other[0]) > max(one[1], other[1]) for one, other in pairs)
-        if count > len(pairs) // SAMPLED:  # a rare augmentation may hit one item in both readings
+        places = min(len(ours.parts[path]), len(theirs.parts[path]))
+        count = count_of(ours.parts[path], theirs.parts[path])
+        if count > places // SAMPLED:  # a rare augmentation may hit one item in both readings
             return (
-                f"item{path} is another at {count} of {len(pairs)} compared places. Sort lists of "
+                f"item{path} is another at {count} of {places} compared places. Sort lists of "
                 f"files and sets, and give each shuffle and split one seed at all sites (an "
                 f"unseeded split also trains on other sites' test rows)"
             )

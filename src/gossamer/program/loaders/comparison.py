@@ -19,7 +19,8 @@ import torch
 from torch.utils.data import DataLoader, default_collate
 
 from gossamer.cluster.process.global_generators import preserved_generators
-from gossamer.membership.protocol import SAMPLED, DataSample, Fingerprint
+from gossamer.membership.fingerprints import Fingerprint
+from gossamer.membership.protocol import SAMPLED, DataSample
 from gossamer.notices import notify_once
 from gossamer.order.permutation import shuffled
 from gossamer.program.loaders.sampling import (

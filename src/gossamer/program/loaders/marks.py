@@ -16,7 +16,8 @@ import numpy as np
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from torch import Tensor
 
-from gossamer.membership.protocol import MARK_DIGITS, MARKED, Fingerprint
+from gossamer.membership.fingerprints import Fingerprint
+from gossamer.membership.protocol import MARK_DIGITS, MARKED
 from gossamer.program.loaders.comparison import read_examples, sample_of_loader
 from gossamer.program.loaders.sampling import EndlessSampler, Sampling, spare_copy
 from gossamer.program.loaders.streams import length_of
