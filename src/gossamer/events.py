@@ -40,7 +40,7 @@ class ProcessTotals(TypedDict):
 
 
 class Summary(TypedDict):
-    """A finished run's `summary.json`, which also has the fields of its last `measure`.
+    """A finished run's `summary.json`, which also has the fields of its model's `measure`.
 
     `bytes_sent`, `train_time_s` and `blocked_time_s` are means over the workers. `missing` lists
     the workers whose journals were not found complete. A figure that only those have leaves them

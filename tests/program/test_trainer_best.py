@@ -24,6 +24,7 @@ from gossamer.integrations.early_stopping import PooledMonitor
 from gossamer.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.program.engine.merged_model import MergedModel
 from gossamer.program.ranks.site import Site
+from gossamer.report.records import read_records, whole_runs
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled
 
@@ -139,6 +140,9 @@ def test_all_sites_hold_and_save_the_best_checkpoint(
     else:
         assert shown[1] == "is"
     assert "overshoots" not in caplog.text
+    (reported,) = whole_runs(read_records([tmp_path / f"{site}/run" for site in range(2)]))
+    loss = pytest.approx((expected - 2) ** 2, 1e-3) if is_shared else None
+    assert reported.row["eval_loss"] == loss
 
 
 def global_weights(weight: float, versions: list[int]) -> Anchored:

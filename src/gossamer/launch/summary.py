@@ -13,6 +13,7 @@ from gossamer.launch.site_file import STORE_FILE
 from gossamer.measure.pooled import measure_fields
 from gossamer.membership.protocol import Status
 from gossamer.notices import notify
+from gossamer.report.delivered import replacement_in
 from gossamer.report.followed import stored_history
 from gossamer.report.journals import gathered_runs, journals_in, thinning_reader
 from gossamer.report.records import gathered_record
@@ -41,6 +42,9 @@ def summary_of(
         summary.setdefault("missing", list(range(status.num_workers)))
         summary |= _of_history(folder, status, summary)
         summary |= _of_status(status, summary)
+        replacement = replacement_in(folder, status.run_id, summary["rounds"])
+        if status.held_out and not (replacement or status.best_score):
+            summary |= measure_fields(status.held_out.model_dump())
     summary |= own or {}
     summary["tokens"] = summary["samples"] if summary["unit"] == "tokens" else None
     return summary
@@ -80,7 +84,8 @@ def _of_history(folder: Path, status: Status, known: Figures) -> Figures:
         return {"lost": lost}
     record = history.record()
     figures = {
-        **{key: record.row[key] for key in ("method", "time_s", "utilization", "eval_loss")},
+        **{key: record.row[key] for key in ("method", "time_s", "utilization")},
+        **{key: value for key, value in record.row.items() if key.startswith("eval_")},
         "lost": lost,
         "seed": record.settings.get("seed"),
         "inner_steps": record.inner_steps,
@@ -124,8 +129,6 @@ def _of_status(status: Status, known: Figures) -> Figures:
         "failed_exchanges": sum(row.failed_exchanges for row in workers),
     }
     figures |= {key: count for key, count in counts.items() if count > (known[key] or 0)}
-    if status.held_out:
-        figures |= measure_fields(status.held_out.model_dump())
     if status.data_weights:
         figures["data_weights"] = list(status.data_weights)
     return figures

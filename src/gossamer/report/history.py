@@ -20,6 +20,7 @@ from gossamer.cluster.coordinator.history import INCIDENTS, is_abandoned, order_
 from gossamer.measure.pooled import step_of
 from gossamer.recipe.loading import flat
 from gossamer.report.ages import age_lines
+from gossamer.report.delivered import replacement_in, with_evaluation_of
 from gossamer.report.event_lines import event_line
 from gossamer.report.pair_rates import RateTable, pairs_of_status
 from gossamer.report.records import Event, Record
@@ -236,6 +237,7 @@ class RunHistory:
             "bytes_sent": last.get("bytes_sent_total", 0) / start["workers"],
             "failure": self._failure(),
         }
+        row = with_evaluation_of(self._replacement(row["rounds_done"]), row, measures)
         pairs = pairs_of_status(self.status) if self.status else ()
         record = Record(self.label, self.path, row, settings, self._state(row), timed, pairs)
         undone = [
@@ -245,6 +247,12 @@ class RunHistory:
             if kind == "boundary" and event["is_abandoned"]
         ]
         return replace(record, abandoned=undone, is_thinned=self.is_thinned)
+
+    def _replacement(self, rounds: int) -> Mapping[str, Any] | None:
+        """Return `replacement_in` the folder; empty if only the coordinator knows of one."""
+        is_known = self.phase == "ended" and (self.status or self.stored or {}).get("best_score")
+        found = replacement_in(self.path, self._start["run_id"], rounds)
+        return {} if found is None and is_known else found
 
     def _failure(self) -> str | None:
         """Return what has spoilt the run, unless it has gone back since."""

@@ -18,6 +18,7 @@ from gossamer.measure.pooled import rounds_of
 from gossamer.measure.verdict import answer_in, lines_in
 from gossamer.recipe.loading import flat
 from gossamer.report.comparison import Comparison, is_comparison, with_targets
+from gossamer.report.delivered import replacement_in, with_evaluation_of
 from gossamer.report.event_lines import IN_ORDER
 from gossamer.report.journals import (
     GatheredRun,
@@ -466,6 +467,8 @@ def gathered_record(run: GatheredRun) -> Record:
     about = {key: run.about.get(key) for key in known} | {"missing": run.missing()}
     record = Record.of_fold(run.fold(), run.about["method"], path, about, _settings(run.about))
     row = {**record.row, "tokens": record.row["samples"] if about["unit"] == "tokens" else None}
+    replacement = replacement_in(path, row["run_id"], row["rounds_done"], paths)
+    row = with_evaluation_of(replacement, row, record.of("measure"))
     state = record.state
     if run.launcher is not None and (path / SUMMARY).is_file():
         summary = read_json_object(path / SUMMARY)  # it has what only the coordinator knew

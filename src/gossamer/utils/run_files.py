@@ -44,6 +44,7 @@ PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
 UNREVISED_MODEL = "last_merge"  # beside it; see `gossamer.cluster.storage.revised_model`
 REVISED = "revised"  # the key in the summary of a worker that has both
 REVISED_ELSEWHERE = "revised_elsewhere"  # likewise, of one whose program leaves that to another
+CHANGED_BY_HOOKS = "changed_by_hooks"  # likewise, if a Trainer's last hooks have set the weights
 BEST: Final = "best"
 BEST_RECORD = "best.json"
 BEST_SIMULATED = "best.safetensors"

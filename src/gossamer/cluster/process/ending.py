@@ -55,7 +55,14 @@ from gossamer.runtime.state_transfer import digest
 from gossamer.training.replica import Replica
 from gossamer.transfer.best_model import Bases
 from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, REVISED, UNREVISED_MODEL, round_name
+from gossamer.utils.run_files import (
+    CHANGED_BY_HOOKS,
+    FINAL,
+    PROGRAM_MODEL,
+    REVISED,
+    UNREVISED_MODEL,
+    round_name,
+)
 
 _WRITING = "writing its results"
 
@@ -239,8 +246,7 @@ class Ending:
             await self.member.settle()
         self._has_changed_model = True
         summary.update(await self._write())
-        if not averages:
-            summary["best"] = best._asdict()
+        summary.update({CHANGED_BY_HOOKS: True} if averages else {"best": best._asdict()})
 
     def _excuse_divergence(self, summary: dict[str, Any]) -> None:
         """Count the result as sound despite a divergence, if the best model beats the start."""
@@ -405,7 +411,7 @@ class Ending:
     def _earlier_best(self) -> dict[str, Any]:
         """Return the summary's entry for the best model, if an earlier process has chosen it."""
         earlier = self._earlier_summary() if self._earlier_average() else {}
-        return {"best": earlier["best"]} if "best" in earlier else {}
+        return {key: earlier[key] for key in ("best", CHANGED_BY_HOOKS) if key in earlier}
 
     def _was_revised(self) -> bool:
         if self._root is None or not (self._root / PROGRAM_MODEL).is_dir():

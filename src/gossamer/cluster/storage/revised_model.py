@@ -95,7 +95,8 @@ def adopt_revised(root: Path, revised: Path) -> None:
             shutil.copytree(
                 root / PROGRAM_MODEL, kept, copy_function=link_or_copy, dirs_exist_ok=True
             )
-        write_summary(root, summary | {REVISED: True})
+        unknown = dict.fromkeys(key for key in summary if key.startswith("eval_"))  # of a run alone
+        write_summary(root, summary | unknown | {REVISED: True})
     _date_after(revised, root / PROGRAM_MODEL)
     appear(revised, root / PROGRAM_MODEL)
 
