@@ -32,6 +32,7 @@ from gossamer.launch.ssh.monitor import Monitor
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
+from gossamer.launch.ssh.results import fetch_outputs
 from gossamer.launch.ssh.working_folder import files_to_copy
 from gossamer.membership.protocol import Rollback
 from gossamer.report.run_folder import claim_folder
@@ -729,6 +730,21 @@ def test_a_program_that_fails_after_its_training_keeps_its_files(
         hosts_ending.follow(tmp_path, nodes, unstarted=[])
     assert (tmp_path / "files/scores").read_text() == "0.9"
     assert "the trained model is in" in capsys.readouterr().err
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+@pytest.mark.parametrize("outcome", ["", "late it has missed the end"])
+def test_the_files_of_a_site_that_has_left_early_are_not_the_result(
+    nodes: list[Node], tmp_path: Path, outcome: str
+) -> None:
+    name = "run/site/worker.outcome"
+    early = {"code/out/weights": "older", "code/out/own": "older", name: outcome}
+    final = {"code/out/weights": "final", name: "finished"}
+    for node, left in zip(nodes[1:], (early, final), strict=True):
+        put(tmp_path / "gossamer-runs/a/b" / node.name, left | {"copied.json": "[]"})
+    assert fetch_outputs(tmp_path, nodes[1:], Download(nodes))
+    assert [path.read_text() for path in tmp_path.glob("files/out/*")] == ["final"]
 
 
 @pytest.mark.parametrize(

@@ -102,9 +102,16 @@ def _localize_recipe_paths(folder: Path, record: HostsRecord) -> None:
 def fetch_outputs(folder: Path, sites: list[Node], download: Download) -> bool:
     """Copy the programs' own files here; return whether there are any.
 
-    Of files with one name, the first site's counts; see `user_files` for the others.
+    If any sites have trained to the run's end, only theirs count: one that has left earlier may
+    have saved its own older weights. Of files with one name, the first site's counts. See
+    `user_files` for the others.
     """
+    finished: list[Node] = []
     fetched: set[str] = set()
+
+    def ask(site: Node) -> None:
+        if ending_of(site) == "finished":
+            finished.append(site)
 
     def fetch(site: Node) -> None:
         files = set(site.call(code_copy.outputs)) - fetched
@@ -112,5 +119,7 @@ def fetch_outputs(folder: Path, sites: list[Node], download: Download) -> bool:
         fetched.update(files)
 
     for site in sites:
+        download.attempt(ask, site)
+    for site in finished or sites:
         download.attempt(fetch, site)
     return bool(fetched)
