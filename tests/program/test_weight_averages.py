@@ -12,6 +12,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_avg_fn, get_ema_multi_a
 from torch.utils.data import DataLoader
 
 import gossamer as gm
+from gossamer.errors import ConfigError
 from gossamer.exporting import export_run
 from gossamer.integrations import LightningCallback
 from gossamer.program.ranks.site import ALONE
@@ -95,27 +96,59 @@ def test_a_uniform_average_by_hand_stays_uniform(notices):
     assert average == pytest.approx(4 * 151 / 2) and not notices.problems
 
 
-def test_an_average_that_skips_steps_gets_the_decay_to_use(notices):
-    averaged_by_hand(lambda step: step % 2 * (1 - DECAY), 20)
+@pytest.mark.parametrize("period", [2, 3, 10])
+def test_an_average_that_skips_steps_is_refused(period):
+    with pytest.raises(ConfigError, match="skips steps"):
+        averaged_by_hand(lambda step: (step % period == 0) * (1 - DECAY), 60)
+
+
+PAUSING = {
+    "a late start": lambda step: (step > 2) * (1 - DECAY),
+    "a uniform average": lambda step: 2 / step * (step % 2 == 0),
+    "a copy": lambda step: float(step % 2),
+}
+
+
+@pytest.mark.parametrize("kind", PAUSING)
+def test_pauses_without_a_decay_to_adjust_are_not_refused(kind, notices):
+    averaged_by_hand(PAUSING[kind], 300)
+    assert not notices.problems
+
+
+def test_updates_that_may_follow_epochs_get_the_decay_to_use(notices):
+    averaged_by_hand(lambda step: (step % 100 == 3) * (1 - DECAY), 150)
     assert notices.codes == ["ema_decay"]
 
 
-def test_a_decay_that_cannot_be_set_is_printed_once(notices):
+def test_a_decay_that_cannot_be_adjusted_is_refused_only_if_it_has_to_be():
+    def step(step_ratio):
+        model = nn.Linear(1, 1).bfloat16()
+        ema = Ema(copy.deepcopy(model))
+        ema.begin(model, dict(model.named_parameters()))
+        ema.keep_horizon(1, step_ratio, ALONE)
+
+    step(1)
+    with pytest.raises(ConfigError, match=r"16 bits.*`decay \*\* 4`, such as 0\.9960 for 0\.999"):
+        step(4)
+
+
+def test_a_decay_that_the_program_schedules_is_left_to_it(notices):
     model = nn.Linear(1, 1)
     scheduled = Shadow(model)
-    ema = Ema([nn.Linear(1, 1), scheduled, AveragedModel(model)])
+    ema = Ema([scheduled, AveragedModel(model)])
+    ema.begin(model, dict(model.named_parameters()))
     for step in range(5):
         scheduled.decay = 0.5 + step / 10
         ema.keep_horizon(step, 4, ALONE)
-    assert scheduled.decay == 0.9 and 1 <= len(notices.problems) <= 2
-    assert all("`decay ** 4`, such as 0.9960 for 0.999" in text for text in notices.problems)
+    assert scheduled.decay == 0.9 and not notices.problems
 
 
-def test_an_ema_that_stores_the_complement_keeps_its_decay(notices):
+def test_an_ema_that_stores_the_complement_keeps_its_decay():
     average = Shadow(nn.Linear(1, 1))
     average.share = 1 - average.decay
-    Ema(average).keep_horizon(1, 4, ALONE)
-    assert average.decay == DECAY and notices.codes == ["ema_decay"]
+    with pytest.raises(ConfigError, match="cannot adjust"):
+        Ema(average).keep_horizon(1, 4, ALONE)
+    assert average.decay == DECAY
 
 
 def test_a_decay_that_is_named_beta_is_set_too(notices):

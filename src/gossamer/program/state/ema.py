@@ -134,8 +134,8 @@ class Ema:
     def keep_horizon(self, run_step: int, step_ratio: float, site: Site) -> None:
         """Adjust the EMAs' decays so that they average over as many examples as on a single site.
 
-        Call it after each training step. A decay that cannot be set is measured. If that fails too,
-        tell the user the value to use.
+        Call it after each training step. A decay that cannot be set is measured. Raises
+        `ConfigError` if that fails too, unless the site takes as many steps as its program alone.
 
         Args:
             run_step: the global step of the run.
@@ -166,13 +166,14 @@ class Ema:
                     ]
                     measured.after_update(pairs, self.steps, power_of(name))
             if measured.skips_steps or not followed:
+                raise _unadjustable(step_ratio, skips_steps=measured.skips_steps)
+            if measured.is_rare:
                 del self._measured[name]
                 notify_of_site(
                     site,
                     "ema_decay",
-                    f"an EMA averages over {step_ratio:.3g} times as many examples as on one "
-                    f"machine, and the run cannot set its decay; use `decay ** "
-                    f"{step_ratio:.3g}`, such as {0.999**step_ratio:.4f} for 0.999",
+                    f"an EMA is seldom updated, and keeps its decay. That is right if its updates "
+                    f"follow epochs; if they follow a count of steps, use {_adjusted(step_ratio)}",
                 )
 
     def _followed(self, name: str) -> dict[str, str]:
@@ -256,6 +257,21 @@ class EmaObserver(WeightObserver):
     def at_end(self) -> None:
         self._ema.follow_start(self._model, self._site)
         self._ema.end()
+
+
+def _adjusted(step_ratio: float) -> str:
+    return f"`decay ** {step_ratio:.3g}`, such as {0.999**step_ratio:.4f} for 0.999"
+
+
+def _unadjustable(step_ratio: float, *, skips_steps: bool) -> ConfigError:
+    reason = "has 16 bits, is sharded unlike the model, or has not begun as its copy"
+    return ConfigError(
+        f"ema: it would average over {step_ratio:.3g} times as many examples as on one machine, "
+        f"and the run cannot adjust its decay, as it {'skips steps' if skips_steps else reason}. "
+        f"Let its update read an attribute `decay` of the EMA, or add `--set "
+        f"train.global_batch=keep`, so that each site takes all steps. Or use "
+        f"{_adjusted(step_ratio)}, and pass the EMA in `state=`, where each site keeps its own"
+    )
 
 
 def _lies_like(tensor: Tensor, other: Tensor) -> bool:

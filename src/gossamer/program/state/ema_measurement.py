@@ -20,6 +20,7 @@ Pairs = Sequence[tuple[Tensor, Tensor]]
 
 _AGE_RATIO = 1.1  # between measurements, which wait for the device
 _STEADY = 0.03  # a third of that by which the share 1 / n falls between them
+_PERIOD_MAX = 64  # steps between updates; rarer ones may be those of epochs
 _ALIKE = 0.5  # of the median share, as rounding blurs that of a single tensor
 
 
@@ -30,7 +31,8 @@ class MeasuredDecay:
         add: sums numbers over the site's ranks, which must all make the same calls.
 
     Attributes:
-        skips_steps: the loop has updated the average in one of two steps only.
+        skips_steps: the loop updates the average with a steady decay, but only every few steps.
+        is_rare: it does so seldom; once in an epoch, that needs no adjustment.
     """
 
     def __init__(self, add: Callable[[list[float]], list[float]]) -> None:
@@ -41,7 +43,9 @@ class MeasuredDecay:
         self._due_age = 0
         self._share = 0.0
         self._followers: list[int] = []  # the pairs that move by that share, if it is steady
+        self._lone: tuple[float, int] | None = None  # share and age of an update beside a pause
         self.skips_steps = False
+        self.is_rare = False
 
     def is_due(self, age: int) -> bool:
         """Return whether `after_update` has anything to do after this number of updates."""
@@ -53,9 +57,11 @@ class MeasuredDecay:
         if self._before and self._first is None:
             self._first = float(self._shares(pairs).nanmedian())
         elif self._before and self._first is not None:
-            self._judge(self._first, self._shares(pairs))
+            shares = self._shares(pairs)
+            self._judge(self._first, shares)
+            self._judge_pauses(self._first, float(shares.nanmedian()), age)
             self._first = None
-            self._due_age = math.ceil(_AGE_RATIO * age)
+            self._due_age = age if self._lone else math.ceil(_AGE_RATIO * age)
         further = 1 - (1 - self._share) ** max(0.0, power - 1)
         for average, weights in map(pairs.__getitem__, self._followers):
             average.lerp_(weights.to(average), further)
@@ -73,7 +79,6 @@ class MeasuredDecay:
 
     def _judge(self, first: float, shares: Tensor) -> None:
         share = float(shares.nanmedian())
-        self.skips_steps |= min(first, share) == 0 < max(first, share)
         others = first, self._earlier
         is_steady = 0 < share < 1 and all(abs(own - share) < _STEADY * share for own in others)
         # The loop may copy some tensors, or leave them out.
@@ -81,6 +86,23 @@ class MeasuredDecay:
         self._followers = follows.nonzero().view(-1).tolist() if is_steady else []
         self._share = share if is_steady else 0.0
         self._earlier = share
+
+    def _judge_pauses(self, first: float, second: float, age: int) -> None:
+        """Compare an update beside a pause with the next one.
+
+        One alone proves nothing: the average may begin late, be uniform, or be a mere copy.
+        """
+        share = max(first, second)
+        if first == second == 0:
+            if self._lone and age - self._lone[1] > _PERIOD_MAX:
+                self.is_rare = True
+        elif min(first, second) == 0 and 0 < share < 1 - _STEADY:
+            # A uniform average's share 1 / n is followed by 1 / (n + 1).
+            is_steady = self._lone and abs(self._lone[0] - share) < min(_STEADY, share / 2) * share
+            self.skips_steps |= bool(is_steady)
+            self._lone = None if self._lone else (share, age)
+        else:
+            self._lone = None
 
 
 def _samples(tensors: Sequence[Tensor]) -> Sequence[Tensor]:
