@@ -98,7 +98,7 @@ LAYERS = {
         {"relay"},
         {"settings", "transport"},
         {"storage"},
-        {"coordinator"},
+        {"coordinator", "base_files"},
         {"job", "probe", "relay_process", "environment", "adapters"},
         {"export"},
         {"program_model"},

@@ -3,16 +3,21 @@
 import copy
 import subprocess
 import sys
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from safetensors.torch import load_file
+import torch.distributed as dist
+from safetensors.torch import load_file, save_file
 from torch import nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 import gossamer as gm
+from gossamer.cluster.adapters import not_in_base_files
 from gossamer.errors import ConfigError
 from gossamer.program.job import save_user_model
 from gossamer.program.state.models import tensors_to_save
@@ -208,3 +213,34 @@ def test_an_adapter_brings_along_what_the_files_of_its_base_lack(tmp_path: Path)
     assert all("lora_" in name or "pooler" in name for name in stored)
     loaded = peft.PeftModel.from_pretrained(base(2), tmp_path / "model")
     torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.fixture
+def one_rank(tmp_path: Path) -> Iterator[DeviceMesh]:
+    dist.init_process_group("gloo", f"file://{tmp_path}/store", rank=0, world_size=1)
+    yield init_device_mesh("cpu", (1,))
+    dist.destroy_process_group()
+
+
+@pytest.mark.extended
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("name", ["bert", "vit", "mixtral"])
+def test_the_files_of_a_sharded_base_show_what_they_lack(
+    tmp_path: Path, one_rank: DeviceMesh, name: str
+) -> None:
+    """The files have a prefix, other names, or experts that the loader fuses."""
+    import peft
+    import transformers
+
+    from harnesses.architectures import build
+
+    build(name).save_pretrained(tmp_path / "base")
+    path = tmp_path / "base/model.safetensors"
+    stored = {key: own for key, own in load_file(path).items() if "pooler" not in key}
+    save_file(stored, path, {"format": "pt"})
+    base, report = transformers.AutoModel.from_pretrained(path.parent, output_loading_info=True)
+    target = next(key for key, own in base.named_modules() if isinstance(own, nn.Linear))
+    model = peft.get_peft_model(base, peft.LoraConfig(r=2, target_modules=[target]))
+    fully_shard(model, mesh=one_rank)
+    lacked = {key.removeprefix("base_model.model.") for key in not_in_base_files(model)}
+    assert lacked == set(report["missing_keys"]) and bool(lacked) == (name != "mixtral")

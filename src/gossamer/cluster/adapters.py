@@ -8,6 +8,7 @@ from typing import Any
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from gossamer.cluster.base_files import lacked_by_files
 from gossamer.training.layout import plain_name
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -44,22 +45,29 @@ def is_of_adapter(model: Any, name: str) -> bool:
 def not_in_base_files(model: nn.Module) -> list[str]:
     """Return the frozen parameters beside adapters that a newly loaded base would draw anew.
 
-    Those are the ones that Transformers has not loaded, such as a new pooler. Sharding and
-    quantisation drop its marks, and a large part from another library has none. So the result is
-    empty unless other tensors have marks, and these are a small part of the model.
+    Those are the ones that Transformers has not loaded, such as a new pooler. Sharding drops its
+    marks, so their names are also compared with the base's files.
     """
     if not saves_adapters(model):
         return []
     named = {plain_name(name): own for name, own in model.named_parameters()}
-    unmarked = {name: own for name, own in named.items() if not getattr(own, _LOADED, False)}
-    drawn = {
-        name: own.numel()
-        for name, own in unmarked.items()
-        if type(own) is nn.Parameter and not (own.requires_grad or own.is_meta)
+    unmarked = {
+        name: own
+        for name, own in named.items()
+        if not (getattr(own, _LOADED, False) or own.requires_grad or own.is_meta)
+        if type(own) is nn.Parameter or is_instance(own, "DTensor")
         if not is_of_adapter(model, name) and "original_module" not in name.split(".")
     }
-    is_small = sum(drawn.values()) <= _DRAWN_SHARE_MAX * sum(map(Tensor.numel, named.values()))
-    return list(drawn) if is_small and len(unmarked) < len(named) else []
+    base = next((own for own in model.modules() if is_instance(own, "PreTrainedModel")), None)
+    drawn = set(lacked_by_files(base) if unmarked else ())
+    # The marks also show a layer that the program has replaced. A large part from another library
+    # has none, so they count only if other tensors have them, and few lack them.
+    plain = [own for own in unmarked.values() if type(own) is nn.Parameter]
+    num_values = sum(map(Tensor.numel, named.values()))
+    has_marks = any(getattr(own, _LOADED, False) for own in named.values())
+    if has_marks and sum(map(Tensor.numel, plain)) <= _DRAWN_SHARE_MAX * num_values:
+        drawn.update(plain)
+    return [name for name, own in unmarked.items() if own in drawn]
 
 
 def without_base(
