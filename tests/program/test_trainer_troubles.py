@@ -4,6 +4,7 @@ import math
 import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -27,6 +28,7 @@ from gossamer.program.ranks.site import ALONE
 from gossamer.program.trainer_best import StoredBest
 from gossamer.program.trainer_gradients import SKIPPED_MAX
 from gossamer.runtime.guard import judge, updates
+from gossamer.transfer.best_model import BestHistory, SavedBest
 from gossamer.utils.run_files import TRAINER_BEST
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
 from harnesses.notices import noticed
@@ -261,7 +263,7 @@ def test_a_stored_best_checkpoint_is_only_taken_up_by_its_own_run(tmp_path, run_
         )  # fmt: skip
         return StoredBest(run)
 
-    stored_best(run_id).replace({"weight": torch.ones(1)}, {"best": "a"}, is_whole=True)
+    stored_best(run_id).replace({"weight": torch.ones(1)}, {"best": "a"}, 0.5, is_whole=True)
     assert stored_best("this run").restore() == ({"best": "a"} if run_id == "this run" else {})
 
 
@@ -271,7 +273,7 @@ def test_a_rank_that_cannot_see_the_best_checkpoint_checks_its_gradients_too(tmp
 
     monkeypatch.setattr(TrainerCallback, "on_save", on_save)
     model = Model(lambda step: math.inf if step == 12 else 1.0)
-    with noticed("step_skipped"):
+    with noticed("step_skipped"), pytest.raises(RunFailed, match="offer the best checkpoint"):
         train_sites(hugging_face, [model], tmp_path, epochs=2)
 
 
@@ -335,6 +337,72 @@ def test_a_resumed_lightning_site_has_its_best_checkpoint_or_warns(tmp_path, los
     assert best_of(first) < best_of(second)
     in_file = torch.load(saving.best_model_path)["state_dict"]["weight"].item()
     assert saved(tmp_path) == in_file == pytest.approx(best_of(first))
+
+
+@pytest.mark.parametrize("lost", ["nothing", "the disk", "sharded weights"])
+def test_a_run_that_has_lost_its_best_checkpoint_writes_its_model_and_fails(
+    tmp_path, monkeypatch, lost
+):
+    def crash(step):
+        if step > 35:
+            raise Crash
+        return 1.0
+
+    def fit(model):
+        with coordinator(tmp_path, METHOD, workers=1, rounds=None, linger_s=0.0) as address:
+            folder = f"{tmp_path} -> file://{tmp_path}/bucket"
+            run = gm.join(address, worker=0, folder=folder, checkpoint_every=1)
+            train(run, model, tmp_path / "out", epochs=5)
+
+    train = hugging_face
+    if lost == "sharded weights":
+        train, replace = lightning, StoredBest.replace
+        monkeypatch.setattr(StoredBest, "replace", lambda *own, **_: replace(*own, is_whole=False))
+    first, second = Model(crash), Model()
+    with pytest.raises(Crash):
+        fit(first)
+    if lost == "nothing":
+        fit(second)
+        assert saved(tmp_path) == pytest.approx(best_of(first))
+        return
+    if lost == "the disk":
+        for name in ("worker-000", "out"):
+            shutil.rmtree(tmp_path / name)
+    with pytest.raises(RunFailed, match="best checkpoint, of step 10 "):
+        fit(second)
+    assert saved(tmp_path) == pytest.approx(best_of(second))
+
+
+@pytest.mark.parametrize(("since", "is_missed"), [(0, False), (15, True)])
+def test_a_lost_checkpoint_is_not_missed_if_another_site_has_seen_its_step(
+    tmp_path, monkeypatch, since, is_missed
+):
+    def history(self):
+        lost = BestHistory(0, SavedBest(score=-1.0, step=10))
+        self._run.best_history = BestHistory(since) if self._run.worker else lost
+
+    monkeypatch.setattr(StoredBest, "_publish", history)
+    with pytest.raises(RunFailed, match="of step 10 ") if is_missed else nullcontext():
+        train_sites(lightning, [Model(), Model()], tmp_path, epochs=2)
+
+
+def test_a_best_checkpoint_of_undone_steps_is_not_missed(tmp_path):
+    def restored(step):
+        process = SimpleNamespace(result_home=SimpleNamespace(folder=tmp_path), run_id="a")
+        run = SimpleNamespace(
+            network=SimpleNamespace(process=process), site=ALONE, worker=0, steps_completed=step,
+            sites=SimpleNamespace(planned_sites=lambda: 1),
+        )  # fmt: skip
+        stored = StoredBest(run)
+        stored.restore()
+        return run, stored
+
+    run, stored = restored(0)
+    for step, score in [(10, 3.0), (20, 2.0), (30, 2.5)]:
+        run.steps_completed = step
+        stored.note(score)
+    assert restored(35)[0].best_history == (0, (2.0, 20))
+    assert restored(15)[0].best_history == (0, (3.0, 10))
 
 
 @pytest.mark.parametrize("is_attached", [True, False])

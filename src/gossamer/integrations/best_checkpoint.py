@@ -121,8 +121,9 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
     args, state = trainer.args, trainer.state
     if not (args.load_best_model_at_end or args.save_strategy == "best"):
         return
-    best = BestWeights(part, trainer)
     sign = -1 if args.greater_is_better else 1
+    part.stored_best.restore(expects_weights=False)
+    best = BestWeights(part, trainer, lambda metric: part.stored_best.note(sign * metric))
     earlier = state.best_model_checkpoint if part.first_step else None  # is never overwritten
 
     def load() -> float | None:
@@ -223,7 +224,8 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
             is_sharded = trainer.strategy.restore_checkpoint_after_setup
             state = module.state_dict() if is_sharded else checkpoint["state_dict"]
             state = best.changing_in(module) | state  # which may leave trained tensors out
-            best.replace(state, _ranking_of(saving), is_whole=not is_sharded)
+            score = sign * float(saving.best_model_score)
+            best.replace(state, _ranking_of(saving), score, is_whole=not is_sharded)
         call(checkpoint, path, **more)
 
     def _check_gradients(call: Callable[..., None], *given: Any, **named: Any) -> None:

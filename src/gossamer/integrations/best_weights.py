@@ -34,10 +34,17 @@ _RECORD = ".record"  # no tensor of a module has this name
 
 
 class BestWeights:
-    """Indexes a Trainer's best checkpoints while it trains, and loads them. All ranks call it."""
+    """Indexes a Trainer's best checkpoints while it trains, and loads them. All ranks call it.
 
-    def __init__(self, part: TrainerRun, trainer: Any) -> None:
+    Args:
+        on_saved: called with the metric of each best checkpoint.
+    """
+
+    def __init__(
+        self, part: TrainerRun, trainer: Any, on_saved: Callable[[float], None] = lambda _: None
+    ) -> None:
         self._trainer = trainer
+        self._on_saved = on_saved
         self._load_by_trainer = trainer._load_best_model
         # These have checkpoints of their own, with the model's names.
         is_sharded = any(map(is_shard, trainer.model.parameters()))
@@ -54,11 +61,13 @@ class BestWeights:
 
     def _write_index(self, folder: Path) -> None:
         """Index the checkpoint that has just been saved from the model. Raises `OSError`."""
+        metric = float(self._trainer.state.best_metric)
+        self._on_saved(metric)
         if not (self._is_indexed and self._trainer.args.should_save):
             return
         tensors, trained = self._tensors()
         places = _places(folder, tensors)
-        record = {"metric": float(self._trainer.state.best_metric), "places": places}
+        record = {"metric": metric, "places": places}
         others = {name: storable(tensors[name]) for name in trained if name not in places}
         partial = (folder / INDEX).with_suffix(".partial")
         write_tensors(partial, others | {_RECORD: encode_state(record)})

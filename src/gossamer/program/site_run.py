@@ -92,6 +92,7 @@ from gossamer.program.worker_thread import WorkerThread
 from gossamer.runtime.memory import free_bytes
 from gossamer.training.norm_statistics import norm_layers
 from gossamer.training.step_plan import StepPlan
+from gossamer.transfer.best_model import BestHistory
 from gossamer.utils.forks import forget_loop, note_loop
 
 _NEARLY_DONE = 0.95  # of a run's steps; a loop's own count of them may be off by a few
@@ -169,6 +170,7 @@ class SiteRun(Run):
 
     is_at_boundary = True  # no step has been done in this round
     best_metric: tuple[str, int] | None = None  # see `ProgramHooks`
+    best_history = BestHistory()  # likewise
     has_reason_to_stop = False  # the user knows why this loop ends early
     _phase = _Phase.NEW
     _last_loss: Tensor | float | Closure | None = None
@@ -1026,5 +1028,6 @@ class SiteRun(Run):
             keep_frozen=proxy.keep_frozen,
             write_template=partial(write_template, proxy, self.inputs.tokenizer),
             await_conclusion=proxy.await_conclusion if self.inputs.has_trainer else None,
+            best_history=lambda: self.best_history,
             best_metric=lambda: self.best_metric,
         )

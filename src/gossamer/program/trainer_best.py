@@ -1,9 +1,11 @@
 """Keeps the weights of a Trainer's best checkpoint in its worker's folder, for after a restart.
 
-It is for Trainers whose own checkpoints only unpickling could read. A bucket gets the file with
-the worker's next checkpoint, and gives it back to a host that lacks it.
+The weights are for Trainers whose own checkpoints only unpickling could read. For every Trainer the
+file has the steps and scores of its best checkpoints, so that the run notices if one is lost. A
+bucket gets the file with the worker's next checkpoint, and gives it back to a host that lacks it.
 """
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,6 +18,7 @@ from gossamer.notices import notify
 from gossamer.program.site_run import SiteRun
 from gossamer.training.layout import plain_name
 from gossamer.training.model_tensors import exported_tensors
+from gossamer.transfer.best_model import BestHistory, SavedBest
 from gossamer.utils.checkpoint_folders import partial_of
 from gossamer.utils.run_files import TRAINER_BEST
 from gossamer.utils.stored_tensors import StoredTensors
@@ -35,19 +38,22 @@ class StoredBest:
         self.weights: dict[str, Any] = {}
         self.exists = False
         self._is_on_all_ranks = True
+        self._since = run.steps_completed
+        self._saved: list[SavedBest] = []  # each better than the one before
         process = run.network.process
         home = None if process is None else process.result_home
         self._path = None if home is None else home.folder / TRAINER_BEST
         self._run_id = None if process is None else process.run_id
 
-    def restore(self) -> dict[str, Any]:
+    def restore(self, *, expects_weights: bool = True) -> dict[str, Any]:
         """Take up an earlier process's best weights, and return their record; {} without any."""
-        record = self._run.site.broadcast(self._read)
+        record = self._run.site.broadcast(lambda: self._read(expects_weights=expects_weights))
+        self._publish()
         self.exists = bool(record)
         self._is_on_all_ranks = not record
         return record
 
-    def _read(self) -> dict[str, Any]:
+    def _read(self, *, expects_weights: bool) -> dict[str, Any]:
         run = self._run
         if self._path is not None and self._path.is_file():
             try:
@@ -55,11 +61,15 @@ class StoredBest:
                 label = decode_state(stored[_RECORD])
                 if label["run_id"] == self._run_id:
                     self.weights = {name: stored[name] for name in stored if name != _RECORD}
+                    self._since = min(self._since, label.get("since", 0))
+                    saved = (SavedBest(*pair) for pair in label.get("saved", ()))
+                    # The training of later steps was undone, by a rollback or a crash.
+                    self._saved = [own for own in saved if own.step <= run.steps_completed]
                     return dict(label["record"])
             except CheckpointError as error:
                 notify("best_checkpoint_damaged", str(error))
         is_added = run.worker >= run.sites.planned_sites()
-        if run.steps_completed and not is_added:
+        if expects_weights and run.steps_completed and not is_added:
             notify(
                 "best_checkpoint_lost",
                 f"this site continues at step {run.steps_completed} without its earlier best "
@@ -69,12 +79,28 @@ class StoredBest:
         self._write({}, {})  # which tells a later process that there has been none
         return {}
 
-    def replace(self, state: Mapping[str, Any], record: dict[str, Any], *, is_whole: bool) -> None:
+    def note(self, score: float) -> None:
+        """Record the score of a best checkpoint that the Trainer has saved, and loads itself."""
+        self._add(score)
+        self._write({}, {})
+
+    def _add(self, score: float) -> None:
+        if math.isfinite(score) and all(score < own.score for own in self._saved):
+            self._saved.append(SavedBest(score, self._run.steps_completed))
+            self._publish()
+
+    def _publish(self) -> None:
+        self._run.best_history = BestHistory(self._since, min(self._saved, default=None))
+
+    def replace(
+        self, state: Mapping[str, Any], record: dict[str, Any], score: float, *, is_whole: bool
+    ) -> None:
         """Keep the values in a state dict that training changes.
 
         Args:
             is_whole: they are not sharded; only then do they outlast this process.
         """
+        self._add(score)
         self.exists = True
         self._is_on_all_ranks = True
         self.weights = {
@@ -85,13 +111,14 @@ class StoredBest:
             changing = set(self._run.engine.values.names)
             names = [name for name in self.weights if plain_name(name) in changing]
             self._write({name: storable(self.weights[name]) for name in names}, record)
-        elif self._path is not None:
-            self._path.unlink(missing_ok=True)
+        else:
+            self._write({}, {})
 
     def _write(self, tensors: dict[str, Tensor], record: dict[str, Any]) -> None:
         if self._path is None:
             return
-        label = encode_state({"run_id": self._run_id, "record": record})
+        history = {"since": self._since, "saved": [list(own) for own in self._saved]}
+        label = encode_state({"run_id": self._run_id, "record": record, **history})
         partial = partial_of(self._path)
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -102,6 +129,8 @@ class StoredBest:
             self._path.unlink(missing_ok=True)
             text = f"a restart would lose this site's best checkpoint: {self._path}: {error}"
             notify("best_checkpoint_not_kept", text)
+            if tensors:  # the scores alone may fit
+                self._write({}, {})
 
     def load_into(self, module: Any) -> None:
         """Give a module the best weights, on all ranks."""

@@ -88,7 +88,7 @@ class TrainerRun:
 
     @cached_property
     def stored_best(self) -> StoredBest:
-        """The best weights of a site that has started, if its Trainer cannot load them itself."""
+        """What a site that has started keeps of its Trainer's best checkpoint."""
         assert is_site(self.run)
         return StoredBest(self.run)
 

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from math import inf, isclose
 from typing import NamedTuple
 
 import torch
@@ -17,10 +18,11 @@ from gossamer.transfer.final_group import FinalGroup, MemberLost
 from gossamer.transfer.final_tensors import FEW_VALUES, FinalTensor, share_tensors
 
 # The steps in tags must rise: the final average, `share_first`, `held_zeros`, `share_mean`,
-# `share_best`, and `share_mean` again.
+# `share_best`, `find_lost_best`, and `share_mean` again.
 _STEPS_OF_FIRST = 1 << 16
 _STEPS_OF_MEAN = 1 << 19
 _STEPS_OF_BEST = 1 << 20
+_STEPS_OF_LOST = _STEPS_OF_BEST + (1 << 18)
 
 Bases = Mapping[str, Callable[[], Tensor]]
 """By a parameter's name, what reads its values in the final model. The others are sent exactly."""
@@ -31,6 +33,25 @@ class Best(NamedTuple):
 
     workers: list[int]
     score: float
+
+
+class SavedBest(NamedTuple):
+    """A best checkpoint that a site has saved at a step of the run."""
+
+    score: float
+    step: int
+
+
+class BestHistory(NamedTuple):
+    """What a site knows of its best checkpoints, whether or not it still has them.
+
+    Attributes:
+        since: the step from which it has compared its checkpoints.
+        best: the best of them, if any.
+    """
+
+    since: int = 0
+    best: SavedBest | None = None
 
 
 async def share_best(
@@ -46,6 +67,38 @@ async def share_best(
     group = FinalGroup(ctx, round_, count(_STEPS_OF_BEST))
     choose = partial(_shares, data_weights=ctx.data_weights, averages=averages)
     return await _share(group, score, choose, bases, "last weights" if averages else "best model")
+
+
+async def find_lost_best(
+    ctx: LetterContext, round_: Round, score: float | None, history: BestHistory, model: Best | None
+) -> SavedBest | None:
+    """Return a checkpoint that was better than the `model`, and for which no offer stands in.
+
+    Sites score slightly different weights. So a checkpoint is not missed if a site that has lost
+    nothing took part at its step: that site's offer was compared with the same evaluation.
+
+    Args:
+        score, model: as given to `share_best`, and its result.
+    """
+    own = history.best
+    if (
+        own
+        and score is not None
+        and (score <= own.score or isclose(score, own.score, rel_tol=1e-6))
+    ):
+        own = None
+    row = [score is not None, history.since, own is not None, *(own or (0, 0))]
+    group = FinalGroup(ctx, round_, count(_STEPS_OF_LOST))
+    await group.meet()
+    while True:
+        with suppress(MemberLost):
+            rows = (await group.gather(row)).values()
+            break
+    whole = [round(since) for offers, since, has_lost, *_ in rows if offers and not has_lost]
+    lost = [SavedBest(value, round(step)) for *_, has_lost, value, step in rows if has_lost]
+    if model is not None and len(model.workers) == 1:  # a mean's scores are of different data
+        lost = [saved for saved in lost if saved.score < model.score]
+    return min((saved for saved in lost if saved.step <= min(whole, default=inf)), default=None)
 
 
 async def share_first(ctx: LetterContext, round_: Round, *, offers: bool) -> None:

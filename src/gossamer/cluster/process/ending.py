@@ -53,7 +53,7 @@ from gossamer.runtime.guard.history import UpdateHistory
 from gossamer.runtime.model_agreement import agree_on_model
 from gossamer.runtime.state_transfer import digest
 from gossamer.training.replica import Replica
-from gossamer.transfer.best_model import Bases
+from gossamer.transfer.best_model import Bases, SavedBest
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.run_files import (
     CHANGED_BY_HOOKS,
@@ -87,6 +87,7 @@ class Ending:
     _has_changed_model: bool = False  # since the last checkpoint
     _training_failure: str | None = None
     _data_failure: str | None = None
+    _best_failure: str | None = None
     _projected: Sequence[str] = ()  # the parameters that the program's loop projects
     _saved_average: Path | None = None  # of an earlier process that has finished
     _has_checked_data: bool = False  # an earlier process has, and its verdict stands
@@ -127,6 +128,7 @@ class Ending:
         return (
             self._training_failure  # too many steps had no exchange, or the loss has diverged
             or self._data_failure  # some of the run's examples were never trained
+            or self._best_failure  # a Trainer's best checkpoint is gone
             or self._lost_data()  # a site with data of its own is gone
             or self._earlier_failure()  # one of these, before this worker's restart
         )
@@ -236,9 +238,12 @@ class Ending:
         """
         averages = self.program.best_metric() is None
         bases = await self.member.in_thread("opening its final model", self._bases)
-        best = await self._exchanges().choose_best(
-            score, bases, self.member.settle, averages=averages
+        best, lost = await self._exchanges().choose_best(
+            score, self.program.best_history(), bases, self.member.settle, averages=averages
         )
+        if lost is not None and "best" not in summary:  # or an earlier process has chosen it
+            self._best_failure = self._describe_lost(lost, has_other=best is not None)
+            summary["failure"] = self._failure()
         if best is None:
             return
         if averages or len(best.workers) > 1:
@@ -247,6 +252,15 @@ class Ending:
         self._has_changed_model = True
         summary.update(await self._write())
         summary.update({CHANGED_BY_HOOKS: True} if averages else {"best": best._asdict()})
+
+    def _describe_lost(self, lost: SavedBest, *, has_other: bool) -> str:
+        name, sign = self.program.best_metric() or ("score", 1)
+        return (
+            f"no site could offer the best checkpoint, of step {lost.step} with {name:.80} "
+            f"{sign * lost.score:.4g}, so the run's model is "
+            f"{'a worse checkpoint' if has_other else 'the last one'}. If the Trainer's files of "
+            f"that step still exist, load those"
+        )
 
     def _excuse_divergence(self, summary: dict[str, Any]) -> None:
         """Count the result as sound despite a divergence, if the best model beats the start."""

@@ -18,7 +18,16 @@ from gossamer.measure.pooled import workers_named
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.runtime.context import WorkerContext
-from gossamer.transfer.best_model import Bases, Best, share_best, share_first, share_mean
+from gossamer.transfer.best_model import (
+    Bases,
+    Best,
+    BestHistory,
+    SavedBest,
+    find_lost_best,
+    share_best,
+    share_first,
+    share_mean,
+)
 from gossamer.transfer.fetch import REPEAT_S
 from gossamer.transfer.held_zeros import Masks, lost_zeros, restore_zeros
 
@@ -158,11 +167,18 @@ class FinalExchanges:
         return masks and await self._ctx.compute(lost_zeros, self._ctx.replica, masks)
 
     async def choose_best(
-        self, score: float, bases: Bases, settle: Callable[[], Awaitable[None]], *, averages: bool
-    ) -> Best | None:
+        self,
+        score: float,
+        history: BestHistory,
+        bases: Bases,
+        settle: Callable[[], Awaitable[None]],
+        *,
+        averages: bool,
+    ) -> tuple[Best | None, SavedBest | None]:
         """Compare all sites' `score`s, and load the best (lowest) site's weights into this model.
 
-        Returns the choice; None if no site has a score, or a site has finished without taking part.
+        Returns the choice, and a better checkpoint if one was lost. The choice is None if no site
+        has a score, or a site has finished without taking part.
 
         Args:
             settle: waits until all outgoing messages have been sent.
@@ -172,19 +188,20 @@ class FinalExchanges:
         if not await self._meet(HasConcluded):
             text = "another site has kept its last weights, not its best, so this site does too"
             notify("best_not_shared", f"{text}; give all sites the same settings")
-            return None
+            return None, None
         ctx.end_method()
         offer = score if math.isfinite(score) else None
         best = await share_best(
             ctx, ctx.planned_round(ctx.num_rounds), offer, bases, averages=averages
         )
+        lost = await find_lost_best(ctx, ctx.planned_round(ctx.num_rounds), offer, history, best)
         await settle()
         if best is None or averages:
-            return best
+            return best, lost
         mean = "the weighted mean of " if len(best.workers) > 1 else ""
         text = f"the run's model is {mean}the best checkpoint of {workers_named(best.workers)}"
         notify("best_model", text, severity="info")
-        return best
+        return best, lost
 
     async def _meet(self, message: type[Message], timeout_s: float = math.inf) -> bool:
         """Act as a barrier: send `message` to all other sites, and wait until each has sent it too.

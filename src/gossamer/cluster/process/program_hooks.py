@@ -12,6 +12,7 @@ from gossamer.cluster.process.position import Position
 from gossamer.membership.protocol import UsedRate
 from gossamer.notices import Channel
 from gossamer.training.step_watcher import WholeStep
+from gossamer.transfer.best_model import BestHistory
 from gossamer.transfer.held_zeros import Masks
 
 
@@ -42,5 +43,6 @@ class ProgramHooks(NamedTuple):
     keep_frozen: Callable[[Sequence[str]], None] | None = None  # see `share_start`
     write_template: Callable[[Path], None] | None = None
     await_conclusion: Callable[[dict[str, Any]], float | None] | None = None  # of a Trainer
+    best_history: Callable[[], BestHistory] = BestHistory  # likewise
     best_metric: Callable[[], tuple[str, int] | None] = lambda: None
     """Returns the name and sign (-1: higher is better) of a Trainer's best-model metric, if any."""
