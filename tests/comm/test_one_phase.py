@@ -96,9 +96,13 @@ def test_a_mean_that_overflows_is_not_adopted() -> None:
 @pytest.mark.matrix
 @pytest.mark.parametrize("numel", [10**5, 10**7, 10**8, 2 * 10**8, 10**9])
 @pytest.mark.parametrize("bandwidth", ["100Mbit/s", "100Gbit/s"])
-def test_the_link_rests_no_more_than_in_two_phases(numel: int, bandwidth: str) -> None:
+def test_the_link_rests_no_more_than_in_two_phases(
+    numel: int, bandwidth: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The payloads have no values that could be copied to the replica's device.
+    monkeypatch.setattr("gossamer.runtime.context.beside_parameters", lambda payload, _: payload)
+
     async def work(ctx: WorkerContext, round_: Round) -> list[float]:
-        ctx._copies = False  # of payloads to the replica's device
         times = [ctx.now()]
         await all_reduce_mean(ctx, round_.tag("x"), (0, 1), torch.empty(numel, device="meta"))
         times.append(ctx.now())
