@@ -9,6 +9,9 @@ the fit; neither trains. `held-out` trains ten jobs on other tasks, unless they 
 
 A true factor is *searched* with longer runs. Where these are missing it is *inferred*, and marked
 with ~: it is the factor by which one machine could shorten its run and still have the sites' loss.
+
+The sites' CPUs merge, in runs and plans alike, as they did in the stored runs. The factor depends
+on the merges' interval and size, whatever has set these.
 """
 
 import argparse
@@ -19,6 +22,7 @@ from itertools import product
 from pathlib import Path
 from statistics import geometric_mean
 from typing import NamedTuple
+from unittest.mock import patch
 
 import numpy as np
 from results import RESULTS, SEEDS, Results
@@ -28,6 +32,7 @@ from table import print_head, print_row
 from time_to_loss import time_to_loss
 
 from gossamer.measure.epoch_factor import Extent, Fit, Kind, MergePattern
+from gossamer.mixing import costs
 from gossamer.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
 from gossamer.utils.ranges import Range, format_factors
 from tasks import QUICK, TASKS, VOCABULARY, WIDE
@@ -223,6 +228,8 @@ def held_out_cells(results: Results) -> list[Cell]:
     return list(filter(None, (cell_of(results, run) for run in runs)))
 
 
+@patch.object(costs, "_RESIDENT_VALUES_MAX", 0)
+@patch.object(costs.SiteWork, "costs", lambda _, on_cpu: on_cpu)
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("part", choices=("fit", "sweep", "held-out"))
