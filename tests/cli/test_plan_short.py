@@ -46,6 +46,8 @@ def test_a_part_of_a_step_does_not_shrink(gossamer: Any) -> None:
     assert plan["alone_s"] == pytest.approx(300 * 4)
     assert plan["ddp_s"] == pytest.approx(300 * 1.75)
     assert plan["time_s"] == pytest.approx(300 * 1.75, rel=0.03)
+    rounded = gossamer(*job, "--divided-step-time=0.9999999999999999s").json
+    assert rounded["time_s"] == pytest.approx(300 * 1, rel=0.05)
     for impossible in "0.9s", "4s":
         assert "from 1 s to just under" in gossamer(*job, f"--divided-step-time={impossible}").err
 

@@ -93,6 +93,8 @@ def _parse_step_time(option: str, text: str) -> float:
 
 def _parse_divided_step_time(text: str, step_s: float, num_hosts: int) -> float:
     seconds = _parse_step_time("--divided-step-time", text)
+    if math.isclose(seconds, step_s / num_hosts):  # decimal fractions do not divide exactly
+        return step_s / num_hosts
     if not step_s / num_hosts <= seconds < step_s:
         raise ConfigError(
             f"--divided-step-time: a step on 1/{num_hosts} of the batch takes from "
