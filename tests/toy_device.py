@@ -23,7 +23,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from types import CodeType
+from types import CodeType, SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 from weakref import WeakValueDictionary
@@ -180,6 +180,9 @@ class Module:
 
     def get_device_name(self, device: object = None) -> str:
         return "toy"
+
+    def get_device_properties(self, device: object = None) -> SimpleNamespace:
+        return SimpleNamespace(uuid=f"toy-{os.getpid()}")  # no two processes share its memory
 
     def set_stream(self, stream: Stream) -> None:
         _streams()[stream.device_index] = stream
