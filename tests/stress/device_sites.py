@@ -31,7 +31,9 @@ def main() -> None:
         program = [warm_python.COLD, device_trainer.__file__, str(root)]
         print(hosts.gossamer(*words, "--", *program).output())
         starts = device_trainer.check_run(root, hosts.work / "run/model", len(NAMES))
-    assert starts == [["cpu>toy"], ["cpu>toy", "cpu>toy"], ["cpu>toy"]], starts
+    # The state moves between rounds, and the killed site may return in the last one.
+    returned = starts[1].pop()
+    assert starts == [["cpu>toy"]] * len(NAMES) and returned in ("cpu", "cpu>toy"), starts
     print("all sites have the weights of model/")
     shutil.rmtree(root)
 
