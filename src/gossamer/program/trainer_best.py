@@ -16,6 +16,7 @@ from gossamer.cluster.storage.tensor_file import storable, write_tensors
 from gossamer.errors import CheckpointError
 from gossamer.notices import notify
 from gossamer.program.site_run import SiteRun
+from gossamer.stored.trainer_best import LABEL_VERSION, open_label
 from gossamer.training.layout import plain_name
 from gossamer.training.model_tensors import exported_tensors
 from gossamer.transfer.best_model import BestHistory, SavedBest
@@ -58,11 +59,11 @@ class StoredBest:
         if self._path is not None and self._path.is_file():
             try:
                 stored = StoredTensors(self._path)
-                label = decode_state(stored[_RECORD])
+                label = open_label(decode_state(stored[_RECORD]))
                 if label["run_id"] == self._run_id:
                     self.weights = {name: stored[name] for name in stored if name != _RECORD}
-                    self._since = min(self._since, label.get("since", 0))
-                    saved = (SavedBest(*pair) for pair in label.get("saved", ()))
+                    self._since = min(self._since, label["since"])
+                    saved = (SavedBest(*pair) for pair in label["saved"])
                     # The training of later steps was undone, by a rollback or a crash.
                     self._saved = [own for own in saved if own.step <= run.steps_completed]
                     return dict(label["record"])
@@ -118,7 +119,8 @@ class StoredBest:
         if self._path is None:
             return
         history = {"since": self._since, "saved": [list(own) for own in self._saved]}
-        label = encode_state({"run_id": self._run_id, "record": record, **history})
+        header = {"version": LABEL_VERSION, "run_id": self._run_id}
+        label = encode_state({**header, "record": record, **history})
         partial = partial_of(self._path)
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)

@@ -88,7 +88,7 @@ class TrainerRun:
 
     @cached_property
     def stored_best(self) -> StoredBest:
-        """What a site that has started keeps of its Trainer's best checkpoint."""
+        """The site's store for its Trainer's best checkpoint; only after the run's start."""
         assert is_site(self.run)
         return StoredBest(self.run)
 

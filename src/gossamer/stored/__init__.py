@@ -3,6 +3,7 @@
 - `runs`: a run folder's recipe and the digests of its data; `journals`, `endings`: its records.
 - `checkpoints`: a checkpoint's document; `states`: a method's state; `simulations`: a simulator's.
 - `programs`, `schedules`: a program's place in its data, and its schedulers' calls.
+- `trainer_best`: the label of a Trainer's best weights.
 - `stores`: a coordinator's store; `tapes`: the release that replays one.
 - `hosts`: the folder of a run over SSH; `results`: the keys of reproduced results.
 - `settings`: the settings within all of these.

@@ -43,7 +43,7 @@ class SavedBest(NamedTuple):
 
 
 class BestHistory(NamedTuple):
-    """What a site knows of its best checkpoints, whether or not it still has them.
+    """The record of a site's best checkpoints, which outlasts their files.
 
     Attributes:
         since: the step from which it has compared its checkpoints.

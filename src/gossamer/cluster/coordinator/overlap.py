@@ -20,7 +20,7 @@ _DISTINCT_LEAST = 0.25  # of the examples; fewer are told apart if only their la
 
 
 class Drawn(NamedTuple):
-    """How often each mark was drawn from a dataset of `size` examples."""
+    """The counts of the marks in a sample from a dataset of `size` examples."""
 
     counts: Counter[str]
     size: int

@@ -44,7 +44,7 @@ class Marker:
 
 
 class _Content(NamedTuple):
-    """What identifies an example: its fields, or one of its passages.
+    """The two identities of an example: its fields, and one of its passages.
 
     Packing cuts the same documents into other examples. So the passage is chosen by its tokens
     alone, and has about even odds to be chosen in both.

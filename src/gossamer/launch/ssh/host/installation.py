@@ -18,7 +18,7 @@ _CHOOSES_BUILD = re.compile(rf"torch *(==.*\+|@)|.*{re.escape(project.PYTORCH_IN
 
 
 class Installation(TypedDict):
-    """What the launcher has decided that a host installs besides the project's own packages.
+    """The packages that the launcher has a host install, besides the project's own.
 
     Args:
         lines: the requirements of Gossamer and its extras.
