@@ -225,7 +225,9 @@ def test_a_site_that_is_restarted_after_the_last_step_gets_the_model_or_its_plac
         model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, total_iters=12)
-        ema = {"ema": torch.nn.Linear(400, 400)} if lacks == "an EMA" else {}
+        large = torch.nn.Linear(400, 400)
+        large.decay = 0.9  # the run refuses an EMA whose decay it cannot adjust
+        ema = {"ema": large} if lacks == "an EMA" else {}
         run = gm.join(
             address, model=model, optimizer=optimizer, scheduler=scheduler, worker=index, **ema
         )
