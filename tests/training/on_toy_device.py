@@ -929,15 +929,18 @@ def storages_of(run: Any) -> list[torch.UntypedStorage]:
     return [own.untyped_storage() for own in named.values() if own.is_floating_point()]
 
 
-MOVING = ["factored_gossip", "gasloc", "local_mixvr", "decoupled_diloco"]
+MOVING = ["factored_gossip", "gasloc", "local_mixvr", "decoupled_diloco", RECOMMENDED]
 ONLY_IN_RECIPES = {"a2cid2", "ad_psgd", "data_parallel", "dsgd"}
 FURTHER_MOVING = sorted(METHODS.keys() - ONLY_IN_RECIPES - {*MOVING})
 
 
 @pytest.mark.parametrize("name", [*MOVING, *scheduled(*FURTHER_MOVING)])
-def test_a_loop_whose_state_moves_to_the_device_ends_and_resumes(name: str, tmp_path: Path) -> None:
+def test_a_loop_whose_state_moves_to_the_device_ends_and_resumes(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Predictions, closures, buffers, checkpoints and the final model, as on the CPU."""
-    method, task = METHODS[name](inner_steps=2, **HYPERPARAMETERS.get(name, {})), Words()
+    monkeypatch.setattr("gossamer.comm.reuse.LARGE_VALUES", 0)  # where a kept vector costs memory
+    method, task = build_method(name, {"inner_steps": 2, **HYPERPARAMETERS.get(name, {})}), Words()
 
     def train(device: str, rounds: int) -> dict[str, Tensor]:
         torch.manual_seed(0)
@@ -980,7 +983,7 @@ def test_a_loop_whose_state_moves_to_the_device_ends_and_resumes(name: str, tmp_
 
     for rounds in (3, 5)[: 1 if method.num_syncers else 2]:
         on_toy, on_cpu = train("toy", rounds), train("cpu", rounds)
-        if name != "decoupled_diloco":  # whose merges depend on timing
+        if name not in ("decoupled_diloco", RECOMMENDED):  # whose merges depend on timing
             assert all(torch.equal(value, on_cpu[key]) for key, value in on_toy.items())
 
 
