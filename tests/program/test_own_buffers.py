@@ -80,6 +80,22 @@ def test_averages_counts_and_memories_by_example_stay_merged(update: Update) -> 
     assert found_in_rounds(update, update) == [[], []]
 
 
+def test_a_merge_among_a_rounds_first_steps_does_not_hide_a_queue() -> None:
+    model = Remembering()
+    values = UserParameters(model, None, ALONE)
+    search = OwnBufferSearch(values, ALONE)
+    search.begin()
+    for step in range(6):
+        if step == 2:  # the mean with another site's entries
+            values.take_buffers()
+            values.floats.div_(2)
+            values.give()
+        overwrite(model, features_of(0, step))
+        search.after_step(step, 100)
+    values.take_buffers()
+    assert search.found() == ["memory", "pointer"]
+
+
 def test_a_cleared_flag_is_found() -> None:
     assert found_in_rounds(lambda model, _: model.net.observes.zero_()) == [["net.observes"]]
 
