@@ -1,6 +1,7 @@
 """Simulated spread syncers, which take each other's fragments over on slow links."""
 
 from collections import defaultdict
+from dataclasses import replace
 from functools import partialmethod
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ import pytest
 import torch
 
 import gossamer as gm
+from gossamer.decoupled.messages import UnsentError, send
 from gossamer.decoupled.syncer import GlobalModel
 from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.updates.recovery import REPLAYED_UPDATES, GlobalWeights
@@ -145,12 +147,10 @@ def test_a_planned_move_merges_no_token_twice(merges: Merges) -> None:
     assert any(owner == 3 for own in merges.values() for _, owner in own)
 
 
-def test_a_planned_move_keeps_the_progress_in_the_rounding_error(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Only merges may change a fragment's weights less its error."""
+def error_in_a_planned_move(monkeypatch: pytest.MonkeyPatch) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return a moved fragment's rounding error, and what its new owner lacks of it."""
     after: dict[int, torch.Tensor] = {}
-    moved: list[tuple[torch.Tensor, torch.Tensor]] = []  # the error, and what is gone of it
+    moved: list[tuple[torch.Tensor, torch.Tensor]] = []
 
     def noting(sender: UpdateSender, step: Any, part: Any, *given: Any) -> Any:
         weights = gather(sender._state.point, part.slices)
@@ -167,7 +167,26 @@ def test_a_planned_move_keeps_the_progress_in_the_rounding_error(
     timing = gm.Timing(step_time=1.0, parameters=10**6)
     run(gm.Faults(joins=[JoinAt(start=20)]), 4, rounds=2, timing=timing)
     ((error, gone),) = moved
+    return error, gone
+
+
+def test_a_planned_move_keeps_the_progress_in_the_rounding_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Only merges may change a fragment's weights less its error."""
+    error, gone = error_in_a_planned_move(monkeypatch)
     assert gone.norm() < 0.02 * error.norm()
+
+
+def test_a_new_owner_leaves_out_the_error_of_other_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A later version has that progress already, so it would count twice."""
+
+    def send_earlier(ctx: Any, owner: int, message: UnsentError) -> None:
+        send(ctx, owner, replace(message, step=message.step - 1))
+
+    monkeypatch.setattr("gossamer.decoupled.default.handover.send", send_earlier)
+    error, gone = error_in_a_planned_move(monkeypatch)
+    assert gone.dist(error) < 0.02 * error.norm()
 
 
 def test_a_resumed_simulation_has_its_owners(tmp_path: Path) -> None:
