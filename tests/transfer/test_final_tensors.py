@@ -13,7 +13,13 @@ import gossamer as gm
 from gossamer.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.transfer import final_tensors
-from gossamer.transfer.best_model import share_best, share_first
+from gossamer.transfer.best_model import (
+    BestHistory,
+    SavedBest,
+    find_lost_best,
+    share_best,
+    share_first,
+)
 from gossamer.transfer.final_average import average_replicas
 from gossamer.utils.run_files import EMA_STEPS
 from harnesses.simulated_workers import run_workers
@@ -103,6 +109,21 @@ def test_each_site_gets_the_best_model_in_a_quarter_of_its_bytes(workers: int) -
     result, sent = at_all(workers, best_of())
     assert error(result, near(0)) < 0.01
     assert sent < 0.3 * (workers - 1)
+
+
+@pytest.mark.parametrize(("offer", "is_missed"), [(3.0, False), (None, True)])
+def test_only_a_site_with_an_offer_stands_in_for_a_lost_checkpoint(
+    offer: float | None, is_missed: bool
+) -> None:
+    lost = SavedBest(score=1.0, step=10)
+
+    async def work(ctx: Any, round_: Any) -> SavedBest | None:
+        ctx.end_method()
+        score, history = (offer, BestHistory()) if ctx.worker else (2.0, BestHistory(0, lost))
+        best = await share_best(ctx, round_, score, {})
+        return await find_lost_best(ctx, round_, score, history, best)
+
+    assert run_workers(2, work).results == dict.fromkeys(range(2), lost if is_missed else None)
 
 
 @pytest.mark.parametrize("own", [lambda _: near(0), lambda w: near(w) if w else FINAL])
