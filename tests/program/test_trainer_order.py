@@ -248,22 +248,39 @@ def test_an_edited_rate_counts_although_the_trainer_resumes_its_own_checkpoint(t
     assert rates and rates == pytest.approx([0.01] * len(rates))
 
 
+class Pulled(Site):
+    """A bias that one step moves from 0 to a tenth of its labels' mean."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer.bias.data.zero_()
+
+    def forward(self, labels):
+        loss = (self.layer.bias - labels.float().mean()).square().sum() / 2
+        return {"loss": loss - loss.detach() + LOSS}
+
+
+UNEQUAL = [[{"labels": 0}] * 4, [{"labels": 1}] * 12]
+PLAIN_MEAN = gm.DiLoCo(inner_steps=1, outer_learning_rate=1.0, outer_momentum=0.0)
+
+
 @pytest.mark.matrix
 @both
 def test_data_that_differ_count_by_their_size(tmp_path, fit):
-    class Pulled(Site):
-        def forward(self, labels):
-            loss = (self.layer.bias - labels.float().mean()).square().sum() / 2
-            return {"loss": loss - loss.detach() + LOSS}
-
-    sites = [Pulled(), Pulled()]
-    for site in sites:
-        site.layer.bias.data.zero_()
-    shards = [[{"labels": 0}] * 4, [{"labels": 1}] * 12]
-    method = gm.DiLoCo(inner_steps=1, outer_learning_rate=1.0, outer_momentum=0.0)
     if fit is hugging_face:
         fit = partial(fit, optim="sgd")
-    together(tmp_path, fit, sites, method=method, shards=shards, steps=1)
+    sites = [Pulled(), Pulled()]
+    together(tmp_path, fit, sites, method=PLAIN_MEAN, shards=UNEQUAL, steps=1)
+    assert [site.layer.bias.item() for site in sites] == pytest.approx([0.1 * 0.75] * 2)
+
+
+def test_data_that_differ_count_by_their_size_in_loaders_that_cannot_be_divided(tmp_path):
+    def fit(run, site, out):  # without `run.worker`, which would spare the sites the comparison
+        options = {"limit_train_batches": 2, "reload_dataloaders_every_n_epochs": 1}
+        lightning(run, site, out, data=UNEQUAL[sites.index(site)], epochs=1, **options)
+
+    sites = [Pulled(), Pulled()]
+    together(tmp_path, fit, sites, method=PLAIN_MEAN)
     assert [site.layer.bias.item() for site in sites] == pytest.approx([0.1 * 0.75] * 2)
 
 
