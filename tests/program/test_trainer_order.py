@@ -274,10 +274,14 @@ def test_data_that_differ_count_by_their_size(tmp_path, fit):
     assert [site.layer.bias.item() for site in sites] == pytest.approx([0.1 * 0.75] * 2)
 
 
-def test_data_that_differ_count_by_their_size_in_loaders_that_cannot_be_divided(tmp_path):
-    def fit(run, site, out):  # without `run.worker`, which would spare the sites the comparison
+@pytest.mark.parametrize(("reads_worker", "steps"), [(False, -1), (True, -1), (False, 1)])
+def test_data_that_differ_count_by_their_size_in_loaders_that_cannot_be_divided(
+    tmp_path, reads_worker, steps
+):
+    def fit(run, site, out):
+        data = UNEQUAL[run.worker if reads_worker else sites.index(site)]
         options = {"limit_train_batches": 2, "reload_dataloaders_every_n_epochs": 1}
-        lightning(run, site, out, data=UNEQUAL[sites.index(site)], epochs=1, **options)
+        lightning(run, site, out, data=data, epochs=1, steps=steps, **options)
 
     sites = [Pulled(), Pulled()]
     together(tmp_path, fit, sites, method=PLAIN_MEAN)

@@ -183,8 +183,11 @@ class TrainerData:
         run = self._run
         if not is_site(run) or run.num_workers == 1:
             return
-        is_own = self.is_per_site or run.sites.may_shard_by_hand
-        if by_epochs and run.tokens is None and not is_own and self._reads_same(run, user):
+        may_repeat = by_epochs and run.tokens is None and not run.sites.may_shard_by_hand
+        # Data that differ count by their size. A stream has none, and a sample may move it on.
+        has_size = user is not None and not user.is_plain and user.is_map_style
+        compares = not self.is_per_site and (may_repeat or has_size)
+        if compares and self._reads_same(run, user, by_epochs=by_epochs) and may_repeat:
             sites = run.num_workers  # which would reserve the index again afterwards
             run.sites.withdraw()
             raise ConfigError(
@@ -200,13 +203,13 @@ class TrainerData:
             f"given, and examples may be skipped and repeated when a site is lost",
         )
 
-    def _reads_same(self, run: SiteRun, user: UserLoader | None) -> bool:
+    def _reads_same(self, run: SiteRun, user: UserLoader | None, *, by_epochs: bool) -> bool:
         """Return whether the sites' undivided loaders have the same examples, or may have."""
         if user is None:
             return True
         if user.is_map_style and replicas_of(user.keys) > run.site.size:  # over the sites too
             return False
-        is_same = self._shard or _compare(run, user, by_epochs=True)
+        is_same = self._shard or _compare(run, user, by_epochs=by_epochs)
         run.inputs.implies_size = is_same is False
         return bool(is_same)
 
