@@ -939,7 +939,8 @@ def test_a_loop_whose_state_moves_to_the_device_ends_and_resumes(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Predictions, closures, buffers, checkpoints and the final model, as on the CPU."""
-    monkeypatch.setattr("gossamer.comm.reuse.LARGE_VALUES", 0)  # where a kept vector costs memory
+    if name != RECOMMENDED:  # small and large models take different paths
+        monkeypatch.setattr("gossamer.comm.reuse.LARGE_VALUES", 0)
     method, task = build_method(name, {"inner_steps": 2, **HYPERPARAMETERS.get(name, {})}), Words()
 
     def train(device: str, rounds: int) -> dict[str, Tensor]:

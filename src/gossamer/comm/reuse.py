@@ -60,12 +60,13 @@ def reusing_fragments(anchor: Tensor, fragments: Sequence[Fragment]) -> Iterator
     """Let a large model's learner copy and decode fragments into the memory of earlier ones."""
     count = _fragments_under_way(len(fragments))
     if anchor.numel() < LARGE_VALUES:
+        del anchor  # it may move to a device
         yield
     elif isinstance(anchor, ShardedTensor):
         ranges = [[(piece.start, piece.stop) for piece in part.slices] for part in fragments]
         group = anchor.group
         group.post(_keep_fragments, anchor, ranges, count)
-        del anchor  # it may move to a device
+        del anchor
         yield  # after an error the ranks may be gone
         group.post(_free_fragments)
     else:
