@@ -187,7 +187,8 @@ class TrainerData:
         # Data that differ count by their size. A stream has none, and a sample may move it on.
         has_size = user is not None and not user.is_plain and user.is_map_style
         compares = not self.is_per_site and (may_repeat or has_size)
-        if compares and self._reads_same(run, user, by_epochs=by_epochs) and may_repeat:
+        is_same = compares and self._reads_same(run, user, by_epochs=by_epochs)
+        if is_same and may_repeat:
             sites = run.num_workers  # which would reserve the index again afterwards
             run.sites.withdraw()
             raise ConfigError(
