@@ -13,7 +13,7 @@ from torch import Tensor
 
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
-from gossamer.errors import CheckpointError
+from gossamer.errors import CheckpointError, UnknownVersion
 from gossamer.notices import notify
 from gossamer.program.site_run import SiteRun
 from gossamer.stored.trainer_best import LABEL_VERSION, open_label
@@ -59,7 +59,7 @@ class StoredBest:
         if self._path is not None and self._path.is_file():
             try:
                 stored = StoredTensors(self._path)
-                label = open_label(decode_state(stored[_RECORD]))
+                label = open_label(decode_state(stored[_RECORD]), self._path)
                 if label["run_id"] == self._run_id:
                     self.weights = {name: stored[name] for name in stored if name != _RECORD}
                     self._since = min(self._since, label["since"])
@@ -67,6 +67,8 @@ class StoredBest:
                     # The training of later steps was undone, by a rollback or a crash.
                     self._saved = [own for own in saved if own.step <= run.steps_completed]
                     return dict(label["record"])
+            except UnknownVersion:
+                raise  # the file is not damaged, and must not be overwritten
             except CheckpointError as error:
                 notify("best_checkpoint_damaged", str(error))
         is_added = run.worker >= run.sites.planned_sites()
