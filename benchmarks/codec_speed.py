@@ -13,7 +13,7 @@ from functools import partial
 
 import torch
 
-from gossamer.codec import codec_of
+from gossamer.comm.codec import codec_of
 from gossamer.errors import ConfigError
 
 CODECS = ["bf16", "int8", "int4", "int2", "int1", "e3m0", "ternary", "topk:0.01"]

@@ -11,13 +11,13 @@ import argparse
 from collections.abc import Sequence
 from pathlib import Path
 
-from gossamer.experiments.demo import ALONE_LONGER, RATES
+from gossamer.lab.experiments.demo import ALONE_LONGER, RATES
+from gossamer.lab.reproduce import text
+from gossamer.lab.reproduce.findings import Order
+from gossamer.lab.reproduce.results import Results
+from gossamer.lab.reproduce.tuned import Contender, TunedComparison
 from gossamer.recipe.loading import load_recipe, with_changes
 from gossamer.report.comparison import ALONE
-from gossamer.reproduce import text
-from gossamer.reproduce.findings import Order
-from gossamer.reproduce.results import Results
-from gossamer.reproduce.tuned import Contender, TunedComparison
 
 RESULTS = Path(__file__).parent / "results"
 SEEDS = 3
@@ -44,7 +44,7 @@ def main() -> None:
     parser.add_argument("--tries", type=Path, default=RESULTS / "papers.jsonl")
     options = parser.parse_args()
     rates = {label: tuned_rates(label, options.set, Results(options.tries)) for label in RATES}
-    print(f"RATES of gossamer.experiments.demo: {rates}", flush=True)
+    print(f"RATES of gossamer.lab.experiments.demo: {rates}", flush=True)
 
 
 if __name__ == "__main__":

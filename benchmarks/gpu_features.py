@@ -47,13 +47,13 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
 import gossamer as gm
+from gossamer.core.run_files import worker_name
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.methods import RECOMMENDED
 from gossamer.sim.listener import NullListener
 from gossamer.training.batches import moved
 from gossamer.training.devices import find_device
 from gossamer.training.engine import Engine
-from gossamer.utils.run_files import worker_name
 
 sys.path.append(str(Path(__file__).resolve().parent))  # even if this file is loaded by its path
 

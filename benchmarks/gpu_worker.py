@@ -23,8 +23,8 @@ from torch.utils.data import DataLoader
 from zero_engine import zero_engine
 
 import gossamer as gm
+from gossamer.core.seeding import torch_stream
 from gossamer.methods import RECOMMENDED, Method, build_method
-from gossamer.utils.seeding import torch_stream
 
 WORKERS = 2
 RATE = 0.05

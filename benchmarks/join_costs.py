@@ -159,8 +159,8 @@ def coordinate(options: argparse.Namespace, folder: Path, pipe: Connection) -> N
     from gossamer.cluster.coordinator.server import serve
     from gossamer.cluster.job import user_configuration
     from gossamer.cluster.settings import CoordinatorSettings
-    from gossamer.membership.spec import SharedSettings
     from gossamer.methods import build_method
+    from gossamer.runtime.membership.spec import SharedSettings
     from gossamer.training.settings import Training
 
     method = build_method(options.method, {"inner_steps": INNER_STEPS, "codec": options.codec})

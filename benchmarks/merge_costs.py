@@ -29,10 +29,10 @@ from round_costs import System, rounds_of, warm_rounds
 from round_worker import INNER_STEPS
 
 import gossamer as gm
-from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.plan.estimate import estimate
-from gossamer.plan.model import planned_model
-from gossamer.plan.question import build_question
+from gossamer.core.metrics import EFFECTIVE_STEPS
+from gossamer.lab.plan.estimate import estimate
+from gossamer.lab.plan.model import planned_model
+from gossamer.lab.plan.question import build_question
 
 WORKERS, RUN_ROUNDS = 2, 100
 DEFAULT = "recommended:merge_every=auto"  # `inner_steps` alone would end the frequent merges

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import torch
 
-from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.codec.payloads import block_codec_of
 from gossamer.decoupled.merging.outer_step import IntervalRule, Occasion, OuterState
 from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.updates.downlink import UpdateSender

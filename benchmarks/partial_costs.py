@@ -14,16 +14,16 @@ from types import SimpleNamespace
 import torch
 from torch import nn
 
-from gossamer.codec.kernels import load_kernels
-from gossamer.codec.partial import DENSE, PartialFormat
+from gossamer.comm.codec.kernels import load_kernels
+from gossamer.comm.codec.partial import DENSE, PartialFormat
 from gossamer.comm.coding import Encoding
+from gossamer.comm.mixing.fragments import count_for_size, equal_fragments
 from gossamer.comm.rules import Rules
 from gossamer.decoupled.merging.outer_step import IntervalRule, Occasion, OuterState
 from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.decoupled.vectors.block_merge import EncodedMean
-from gossamer.mixing.fragments import count_for_size, equal_fragments
 from gossamer.training.layout import ParameterLayout
 
 SITES = 4

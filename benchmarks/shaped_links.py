@@ -33,11 +33,11 @@ from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.measure.settings import Measure
-from gossamer.membership.spec import SharedSettings
+from gossamer.lab.plan.estimate import estimate
+from gossamer.lab.plan.question import build_question
 from gossamer.methods import build_method
-from gossamer.plan.estimate import estimate
-from gossamer.plan.question import build_question
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate

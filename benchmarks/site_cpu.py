@@ -36,9 +36,9 @@ from gossamer.cluster.job import user_configuration
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.membership.spec import SharedSettings
 from gossamer.methods import build_method
 from gossamer.program.ranks.site import local_part
+from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.training.settings import Training
 
 WIDTH = 768

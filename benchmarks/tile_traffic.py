@@ -9,12 +9,12 @@ summed over the fragments, which the ranks do one by one.
 import torch
 from torch import nn
 
-from gossamer.codec.partial import PartialCodec, PartialFormat
+from gossamer.comm.codec.partial import PartialCodec, PartialFormat
+from gossamer.comm.mixing.fragments import count_for_size, equal_fragments
 from gossamer.decoupled.vectors.partial_merge import tiles_in
 from gossamer.decoupled.vectors.tile_ranks import owners_of
-from gossamer.mixing.fragments import count_for_size, equal_fragments
-from gossamer.sharding import Placement
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.sharding import Placement
 
 RANKS = 8
 FORM = PartialFormat(rank=32, num_slices=40)

@@ -19,9 +19,9 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.core.units import parse_size
 from gossamer.methods import RECOMMENDED
 from gossamer.sim.simulate import simulate
-from gossamer.utils.units import parse_size
 
 SITES, ROUNDS, WIDTH, STEP_S = 2, 5, 384, 0.4
 PAYLOAD_SHARE_LEAST = 0.001  # of all bytes; smaller kinds are headers

@@ -8,7 +8,7 @@ from scratch. It is the middle of the plan's range. Nothing is trained.
 
 from typing import NamedTuple
 
-from gossamer.plan.by_steps import question_by_steps, short_plan
+from gossamer.lab.plan.by_steps import question_by_steps, short_plan
 
 HOSTS = ("a", "b", "c", "d")
 STEPS = 1000

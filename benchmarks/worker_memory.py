@@ -31,9 +31,9 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.comm.state import state_tensors
+from gossamer.core.host_memory import return_freed_memory
 from gossamer.methods import build_method
 from gossamer.training.settings import Training
-from gossamer.utils.host_memory import return_freed_memory
 
 FORK = multiprocessing.get_context("fork")  # torch is imported once
 TENSORS = 32

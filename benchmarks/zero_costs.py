@@ -36,8 +36,8 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from zero_engine import import_deepspeed, zero_engine
 
 import gossamer as gm
+from gossamer.core.host_memory import return_freed_memory
 from gossamer.methods import RECOMMENDED
-from gossamer.utils.host_memory import return_freed_memory
 
 STAGES = {"fsdp2": None, "zero2": 2, "zero3": 3}
 INNER_STEPS = {"diloco": 1, RECOMMENDED: 2}

@@ -25,8 +25,8 @@ import tomli_w
 import gossamer as gm
 from gossamer import events
 from gossamer.cli import run
+from gossamer.core.settings import Settings
 from gossamer.methods import METHODS, PRESETS
-from gossamer.settings import Settings
 
 ROOT = Path(__file__).resolve().parent.parent
 REFERENCE = "docs/reference"

@@ -17,8 +17,8 @@ from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 
 from gossamer import cli
+from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError
-from gossamer.utils.shell import gossamer_command
 
 RECIPE = Path(os.path.relpath(Path(__file__).with_suffix(".toml")))
 CONSOLE = sys.stdout  # also while a command's output is redirected
@@ -122,9 +122,9 @@ def main(changes: Sequence[str]) -> None:
     """Run the demo in the next free folder runs/first-N."""
     say("Loading PyTorch. The demo takes about three minutes on two cores; Ctrl-C stops it.")
     # The imports of this file that load PyTorch are late, so that the line above appears at once.
-    from gossamer.measure.verdict import lines_in
     from gossamer.recipe.loading import dump_recipe, load_recipe, with_changes, with_one_worker
     from gossamer.report.run_folder import RunFolder, claim_next
+    from gossamer.runtime.measure.verdict import lines_in
 
     recipe = load_recipe(RECIPE, changes)
     if recipe.train.workers <= KILLED_WORKER:

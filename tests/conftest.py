@@ -33,9 +33,9 @@ from torch.utils._python_dispatch import (
     is_in_torch_dispatch_mode,
 )
 
-from gossamer.codec import kernels
+from gossamer.comm.codec import kernels
+from gossamer.core.gc_tuning import YOUNG_MAX
 from gossamer.notices import StderrHandler, _current, notify_once
-from gossamer.utils.gc_tuning import YOUNG_MAX
 from harnesses import tiers
 from harnesses import warm_python as warm
 from harnesses.notices import Notices, noticed

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.plan.data_parallel import power_sgd_factor
+from gossamer.lab.plan.data_parallel import power_sgd_factor
 from harnesses.written_commands import ROOT
 
 FOLDERS = [str(ROOT / "benchmarks" / name) for name in ("race", "same_model")]

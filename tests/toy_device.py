@@ -44,7 +44,7 @@ _pinned_storages = WeakValueDictionary[int, torch.UntypedStorage]()
 _STAGED_BYTES = 1 << 16  # CUDA uploads so much of ordinary memory without a wait
 _WITH_CUDA_BRANCHES = (
     "gossamer.training.",
-    "gossamer.utils.",
+    "gossamer.core.",
     "gossamer.cluster.",
     "gossamer.program.",
 )

@@ -25,9 +25,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossamer.measure.settings import Measure
 from gossamer.methods import LocalMixVR, LocalSGD, Method, MinibatchASGD, MinibatchSGD, SlowcalSGD
 from gossamer.outer.double_momentum import theory_momenta
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.convex import HardConvex
 from gossamer.training.settings import Training

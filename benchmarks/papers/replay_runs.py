@@ -24,7 +24,7 @@ import torch
 import gossamer.cli
 import gossamer.cluster.process.syncer
 import gossamer.cluster.process.worker
-import gossamer.replay.conductor
+import gossamer.lab.replay.conductor
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.certs import issue
 from gossamer.methods import DiLoCo

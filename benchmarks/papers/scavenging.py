@@ -24,7 +24,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "tests"))
 
-from gossamer.measure.settings import Measure
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults, JoinAt, LeaveAt
 from gossamer.sim.network.links import Network

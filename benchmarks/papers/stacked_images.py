@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 import gossamer as gm
-from gossamer.mixing.merge import mean_of
+from gossamer.comm.mixing.merge import mean_of
 from gossamer.tasks.images import ImageTask
 from gossamer.training.engine import Engine
 

@@ -18,7 +18,7 @@ from safetensors.torch import load_file, save_file
 from torch import distributed, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from gossamer.plan.data_parallel import OVERLAP
+from gossamer.lab.plan.data_parallel import OVERLAP
 from tasks import Task
 
 KILLED_SITE = 1

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from heats import SITES, Heat
 from runs import AWAY_S
 
-from gossamer.plan.data_parallel import OVERLAP
+from gossamer.lab.plan.data_parallel import OVERLAP
 
 FP16 = "fp16"
 POWER_SGD = "powersgd"

@@ -36,7 +36,7 @@ from race_runs import (
 )
 from race_search import beside_one_machine
 
-from gossamer.codec.kernels import LARGE_VALUES, load_kernels
+from gossamer.comm.codec.kernels import LARGE_VALUES, load_kernels
 from harnesses.ssh_hosts import ACTIVATE, Command
 
 _GOSSAMER = (sys.executable, "-m", "gossamer")

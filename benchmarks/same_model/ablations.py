@@ -21,7 +21,7 @@ from results import RESULTS, SEEDS, Results
 from runs import DEFAULT, Run
 from table import option_parser, print_head, print_row
 
-from gossamer.codec import factor_fit
+from gossamer.comm.codec import factor_fit
 from gossamer.decoupled.default import learner
 from gossamer.decoupled.merging import outer_step, rounding
 from gossamer.decoupled.merging.relearning import Relearning

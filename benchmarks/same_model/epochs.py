@@ -4,7 +4,7 @@
     python benchmarks/same_model/epochs.py sweep
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/epochs.py held-out
 
-`fit` prints the constants of `gossamer.measure.epoch_factor`, and `sweep` the plan for each run of
+`fit` prints the constants of `gossamer.runtime.measure.epoch_factor`, and `sweep` the plan for each run of
 the fit; neither trains. `held-out` trains ten jobs on other tasks, unless they are stored.
 
 A true factor is *searched* with longer runs. Where these are missing it is *inferred*, and marked
@@ -31,10 +31,10 @@ from sweep import LINKS, SITES, link_of, on_link
 from table import print_head, print_row
 from time_to_loss import time_to_loss
 
-from gossamer.measure.epoch_factor import Extent, Fit, Kind, MergePattern
-from gossamer.mixing import costs
-from gossamer.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
-from gossamer.utils.ranges import Range, format_factors
+from gossamer.comm.mixing import costs
+from gossamer.core.ranges import Range, format_factors
+from gossamer.lab.plan.by_steps import SameLoss, ShortPlan, question_by_steps, short_plan
+from gossamer.runtime.measure.epoch_factor import Extent, Fit, Kind, MergePattern
 from tasks import QUICK, TASKS, VOCABULARY, WIDE
 
 FITTED_TASKS = (*WIDE, *QUICK, *VOCABULARY, "pythia_lora_16")

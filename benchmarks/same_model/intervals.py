@@ -15,11 +15,11 @@ from jobs import JOBS, Job
 from torch import nn
 
 import gossamer as gm
+from gossamer.core.metrics import EFFECTIVE_STEPS
+from gossamer.lab.plan.estimate import estimate
+from gossamer.lab.plan.model import PlannedModel
+from gossamer.lab.plan.question import build_question
 from gossamer.methods.auto_outer import resolve_outer
-from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.plan.estimate import estimate
-from gossamer.plan.model import PlannedModel
-from gossamer.plan.question import build_question
 
 ROUNDS_MAX = 12
 STEP_TOKENS = 2**20

@@ -12,8 +12,8 @@ from runs import Run
 from slow_links import LINKS
 from table import OUTCOME, outcome, parse_options, print_head, print_row
 
-from gossamer.plan.estimate import estimate
-from gossamer.plan.question import build_question
+from gossamer.lab.plan.estimate import estimate
+from gossamer.lab.plan.question import build_question
 
 PRESETS = ("factored_gossip-auto", "gasloc-auto")
 _STEP_TOKENS = 2**16

@@ -35,8 +35,8 @@ from table import print_head, print_row
 
 import gossamer as gm
 from gossamer.comm.transfers import WEIGHTS_BYTES
-from gossamer.membership.settings import FoundingSettings
-from gossamer.metrics import EFFECTIVE_STEPS
+from gossamer.core.metrics import EFFECTIVE_STEPS
+from gossamer.runtime.membership.settings import FoundingSettings
 from gossamer.sim.disk_clock import CHECKPOINT_BYTES, LOG_BYTES, MODEL_BYTES, READ_BYTES
 from gossamer.sim.faults.settings import CoordinatorRestart, CrashAt, Outage
 from gossamer.sim.simulate import simulate

@@ -15,7 +15,7 @@ import torch
 from runs import DDP, Run, Score, train_data_parallel
 from simulated import simulate
 
-from gossamer.codec.kernels import LARGE_VALUES, load_kernels
+from gossamer.comm.codec.kernels import LARGE_VALUES, load_kernels
 
 RESULTS = Path(__file__).parents[1] / "results" / "same_model.jsonl"
 SEEDS = (0, 1, 2)

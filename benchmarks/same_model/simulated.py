@@ -13,8 +13,8 @@ from runs import AWAY_S, DEFAULT, DISTURBED, KILLS, SLOW_SPEED, Run, Score
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.core.metrics import EFFECTIVE_STEPS
 from gossamer.errors import NonFiniteError
-from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.sim.faults.settings import CrashAt
 from tasks import SGD, WARM_UP
 

@@ -17,15 +17,15 @@ import torch
 from jobs import Job
 from torch import Tensor
 
-from gossamer.codec.kernels import load_kernels
+from gossamer.comm.codec.kernels import load_kernels
 from gossamer.comm.context import Round
+from gossamer.core.run_files import EMA_STEPS
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.shared_start import share_start
-from gossamer.transfer.best_model import share_best
-from gossamer.transfer.final_ema import average_ema
-from gossamer.transfer.final_group import FinalGroup
-from gossamer.transfer.final_tensors import FinalTensor
-from gossamer.utils.run_files import EMA_STEPS
+from gossamer.runtime.transfer.best_model import share_best
+from gossamer.runtime.transfer.final_ema import average_ema
+from gossamer.runtime.transfer.final_group import FinalGroup
+from gossamer.runtime.transfer.final_tensors import FinalTensor
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests"))
 from harnesses.simulated_workers import run_workers

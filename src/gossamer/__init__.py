@@ -18,8 +18,8 @@ except ImportError:
     ) from None
 
 from gossamer.cluster.outcome import report_uncaught_refusal
-from gossamer.utils import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
-from gossamer.utils.exit_codes import note_exit_codes
+from gossamer.core import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
+from gossamer.core.exit_codes import note_exit_codes
 from gossamer.version import __version__
 
 if TYPE_CHECKING:
@@ -28,8 +28,10 @@ if TYPE_CHECKING:
     from gossamer.comm.context import Context, MethodState
     from gossamer.comm.ledger import Ledger
     from gossamer.comm.pairs import average_pair, random_partner
+    from gossamer.core.tracking import Tracking
     from gossamer.errors import CommError, ConfigError, GossamerError, Interrupted
-    from gossamer.measure.settings import Measure
+    from gossamer.lab.runs import load, simulate
+    from gossamer.lab.subset_choice import choose_subset
     from gossamer.methods import (
         ADPSGD,
         DSGD,
@@ -65,19 +67,17 @@ if TYPE_CHECKING:
     from gossamer.methods.auto_outer import OuterMethod
     from gossamer.methods.base import Sends
     from gossamer.program.joining import join
-    from gossamer.runs import load, simulate
+    from gossamer.runtime.measure.settings import Measure
     from gossamer.sim.compute import Timing
     from gossamer.sim.faults.settings import Faults
     from gossamer.sim.listener import Listener, StopFlag
     from gossamer.sim.network.links import Network
     from gossamer.sim.simulate import SimulationResult
-    from gossamer.subset_choice import choose_subset
     from gossamer.tasks.causal_lm import CausalLMTask
     from gossamer.tasks.images import ImageTask
     from gossamer.tasks.models.adapters import LoRA
     from gossamer.tasks.settings import TaskSettings
     from gossamer.tasks.text import TextTask
-    from gossamer.tracking import Tracking
     from gossamer.training.settings import Training
     from gossamer.training.task import Task
 
@@ -184,7 +184,7 @@ _HOMES = {
     "LocalMomentum": "gossamer.methods",
     "LocalSGD": "gossamer.methods",
     "LoRA": "gossamer.tasks.models.adapters",
-    "Measure": "gossamer.measure.settings",
+    "Measure": "gossamer.runtime.measure.settings",
     "Method": "gossamer.methods",
     "MethodState": "gossamer.comm.context",
     "MinibatchASGD": "gossamer.methods",
@@ -206,16 +206,16 @@ _HOMES = {
     "TaskSettings": "gossamer.tasks.settings",
     "TextTask": "gossamer.tasks.text",
     "Timing": "gossamer.sim.compute",
-    "Tracking": "gossamer.tracking",
+    "Tracking": "gossamer.core.tracking",
     "Training": "gossamer.training.settings",
     "all_reduce_until_complete": "gossamer.comm.collectives",
     "average_pair": "gossamer.comm.pairs",
     "build_method": "gossamer.methods",
-    "choose_subset": "gossamer.subset_choice",
+    "choose_subset": "gossamer.lab.subset_choice",
     "join": "gossamer.program.joining",
-    "load": "gossamer.runs",
+    "load": "gossamer.lab.runs",
     "random_partner": "gossamer.comm.pairs",
-    "simulate": "gossamer.runs",
+    "simulate": "gossamer.lab.runs",
     "synchronise_buffers": "gossamer.comm.buffers",
     "synchronise_buffers_in_pairs": "gossamer.comm.buffers",
 }
@@ -225,8 +225,8 @@ def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module 'gossamer' has no attribute {name!r}")
     home = _HOMES[name]
-    if home.startswith(("gossamer.cluster.", "gossamer.program.", "gossamer.subset_choice")):
-        with import_module("gossamer.utils.shell").needs_extra("cluster", f"gossamer.{name}"):
+    if home.startswith(("gossamer.cluster.", "gossamer.program.", "gossamer.lab.subset_choice")):
+        with import_module("gossamer.core.shell").needs_extra("cluster", f"gossamer.{name}"):
             import_module(home)
     return getattr(import_module(home), name)
 

@@ -11,14 +11,14 @@ from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.link_options import known_rate
 from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
-from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import DEADLINE_S, SharedSettings
+from gossamer.core.class_loading import reference_to
+from gossamer.core.files import digest_of_files
 from gossamer.methods.auto_outer import is_auto, outer_note
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.loading import Recipe, recipe_tables, with_outer_values
+from gossamer.runtime.membership.settings import FoundingSettings
+from gossamer.runtime.membership.spec import DEADLINE_S, SharedSettings
 from gossamer.tasks.site_data import build_task, has_site_data
-from gossamer.utils.class_loading import reference_to
-from gossamer.utils.files import digest_of_files
 
 if TYPE_CHECKING:
     from gossamer.cluster.net.certs import Credentials

@@ -2,7 +2,7 @@
 
 An event is a kind and a dict of fields. `round` is the number of completed rounds. Later releases
 add kinds and fields, so a reader should skip those that it does not know. In real runs
-"boundary" and "round" also have the fields of `gossamer.metrics.METRICS` that are known.
+"boundary" and "round" also have the fields of `gossamer.core.metrics.METRICS` that are known.
 """
 
 from __future__ import annotations  # the page of events shows them as they are written
@@ -141,7 +141,7 @@ class Round(TypedDict):
 class Activity(TypedDict):
     """A worker's use of a round; `hidden_s` is training that overlaps communication.
 
-    `work` has the round's steps, samples and epochs; see `gossamer.measure.site_shares.SiteWork`.
+    `work` has the round's steps, samples and epochs; see `gossamer.runtime.measure.site_shares.SiteWork`.
     """
 
     round: int
@@ -161,7 +161,7 @@ class Measurement(TypedDict):
     within: NotRequired[float]
     eval_loss: NotRequired[float | None]
     replica: NotRequired[bool]
-    sites: NotRequired[list[dict[str, Any]]]  # this and the next: see `measure.pooled`
+    sites: NotRequired[list[dict[str, Any]]]  # this and the next: see `runtime.measure.pooled`
     missing: NotRequired[list[int]]
     consensus_l2: NotRequired[float | None]
     js_distance: NotRequired[float | None]

@@ -40,7 +40,7 @@ TRAINING_INTERFACE = {
     for name in ("buffers", "layout", "replica", "settings", "step_factor", "task")
 }
 FOUNDATION = {f"gossamer.{name}" for name in ("errors", "stored", "notices", "settings")} | {
-    f"gossamer.utils.{name}" for name in ("class_loading", "seeding", "units")
+    f"gossamer.core.{name}" for name in ("class_loading", "seeding", "units")
 }
 
 # A layer and what it may import; a name covers everything below it.
@@ -51,11 +51,11 @@ MAY_IMPORT = {
     | {
         "torch",
         "pydantic",
-        "gossamer.codec",
+        "gossamer.comm.codec",
         "gossamer.comm",
         "gossamer.decoupled",
         "gossamer.methods",
-        "gossamer.mixing",
+        "gossamer.comm.mixing",
         "gossamer.outer",
     },
     "stored": PURE
@@ -112,7 +112,7 @@ LEVELS = {
 }
 
 # What a method does not see: it says in `sends` what a codec may encode.
-CODECS = {"gossamer.codec", "gossamer.comm.coding"}
+CODECS = {"gossamer.comm.codec", "gossamer.comm.coding"}
 
 RIVALS = "gossamer.methods.rivals"
 

@@ -76,7 +76,7 @@ def test_no_private_attribute_of_another_library_is_written_unchecked() -> None:
         for path in PACKAGE.rglob("*.py")
         for write in unchecked_writes(path.read_text())
     }
-    assert found == EXCEPTIONS, "use `gossamer.utils.private.set_private`"
+    assert found == EXCEPTIONS, "use `gossamer.core.private.set_private`"
 
 
 @pytest.mark.parametrize(

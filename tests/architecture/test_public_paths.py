@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import gossamer
-from gossamer.settings import Settings
+from gossamer.core.settings import Settings
 
 COMM = (
     "agreement",

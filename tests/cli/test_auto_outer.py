@@ -16,10 +16,10 @@ from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError
 from gossamer.launch import program_session
 from gossamer.launch.program_recipe import of_user_loops
-from gossamer.measure.overshoot import overshoot_warning
 from gossamer.outer.rule import outer_rule, outer_values_in
 from gossamer.recipe.loading import load_recipe, variant, with_changes
 from gossamer.report.run_folder import RunFolder
+from gossamer.runtime.measure.overshoot import overshoot_warning
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from harnesses.command_line import Outcome
 from harnesses.joining import coordinator, own_worker

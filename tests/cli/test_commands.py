@@ -15,14 +15,14 @@ import pytest
 
 import gossamer as package
 from gossamer import cli
+from gossamer.core.checkpoint_folders import seal
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.errors import Interrupted as GossamerInterrupted
-from gossamer.experiments.demo import demo_runs
+from gossamer.lab.experiments.demo import demo_runs
+from gossamer.lab.reproduce.text import RECIPE
 from gossamer.recipe.loading import Recipe, load_recipe
 from gossamer.report.run_folder import RunFolder, read_json_object
-from gossamer.reproduce.text import RECIPE
 from gossamer.sim.listener import StopFlag
-from gossamer.utils.checkpoint_folders import seal
 
 Gossamer = Callable[..., Any]
 
@@ -286,7 +286,7 @@ def test_plan_time_trains_nothing(gossamer: Gossamer, folder: Path, simulation: 
 def test_the_demo_compares_four_methods_with_one_worker_alone(
     gossamer: Gossamer, folder: Path, simulation: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.commands.compare.usable_cores", lambda: 1)  # no other processes
+    monkeypatch.setattr("gossamer.cli.compare.usable_cores", lambda: 1)  # no other processes
     changes = ("train.rounds=2", "train.learning_rate=0.02", "method.outer_momentum=0.5")
     outcome = gossamer("demo", *(f"--set={change}" for change in changes))
     assert outcome.code == 0

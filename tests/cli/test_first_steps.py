@@ -12,12 +12,8 @@ from typing import Any
 import pytest
 
 import gossamer as gm
-from gossamer.commands.init import KINDS
-from gossamer.errors import ConfigError
-from gossamer.methods import METHODS, PRESETS
-from gossamer.recipe.loading import build_recipe, load_recipe
-from gossamer.recipe.reference import reference
-from gossamer.utils.units import (
+from gossamer.cli.init import KINDS
+from gossamer.core.units import (
     format_bytes,
     format_count,
     parse_duration,
@@ -25,6 +21,10 @@ from gossamer.utils.units import (
     write_duration,
     write_rate,
 )
+from gossamer.errors import ConfigError
+from gossamer.methods import METHODS, PRESETS
+from gossamer.recipe.loading import build_recipe, load_recipe
+from gossamer.recipe.reference import reference
 
 Gossamer = Callable[..., Any]
 

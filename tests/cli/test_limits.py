@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 import torch
 
+from gossamer.core import limits
+from gossamer.core.limits import NESTING_MAX, NestedTooDeeply, parse_nested
+from gossamer.core.text_files import parse_toml
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import load_recipe
 from gossamer.recipe.overrides import parse_value
 from gossamer.report.comparison import entries_of
-from gossamer.utils import limits
-from gossamer.utils.limits import NESTING_MAX, NestedTooDeeply, parse_nested
-from gossamer.utils.text_files import parse_toml
 from stress.refused_limits import CASES, write_inputs
 
 Gossamer = Callable[..., Any]
@@ -26,7 +26,7 @@ Gossamer = Callable[..., Any]
 @pytest.fixture(autouse=True)
 def _no_launch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a limit that is not checked from starting hundreds of processes."""
-    for name in ("gossamer.commands.launch._run", "gossamer.launch.program_session.run_program"):
+    for name in ("gossamer.cli.launch._run", "gossamer.launch.program_session.run_program"):
         monkeypatch.setattr(name, lambda *_: pytest.fail("it was launched"))
 
 

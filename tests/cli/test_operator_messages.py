@@ -10,19 +10,19 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.coordinator.store import peek_state
+from gossamer.core.units import parse_duration
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.measure.remedies import Facts, remedy_for
-from gossamer.membership import persistence
-from gossamer.membership.drain import drain
-from gossamer.membership.protocol import ModelSize, Rollback
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
-from gossamer.membership.views import note_of
 from gossamer.methods import METHODS
 from gossamer.methods.base import Method
 from gossamer.recipe.loading import load_recipe
+from gossamer.runtime.measure.remedies import Facts, remedy_for
+from gossamer.runtime.membership import persistence
+from gossamer.runtime.membership.drain import drain
+from gossamer.runtime.membership.protocol import ModelSize, Rollback
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.views import note_of
 from gossamer.runtime.remedies import setup_of
-from gossamer.utils.units import parse_duration
 from harnesses.command_line import RECIPE
 from harnesses.relays import closed_address
 from membership.test_accounts import report

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from gossamer.cli import probe
+from gossamer.cli.compare import UNTRAINED
 from gossamer.cluster.probe import MeasuredLinks
-from gossamer.commands import probe
-from gossamer.commands.compare import UNTRAINED
+from gossamer.core.units import format_bytes, format_duration
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe, variant
-from gossamer.utils.units import format_bytes, format_duration
 from harnesses.tiers import scheduled
 
 ASKED = ("plan", "--parameters", "7B", "--site", "8xH100", "--site", "8xA100", "--tokens", "140B")

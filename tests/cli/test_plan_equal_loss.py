@@ -5,10 +5,14 @@ from typing import Any
 
 import pytest
 
+from gossamer.lab.plan.evidence import nearest_published
+from gossamer.lab.plan.rank_costs import (
+    CHECKPOINT_COPY_BYTES_PER_S,
+    METHOD_PAUSE_FACTORS,
+    exchange_s,
+)
+from gossamer.lab.plan.scaling import token_factors
 from gossamer.methods import PRESETS
-from gossamer.plan.evidence import nearest_published
-from gossamer.plan.rank_costs import CHECKPOINT_COPY_BYTES_PER_S, METHOD_PAUSE_FACTORS, exchange_s
-from gossamer.plan.scaling import token_factors
 
 ASKED = ("plan", "--parameters", "8B", "--tokens", "200B", "--link", "1Gbit/s", "--price", "2.5")
 UNEQUAL = (*ASKED, "--site", "32xH100", "--site", "16xA100")
@@ -19,7 +23,7 @@ FITS = ((1.69, 406.4, 0.34, 410.7, 0.28), (1.8172, 482.01, 0.3478, 2085.43, 0.36
 @pytest.fixture(autouse=True)
 def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("plan", "plan_network"):
-        monkeypatch.setattr(f"gossamer.commands.{module}.cores_to_fork_on", lambda: 1)
+        monkeypatch.setattr(f"gossamer.cli.{module}.cores_to_fork_on", lambda: 1)
 
 
 def by_bisection(ratio: float, size: float, tokens: float) -> list[float]:

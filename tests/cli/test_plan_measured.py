@@ -8,21 +8,21 @@ from typing import Any
 
 import pytest
 
+from gossamer.cli.plan_hosts import answer_lines, launch_command
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.probe.findings import Finding
-from gossamer.commands.plan_hosts import answer_lines, launch_command
-from gossamer.launch.ssh.host import code_copy, folders, storage, trials
-from gossamer.launch.ssh.node import nodes_of
-from gossamer.launch.ssh.options import record_of
-from gossamer.measure.alone import TimeAlone
-from gossamer.measure.trial import TRIAL_VARIABLE, Trial
-from gossamer.plan.measured import (
+from gossamer.lab.plan.measured import (
     Choice,
     choice_of,
     measured_plan,
     measured_question,
     network_around_first,
 )
+from gossamer.launch.ssh.host import code_copy, folders, storage, trials
+from gossamer.launch.ssh.node import nodes_of
+from gossamer.launch.ssh.options import record_of
+from gossamer.runtime.measure.alone import TimeAlone
+from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial
 from harnesses.ssh_hosts import put
 from harnesses.written_commands import understand
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError
-from gossamer.measure.round_complexity import GROWTHS, plan_rounds
+from gossamer.lab.plan.round_complexity import GROWTHS, plan_rounds
 from gossamer.methods import METHODS
 
 # The term of each method's rate that depends on rounds, and the optimal rate, without constants.

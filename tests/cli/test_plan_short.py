@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from gossamer.measure.epoch_factor import Fit
-from gossamer.plan import by_steps
-from gossamer.plan.data_parallel import fastest_power_sgd
+from gossamer.lab.plan import by_steps
+from gossamer.lab.plan.data_parallel import fastest_power_sgd
+from gossamer.runtime.measure.epoch_factor import Fit
 from harnesses.written_commands import understand
 
 JOB = ("plan", "--parameters=8B", "--steps=300", "--step-time=4s", "--gpus=8")
@@ -22,7 +22,7 @@ DETAILED += (*["--site=8xH100"] * 4, "--set=step_time=1s", "--method=recommended
 @pytest.fixture(autouse=True)
 def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("plan", "plan_network"):
-        monkeypatch.setattr(f"gossamer.commands.{module}.cores_to_fork_on", lambda: 1)
+        monkeypatch.setattr(f"gossamer.cli.{module}.cores_to_fork_on", lambda: 1)
 
 
 def test_the_answer_is_short_and_ends_with_the_launch(gossamer: Any) -> None:
@@ -86,7 +86,7 @@ def test_hosts_with_few_cores_share_them_with_gossamer(gossamer: Any) -> None:
 
 
 def test_the_advice_names_each_kind_if_the_factors_differ(gossamer: Any, monkeypatch) -> None:
-    monkeypatch.setattr("gossamer.measure.epoch_factor.FIT", Fit(0.5, 1, 0, 0, 0))
+    monkeypatch.setattr("gossamer.runtime.measure.epoch_factor.FIT", Fit(0.5, 1, 0, 0, 0))
     assert "1.5 (fine-tuning) or 2.0 (from scratch)" in gossamer(*HEADLINE).out
 
 
@@ -107,7 +107,7 @@ def test_fewer_sites_are_named_unless_all_are_clearly_sooner(
     gossamer: Any, monkeypatch: pytest.MonkeyPatch, excess: float, outcome: str | None
 ) -> None:
     only_with_four = Fit(excess, excess, by_sites=9, by_interval=0, by_size=0)
-    monkeypatch.setattr("gossamer.measure.epoch_factor.FIT", only_with_four)
+    monkeypatch.setattr("gossamer.runtime.measure.epoch_factor.FIT", only_with_four)
     links = [f"--link={rate}Gbit/s" for rate in (1, 2, 1, 2)]
     fewer = gossamer(*JOB, "--hosts=4", *links, "--json").json["same_loss"][0]["fewer"]
     assert (fewer and fewer["outcome"]) == outcome

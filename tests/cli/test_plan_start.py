@@ -34,7 +34,7 @@ def train_step(batch):
 @pytest.fixture(autouse=True)
 def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("plan", "plan_network"):
-        monkeypatch.setattr(f"gossamer.commands.{module}.cores_to_fork_on", lambda: 1)
+        monkeypatch.setattr(f"gossamer.cli.{module}.cores_to_fork_on", lambda: 1)
 
 
 @pytest.mark.standard

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.commands.replay import _recipe_of
+from gossamer.cli.replay import _recipe_of
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import load_recipe, variant, with_outer_values

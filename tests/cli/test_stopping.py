@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from gossamer import cli
-from gossamer.experiments.single import stopping_on_signals
+from gossamer.core.signals import leave_signals_to_parent, signals_call, signals_held_back
+from gossamer.lab.experiments.single import stopping_on_signals
 from gossamer.report.run_folder import RunFolder
-from gossamer.utils.signals import leave_signals_to_parent, signals_call, signals_held_back
 
 PATIENCE_S = 120.0
 

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from gossamer.comm.mixing.consensus import HeavyBallGossip, NesterovGossip, consensus_rate
+from gossamer.comm.mixing.topologies import TOPOLOGIES, mixing_graph, parse_topology
 from gossamer.methods import GASLoC
-from gossamer.mixing.consensus import HeavyBallGossip, NesterovGossip, consensus_rate
-from gossamer.mixing.topologies import TOPOLOGIES, mixing_graph, parse_topology
 from gossamer.report.graph_drawing import adjacency_lines, text_drawing
 
 Gossamer = Callable[..., Any]

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import gossamer as gm
-from gossamer import tracking
+from gossamer.core import tracking
 from gossamer.errors import ConfigError
 
 Gossamer = Callable[..., Any]
@@ -120,7 +120,7 @@ def test_a_tracker_that_has_ended_begins_another_run(runs: list[FakeRun]) -> Non
 
 BESIDE_WANDB = """
 import wandb
-from gossamer import tracking
+from gossamer.core import tracking
 
 tracking._PATIENCE_S = 240
 early = tracking.Tracking("wandb", name="early")

@@ -17,7 +17,7 @@ from gossamer import cli
 from gossamer.cluster.site_name import site_name
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.errors import Interrupted
-from gossamer.membership.drain import LONG_ROUND_S
+from gossamer.runtime.membership.drain import LONG_ROUND_S
 from harnesses import launching
 from harnesses.joining import coordinator
 from harnesses.polling import wait_until
@@ -92,7 +92,7 @@ def test_what_is_no_run_that_goes_on_is_named(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gossamer.commands.status.PATIENCE_S", 0.2)
+    monkeypatch.setattr("gossamer.cli.status.PATIENCE_S", 0.2)
     assert cli.run(["status", str(tmp_path)]) == 2
     assert "no coordinator runs in" in capsys.readouterr().err
     assert cli.run(["status", "127.0.0.1:9"]) == 3

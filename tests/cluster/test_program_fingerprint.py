@@ -17,9 +17,9 @@ from gossamer.cluster.program_fingerprint import (
     record_program,
     recorded_program,
 )
-from gossamer.membership.protocol import Declaration, ProgramFingerprint, Stage
-from gossamer.membership.spec import EventRefused
-from gossamer.utils.command_lines import without_values
+from gossamer.core.command_lines import without_values
+from gossamer.runtime.membership.protocol import Declaration, ProgramFingerprint, Stage
+from gossamer.runtime.membership.spec import EventRefused
 
 
 @pytest.fixture(autouse=True)

@@ -11,8 +11,8 @@ from gossamer.cluster.progress_lines import (
     ProgressPoint,
     print_progress,
 )
+from gossamer.core.units import format_duration
 from gossamer.notices import details_to, notify
-from gossamer.utils.units import format_duration
 
 
 def at(step: int, inner_steps: int = 2) -> ProgressPoint:

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from gossamer.replay.conductor import Replay
-from gossamer.replay.tapes import read_tapes
+from gossamer.lab.replay.conductor import Replay
+from gossamer.lab.replay.tapes import read_tapes
 from harnesses.processes import Cluster
 from harnesses.tiers import scheduled
 

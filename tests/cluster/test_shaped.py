@@ -12,7 +12,7 @@ import pytest
 
 import gossamer as gm
 from gossamer.cluster.job import user_configuration
-from gossamer.membership.spec import SharedSettings
+from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate

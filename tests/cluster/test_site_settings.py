@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from gossamer.cli.processes import load_cluster_recipe
+from gossamer.cli.replay import _recipe_of
 from gossamer.cluster.changes import changes_between, check_changes
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
-from gossamer.commands.processes import load_cluster_recipe
-from gossamer.commands.replay import _recipe_of
 from gossamer.deployment import job_of
-from gossamer.replay.conductor import Replay
-from gossamer.replay.tapes import read_tapes
+from gossamer.lab.replay.conductor import Replay
+from gossamer.lab.replay.tapes import read_tapes
 from harnesses.coordinators import running
 
 RECIPE = """

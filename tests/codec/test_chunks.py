@@ -4,11 +4,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.codec import chunks
-from gossamer.codec.chunks import ChunkFormat
+from gossamer.comm.codec import chunks
+from gossamer.comm.codec.chunks import ChunkFormat
 from gossamer.errors import EncodingError
-from gossamer.sharding import gathered
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.sharding import gathered
 from harnesses.shard_groups import shard_groups, sharded
 
 

@@ -8,7 +8,7 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from gossamer.codec import CODECS, Codec, codec_of
+from gossamer.comm.codec import CODECS, Codec, codec_of
 from gossamer.errors import ConfigError, EncodingError
 from harnesses.closed_forms import (
     error_bound,

@@ -13,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from gossamer.codec import codec_of, kernels
-from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.codec import codec_of, kernels
+from gossamer.comm.codec.payloads import block_codec_of
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
 from gossamer.decoupled.merging.outer_step import (
@@ -39,8 +39,8 @@ from gossamer.decoupled.vectors.block_merge import EncodedMean
 from gossamer.errors import EncodingError, InvariantViolated, PayloadCorrupt
 from gossamer.outer.rule import OuterValues
 from gossamer.runtime.guard.updates import _distance_of_copy
-from gossamer.sharding import ShardGroup, gathered
 from gossamer.training.layout import gather
+from gossamer.training.sharding import ShardGroup, gathered
 from harnesses.compiled_kernels import using_kernels
 from harnesses.shard_groups import shard_groups, sharded
 from harnesses.tiers import by_tier

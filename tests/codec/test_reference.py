@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.codec import blocks, codec_of
+from gossamer.comm.codec import blocks, codec_of
 
 KINDS = {"int8": 8, "int4": 4, "int2": 2, "int1": 1, "e3m0": 4}
 POWERS = np.float32([0, *(2.0**exponent for exponent in range(-6, 1))])

@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.codec import codec_of, decoded, encoded
-from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.codec import codec_of, decoded, encoded
+from gossamer.comm.codec.payloads import block_codec_of
 from gossamer.errors import ConfigError
 
 BLOCK = 320

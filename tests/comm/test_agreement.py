@@ -12,9 +12,9 @@ from gossamer.comm.checks import checksum
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round, Tag
 from gossamer.errors import PayloadCorrupt
-from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from harnesses.damage import DAMAGES, damaging

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.codec import blocks
 from gossamer.comm.checks import Digest, checksum
+from gossamer.comm.codec import blocks
 from gossamer.comm.coding import Coding, Encoding
 from gossamer.comm.collectives import all_reduce_until_complete, average_survivors
 from gossamer.comm.context import Context, Round
@@ -18,8 +18,8 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import NonFiniteError, PayloadCorrupt
 from gossamer.runtime.context import WorkerContext
-from gossamer.sharding import gathered
 from gossamer.training import layout
+from gossamer.training.sharding import gathered
 from harnesses.shard_groups import shard_groups, sharded
 from harnesses.simulated_workers import run_workers
 

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from gossamer.codec import codec_of
+from gossamer.comm.codec import codec_of
 from gossamer.comm.coding import Coding, Encoding
 from gossamer.comm.collectives import (
     all_reduce_mean,

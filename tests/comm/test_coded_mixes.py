@@ -6,15 +6,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from gossamer.codec import codec_of
+from gossamer.comm.codec import codec_of
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, Round
+from gossamer.comm.mixing.topologies import mixing_graph, parse_topology
 from gossamer.comm.neighbours import mix_neighbours
 from gossamer.comm.pairs import average_pair
 from gossamer.comm.push import push_shares
-from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
-from gossamer.mixing.topologies import mixing_graph, parse_topology
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import PureNoise

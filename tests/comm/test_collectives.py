@@ -15,6 +15,7 @@ from gossamer.comm.collectives import (
     average_survivors,
 )
 from gossamer.comm.context import Context, Round
+from gossamer.comm.mixing.matchings import partner_of, random_matching
 from gossamer.comm.pairs import average_pair
 from gossamer.comm.segments import (
     EQUAL_WORK,
@@ -23,7 +24,6 @@ from gossamer.comm.segments import (
     SEGMENTS_MAX,
 )
 from gossamer.errors import CollectiveFailed, DataRace
-from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CoordinatorRestart, Faults, Hang
 from gossamer.sim.network.links import Network

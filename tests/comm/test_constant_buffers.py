@@ -9,8 +9,8 @@ from torch import Tensor, nn
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.context import Context, Round
 from gossamer.comm.neighbours import mix_buffers
+from gossamer.runtime.transfer.final_average import average_replicas
 from gossamer.sim.network.links import Network
-from gossamer.transfer.final_average import average_replicas
 from harnesses.simulated_workers import Outcome, run_workers
 
 CONSTANT = 100_000  # values of each of two buffers

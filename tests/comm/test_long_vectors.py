@@ -9,21 +9,21 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from gossamer.codec import codec_of
+from gossamer.comm.codec import codec_of
 from gossamer.comm.coding import Coding
 from gossamer.comm.collectives import all_reduce_mean
 from gossamer.comm.context import Context, Round
+from gossamer.comm.mixing.merge import mean_of
 from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.rules import Rules
 from gossamer.comm.segments import SEGMENT_VALUES_MIN, SEGMENTS_MAX
+from gossamer.core.heartbeat import listening
 from gossamer.errors import CollectiveFailed, NonFiniteError, PayloadCorrupt
-from gossamer.mixing.merge import mean_of
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.network.links import Network
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training import layout
-from gossamer.utils.heartbeat import listening
 from harnesses.simulated_workers import run_workers
 
 

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from gossamer.comm.context import Context, Round
+from gossamer.comm.mixing.graphs import MixingGraph, Weights
+from gossamer.comm.mixing.topologies import TOPOLOGIES, mixing_graph, parse_topology
 from gossamer.comm.neighbours import add_differences_, exchange, mix_buffers, mix_neighbours
 from gossamer.comm.shown import PeerView
 from gossamer.errors import DataRace
-from gossamer.mixing.graphs import MixingGraph, Weights
-from gossamer.mixing.topologies import TOPOLOGIES, mixing_graph, parse_topology
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CoordinatorRestart, Faults, Hang, Outage, Partition
 from gossamer.sim.network.links import Network

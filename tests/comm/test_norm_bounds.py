@@ -17,9 +17,9 @@ from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.comm.news import News, Row
 from gossamer.comm.pairs import average_pair
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import SGP, AnytimeSGD, DecoupledDiLoCo, DiLoCo, Method, Mu2SGD, Storm
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from harnesses.simulated_workers import run_workers

@@ -9,8 +9,8 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.comm.context import Context, Round
+from gossamer.comm.divergence import js_distance
 from gossamer.comm.predictions import group_js_distance
-from gossamer.measure.divergence import js_distance
 from gossamer.runtime.context import WorkerContext
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.probes import log_probabilities

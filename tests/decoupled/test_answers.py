@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.codec import decoded, encoded
-from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.checks import checksum
+from gossamer.comm.codec import decoded, encoded
+from gossamer.comm.codec.payloads import block_codec_of
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
 from gossamer.decoupled.merging.outer_step import FixedRule, Occasion, OuterState

@@ -8,13 +8,13 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.codec import decoded, encoded
-from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.codec import decoded, encoded
+from gossamer.comm.codec.payloads import block_codec_of
+from gossamer.comm.mixing.merge import mean_of
 from gossamer.decoupled import mean
 from gossamer.decoupled.vectors.block_merge import merge_by_blocks
-from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo
-from gossamer.mixing.merge import mean_of
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.simulate import simulate
 from gossamer.training.settings import Training

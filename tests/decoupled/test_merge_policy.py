@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import pytest
 
+from gossamer.comm.mixing.schedule import Schedule
 from gossamer.decoupled.default.merge_policy import (
     Action,
     AnswersRead,
@@ -21,7 +22,6 @@ from gossamer.decoupled.merging.outer_step import MergeKind
 from gossamer.decoupled.messages import LastMergeRequest, Report
 from gossamer.decoupled.reports import Joined, Left
 from gossamer.decoupled.rule import MergeRule
-from gossamer.mixing.schedule import Schedule
 
 H, JITTER = 20, 3
 RULE = MergeRule(

@@ -7,8 +7,8 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from gossamer.codec import codec_of
-from gossamer.codec.partial import PartialCodec
+from gossamer.comm.codec import codec_of
+from gossamer.comm.codec.partial import PartialCodec
 from gossamer.comm.rules import Rules
 from gossamer.decoupled.default.message_size import MessageSizes
 from gossamer.decoupled.merging.interval import merge_interval

@@ -6,11 +6,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.codec import mask_search
-from gossamer.codec.masks import EVERYTHING, Mask
-from gossamer.codec.partial import PartialCodec, PartialFormat, with_masks
-from gossamer.codec.tiles import tiles_of
 from gossamer.comm.checks import checksum_of_runs
+from gossamer.comm.codec import mask_search
+from gossamer.comm.codec.masks import EVERYTHING, Mask
+from gossamer.comm.codec.partial import PartialCodec, PartialFormat, with_masks
+from gossamer.comm.codec.tiles import tiles_of
+from gossamer.comm.mixing.fragments import Fragment, equal_fragments
 from gossamer.decoupled.merging.outer_step import IntervalRule, MergeKind, Occasion, OuterState
 from gossamer.decoupled.merging.plan import MergeFacts, plan_merge
 from gossamer.decoupled.merging.sizes import budget_for
@@ -25,9 +26,8 @@ from gossamer.decoupled.vectors.partial_merge import (
 )
 from gossamer.decoupled.vectors.tile_ranks import owners_of
 from gossamer.errors import PayloadCorrupt
-from gossamer.mixing.fragments import Fragment, equal_fragments
-from gossamer.sharding import LocalShard, Placement, ShardGroup, gathered
 from gossamer.training.layout import ParameterLayout, gather, views_of
+from gossamer.training.sharding import LocalShard, Placement, ShardGroup, gathered
 from harnesses.compiled_kernels import using_kernels
 from harnesses.shard_groups import shard_groups, sharded
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from gossamer.experiments import pool
-from gossamer.experiments.pool import run_cells
+from gossamer.lab.experiments import pool
+from gossamer.lab.experiments.pool import run_cells
 
 CELLS = """
 import time
@@ -26,7 +26,7 @@ TABLE = """
 import os, signal
 from pathlib import Path
 from cells import endless
-from gossamer.experiments.pool import run_cells
+from gossamer.lab.experiments.pool import run_cells
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's `&` has it ignored
 Path("group").write_text(str(os.getpgrp()))
 run_cells(endless, ["a", "b", "c", "d"], jobs=2, label="table")
@@ -41,7 +41,7 @@ def compute(size):
 AFTER_THREADS = """
 import torch
 from cells import compute
-from gossamer.experiments.pool import run_cells
+from gossamer.lab.experiments.pool import run_cells
 torch.set_num_threads(2)
 compute(1_000_000)  # its threads are not in the processes that are forked now
 print(run_cells(compute, [1_000_000] * 4, jobs=2, label="table"))
@@ -97,7 +97,7 @@ def test_a_container_has_the_cores_of_its_quota(
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
-    monkeypatch.setattr("gossamer.utils.cgroups._groups", lambda _: [tmp_path])
+    monkeypatch.setattr("gossamer.core.cgroups._groups", lambda _: [tmp_path])
     for quota, cores in (("max 100000", 8), ("250000 100000", 2), ("50000 100000", 1)):
         (tmp_path / "cpu.max").write_text(quota)
         assert pool.usable_cores() == cores

@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from gossamer.commands.compare import run_comparison
+from gossamer.cli.compare import run_comparison
+from gossamer.core.checkpoint_folders import seal
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.experiments import runner as side_by_side
-from gossamer.experiments.tuning import TunedRange, propose
+from gossamer.lab.experiments import runner as side_by_side
+from gossamer.lab.experiments.tuning import TunedRange, propose
 from gossamer.report.comparison import Comparison, entries_of
 from gossamer.report.over_seeds import over_seeds
 from gossamer.report.statistics import SeedMean
 from gossamer.report.tables import remarks, table_cells
 from gossamer.sim.listener import StopFlag
-from gossamer.utils.checkpoint_folders import seal
 
 Gossamer = Callable[..., Any]
 

@@ -16,13 +16,13 @@ import torch
 from pydantic import PrivateAttr
 
 from gossamer.comm.context import Context, MethodState, Outgoing
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.letters import Letter, LetterContext, with_letters
 from gossamer.decoupled.messages import Answer
 from gossamer.decoupled.syncer import Admitted
 from gossamer.errors import check
 from gossamer.methods.base import state_of
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo, LearnerState, SyncerState
-from gossamer.mixing.fragments import Fragment
 from gossamer.sim.simulate import SimulationResult
 
 

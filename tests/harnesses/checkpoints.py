@@ -5,12 +5,12 @@ from pathlib import Path
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.comm.context import MethodState
+from gossamer.core.checkpoint_folders import LOCK
+from gossamer.core.stored_tensors import StoredTensors
 from gossamer.methods import build_method
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
-from gossamer.utils.checkpoint_folders import LOCK
-from gossamer.utils.stored_tensors import StoredTensors
 
 RUN = "1" * 32
 JOB = Job(build_method("diloco", {"inner_steps": 2}), TinyMLP(num_hidden=4), Training(workers=2))

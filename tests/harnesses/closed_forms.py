@@ -6,13 +6,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from gossamer.codec import Codec
-from gossamer.codec.blocks import BlockCodec, E3M0Codec, IntegerCodec
-from gossamer.codec.floats import FloatCodec
-from gossamer.codec.sparse import TopKCodec
-from gossamer.codec.ternary import _FIRST_SENT_BIN, TernaryCodec
-from gossamer.mixing.matchings import Matching
-from gossamer.mixing.matrices import Matrix
+from gossamer.comm.codec import Codec
+from gossamer.comm.codec.blocks import BlockCodec, E3M0Codec, IntegerCodec
+from gossamer.comm.codec.floats import FloatCodec
+from gossamer.comm.codec.sparse import TopKCodec
+from gossamer.comm.codec.ternary import _FIRST_SENT_BIN, TernaryCodec
+from gossamer.comm.mixing.matchings import Matching
+from gossamer.comm.mixing.matrices import Matrix
 from gossamer.sim.faults.chaos import Chaos
 
 _UNIT_ROUNDOFF = {torch.float32: 2.0**-24, torch.bfloat16: 2.0**-8, torch.float16: 2.0**-11}

@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from gossamer import cli
-from gossamer.experiments import single
+from gossamer.lab.experiments import single
 from gossamer.sim.listener import Listener, StopFlag
 
 RECIPE = """

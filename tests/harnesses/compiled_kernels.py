@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from gossamer.codec import kernels
+from gossamer.comm.codec import kernels
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError, OutOfSync
-from gossamer.membership.protocol import (
+from gossamer.runtime.membership.protocol import (
     JoinReply,
     ProgressReport,
     View,

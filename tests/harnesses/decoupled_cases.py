@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossamer.comm.transfers import WEIGHTS_WAIT_S
 from gossamer.errors import RunFailed, check
-from gossamer.measure.settings import Measure
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import (
     CrashAt,

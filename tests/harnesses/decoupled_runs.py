@@ -4,8 +4,8 @@ from typing import Any
 
 import torch
 
-from gossamer.measure.settings import Measure
 from gossamer.methods import Method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP

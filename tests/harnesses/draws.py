@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from gossamer.utils.seeding import stream
+from gossamer.core.seeding import stream
 
 
 class Draw:

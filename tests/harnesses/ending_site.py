@@ -22,7 +22,7 @@ import gossamer as gm
 from gossamer.errors import Interrupted
 from gossamer.methods import build_method
 from gossamer.program.watchdog import watchdog
-from gossamer.sharding import channels
+from gossamer.training.sharding import channels
 
 sys.path.append(str(Path(__file__).parents[1]))  # as a program it has only its own folder
 

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import RunFailed, check
-from gossamer.measure.settings import Measure
-from gossamer.membership.settings import FoundingSettings
 from gossamer.methods import DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.membership.settings import FoundingSettings
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import (
     BrokenPath,

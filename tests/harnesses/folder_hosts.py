@@ -11,9 +11,9 @@ from pathlib import Path
 import psutil
 
 from gossamer import __version__
+from gossamer.core.checkpoint_folders import seal
+from gossamer.core.run_files import round_name
 from gossamer.launch.ssh.host import folders
-from gossamer.utils.checkpoint_folders import seal
-from gossamer.utils.run_files import round_name
 from harnesses.polling import wait_until
 from harnesses.ssh_hosts import put
 

@@ -18,8 +18,8 @@ from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.membership.spec import SharedSettings
 from gossamer.methods import Method
+from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 

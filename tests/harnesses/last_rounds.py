@@ -14,7 +14,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
-from gossamer.codec import codec_of
+from gossamer.comm.codec import codec_of
 from gossamer.errors import check
 from gossamer.methods import RECOMMENDED, find_method
 from gossamer.sim.faults.settings import Faults

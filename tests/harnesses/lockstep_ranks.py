@@ -15,12 +15,12 @@ from types import SimpleNamespace
 from unittest import mock
 
 from gossamer.cluster.process.stream_claims import StreamClaims
-from gossamer.order.division import Division
-from gossamer.order.messages import Grant
-from gossamer.order.queue import QueueSettings, StepQueue
-from gossamer.order.ranges import NONE
-from gossamer.order.stream_places import Dealer, StreamRequest
 from gossamer.program.loaders import LoaderRun, prepared_loader
+from gossamer.runtime.order.division import Division
+from gossamer.runtime.order.messages import Grant
+from gossamer.runtime.order.queue import QueueSettings, StepQueue
+from gossamer.runtime.order.ranges import NONE
+from gossamer.runtime.order.stream_places import Dealer, StreamRequest
 
 
 class LockstepRun:

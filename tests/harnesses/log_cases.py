@@ -9,11 +9,11 @@ from unittest.mock import patch
 
 from torch import Tensor
 
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.storage.log_index import LogEntry
 from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.updates.recovery import GlobalWeights, Reply
 from gossamer.errors import check
-from gossamer.mixing.fragments import Fragment
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult

@@ -17,10 +17,10 @@ from gossamer.decoupled.default.handover import Handover
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.decoupled.updates.downlink import KEPT_ERROR
 from gossamer.errors import RunFailed, check
-from gossamer.measure.settings import Measure
 from gossamer.methods import RECOMMENDED, find_method
 from gossamer.methods.base import Method
-from gossamer.order.division import Batching
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.order.division import Batching
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener

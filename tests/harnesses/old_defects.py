@@ -5,10 +5,10 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest import mock
 
-from gossamer.membership import resuming, state_machine
-from gossamer.membership.records import MemberRecord, overdue
-from gossamer.membership.resuming import SavedRounds
-from gossamer.membership.state_machine import Membership
+from gossamer.runtime.membership import resuming, state_machine
+from gossamer.runtime.membership.records import MemberRecord, overdue
+from gossamer.runtime.membership.resuming import SavedRounds
+from gossamer.runtime.membership.state_machine import Membership
 from gossamer.sim.worker import SimWorker
 
 

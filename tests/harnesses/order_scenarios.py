@@ -18,8 +18,8 @@ from typing import Any
 from safetensors.torch import load_file
 
 from gossamer.cluster.coordinator.client import Client
-from gossamer.membership.protocol import Status
-from gossamer.utils.run_files import FINAL, worker_folder
+from gossamer.core.run_files import FINAL, worker_folder
+from gossamer.runtime.membership.protocol import Status
 from harnesses import order_site
 from harnesses.order_site import BATCH, EXAMPLES, OWN
 from harnesses.polling import wait_until

@@ -61,11 +61,11 @@ from gossamer.cluster.transport.sender import Sending
 from gossamer.cluster.transport.wire import pack_trailer
 from gossamer.comm.context import MethodState, Round, Tag
 from gossamer.errors import GossamerError
-from gossamer.membership.protocol import Entry, ProgressReport
-from gossamer.membership.spec import KEEPALIVE_S, SharedSettings
 from gossamer.methods import build_method
 from gossamer.methods.decoupled_diloco import LearnerState, SyncerState
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.protocol import Entry, ProgressReport
+from gossamer.runtime.membership.spec import KEEPALIVE_S, SharedSettings
 from gossamer.runtime.state_transfer import digest
 from gossamer.tasks.toy import TinyMLP
 from gossamer.testing.namespaces import enter_namespace

@@ -14,10 +14,10 @@ from typing import Any
 from unittest import mock
 
 from gossamer.errors import check
-from gossamer.measure.settings import Measure
-from gossamer.membership.settings import FoundingSettings
 from gossamer.methods import METHODS, Method
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.membership.settings import FoundingSettings
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import BrokenPath, CrashAt, Faults, Hang, JoinAt, LeaveAt, Outage
 from gossamer.sim.listener import NullListener

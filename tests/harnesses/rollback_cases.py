@@ -9,10 +9,10 @@ from unittest import mock
 import torch
 
 from gossamer.errors import RunFailed, check
-from gossamer.membership.protocol import JoinRequest, Rollback, RollbackRequest, View
-from gossamer.membership.rollback import decide
-from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.state_machine import Membership
+from gossamer.runtime.membership.protocol import JoinRequest, Rollback, RollbackRequest, View
+from gossamer.runtime.membership.rollback import decide
+from gossamer.runtime.membership.settings import FoundingSettings
+from gossamer.runtime.membership.state_machine import Membership
 from gossamer.sim.clock import to_ns
 from gossamer.sim.coordinator import SimCoordinator
 from gossamer.sim.faults.settings import CrashAt, JoinAt

@@ -26,11 +26,11 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 import toy_device
+from gossamer.core.seeding import torch_stream
 from gossamer.decoupled.default import message_size
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.training.batches import moved
 from gossamer.training.device_room import DeviceRoom
-from gossamer.utils.seeding import torch_stream
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
 WIDTH = 384  # half of a matrix is long enough to pass through pinned memory
@@ -281,7 +281,7 @@ def _be_rank(case: Case, address: str, folder: Path, rank: int) -> Checked:
     toy_device.register().free_bytes = case.free_bytes
     torch.autograd.set_multithreading_enabled(False)  # the warm Python has no thread for the device
     assert gm.join  # imports the modules whose branches for CUDA are to run
-    patch("gossamer.utils.pinned.BYTES_LEAST", 1).start()  # as in a large model
+    patch("gossamer.core.pinned.BYTES_LEAST", 1).start()  # as in a large model
     patch("gossamer.runtime.guard.updates._ESTIMATED_MIN", 0).start()
     case.patch_link(ExitStack())
     loans = _noted_loans()

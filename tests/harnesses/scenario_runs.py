@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import (
     Faults,

@@ -8,7 +8,7 @@ from datetime import timedelta
 import torch.distributed as dist
 from torch import Tensor
 
-from gossamer.sharding import Placement, ShardedTensor, ShardGroup, placed
+from gossamer.training.sharding import Placement, ShardedTensor, ShardGroup, placed
 
 
 def gloo_groups(size: int) -> list[dist.ProcessGroupGloo]:

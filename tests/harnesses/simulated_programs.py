@@ -23,12 +23,12 @@ from gossamer.cluster.process.position import DataPlan, Position
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import progress_of
 from gossamer.errors import check
-from gossamer.membership.protocol import Entry
-from gossamer.membership.records import Offer
-from gossamer.order.ledger import DataLedger, Sites
-from gossamer.order.messages import Answer, Claim
-from gossamer.order.ranges import Ranges
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.protocol import Entry
+from gossamer.runtime.membership.records import Offer
+from gossamer.runtime.order.ledger import DataLedger, Sites
+from gossamer.runtime.order.messages import Answer, Claim
+from gossamer.runtime.order.ranges import Ranges
 from gossamer.sim import disks, world
 from gossamer.sim.clock import VirtualLoop
 from gossamer.sim.run_state import RunState

@@ -20,8 +20,8 @@ from pydantic import PrivateAttr
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods.base import Method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import NullListener, StopFlag

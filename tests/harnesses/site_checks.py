@@ -27,8 +27,9 @@ import gossamer as gm
 from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
 from gossamer.cluster.storage.checked_tensors import CheckedTensors
 from gossamer.cluster.storage.tensor_file import Checksums, write_tensors, write_with_checksums
+from gossamer.comm.mixing.fragments import equal_fragments
+from gossamer.core.checkpoint_folders import read_sealed
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
-from gossamer.mixing.fragments import equal_fragments
 from gossamer.notices import Channel
 from gossamer.program.engine.closure import ClosureEngine
 from gossamer.program.engine.exchange import Exchange
@@ -40,7 +41,6 @@ from gossamer.program.state.models import tensors_to_save
 from gossamer.program.state.optimizer import UserOptimizer, forms_of
 from gossamer.program.state.parameters import UserParameters
 from gossamer.runtime.identity.description import check_model
-from gossamer.utils.checkpoint_folders import read_sealed
 from harnesses import optimizers
 from harnesses.joining import PATIENCE_S
 from harnesses.notices import noticed

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.core.seeding import torch_stream
 from gossamer.program.ranks.process_group import GroupSite
 from gossamer.program.ranks.site import ALONE, Site, share_of
-from gossamer.sharding.channels import connect_channels
-from gossamer.utils.seeding import torch_stream
+from gossamer.training.sharding.channels import connect_channels
 from harnesses.joining import coordinator_and_syncers
 from harnesses.shard_groups import gloo_groups
 

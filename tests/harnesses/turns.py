@@ -13,15 +13,15 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.job import Losses, Queued
+from gossamer.core.streams import finish_queued
 from gossamer.program.engine.engine import UserEngine
 from gossamer.program.engine.exchange import Exchange
 from gossamer.program.engine.handoff import EndOfPart
 from gossamer.program.engine.turns import TurnEngine
 from gossamer.program.ranks.site import ALONE
-from gossamer.sharding import gathered
 from gossamer.training.replica import TrainReport
+from gossamer.training.sharding import gathered
 from gossamer.training.turn import Turn, Write
-from gossamer.utils.streams import finish_queued
 from harnesses.engines import engine_of
 from harnesses.joining import PATIENCE_S
 from harnesses.thread_sites import LOOP_THREAD, thread_sites

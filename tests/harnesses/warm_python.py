@@ -112,13 +112,13 @@ def _import_all() -> None:
 
     import gossamer
     from gossamer.cluster.job import Job
+    from gossamer.core.gc_tuning import YOUNG_MAX
     from gossamer.methods import DiLoCo
     from gossamer.tasks.text import TextTask
     from gossamer.tasks.toy import TinyMLP
     from gossamer.training.settings import Training
-    from gossamer.utils.gc_tuning import YOUNG_MAX
 
-    left_out = "gossamer.__main__", "gossamer.integrations", "gossamer.codec.loops"
+    left_out = "gossamer.__main__", "gossamer.integrations", "gossamer.comm.codec.loops"
     for module in pkgutil.walk_packages(gossamer.__path__, "gossamer."):
         if module.name not in left_out:
             importlib.import_module(module.name)

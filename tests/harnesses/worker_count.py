@@ -2,8 +2,8 @@
 
 import os
 
+from gossamer.core.cgroups import usable_cores
 from gossamer.runtime.memory import free_host_bytes
-from gossamer.utils.cgroups import usable_cores
 
 WAITING_WORKERS = 2  # beyond one for each core, as many tests wait for their processes
 WORKER_BYTES = 2 * 2**30  # with the processes that its tests start

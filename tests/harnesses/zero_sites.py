@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.mixing.fragments import equal_fragments
+from gossamer.comm.mixing.fragments import equal_fragments
 from gossamer.program.engine.exchange import Exchange
 from gossamer.program.ranks.process_group import site_of
 from gossamer.program.state.state_device import ANYWHERE

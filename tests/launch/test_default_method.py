@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from gossamer import deployment
-from gossamer.commands.processes import _coordinated
+from gossamer.cli.processes import _coordinated
 from gossamer.errors import ConfigError
 from gossamer.launch.preparation import prepare_run
 from gossamer.launch.program_method import method_to_store

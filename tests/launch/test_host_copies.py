@@ -18,6 +18,8 @@ from safetensors.torch import save_file
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.revised_model import adopt_revised
 from gossamer.cluster.storage.selection import select_newest
+from gossamer.core.checkpoint_folders import seal
+from gossamer.core.run_files import EMA_STEPS, REVISED_ELSEWHERE, round_name
 from gossamer.launch.ssh import host_disk, transfer
 from gossamer.launch.ssh.download import Copy, Download, billed
 from gossamer.launch.ssh.host import code_copy, user_files
@@ -28,10 +30,8 @@ from gossamer.launch.ssh.models import fetch_model
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.replacement import Replacements
-from gossamer.membership.protocol import STATE_COPY_BYTES, BestRound, BestVerdict
 from gossamer.report import bill
-from gossamer.utils.checkpoint_folders import seal
-from gossamer.utils.run_files import EMA_STEPS, REVISED_ELSEWHERE, round_name
+from gossamer.runtime.membership.protocol import STATE_COPY_BYTES, BestRound, BestVerdict
 from harnesses.folder_hosts import FolderHosts
 from harnesses.notices import Notices
 from harnesses.ssh_hosts import put

@@ -11,10 +11,10 @@ from gossamer.launch.ssh import growth
 from gossamer.launch.ssh.console import with_host_names
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.login import Login
-from gossamer.membership.protocol import Trouble
 from gossamer.printing import folded
 from gossamer.report import bill
 from gossamer.report.event_lines import job_line
+from gossamer.runtime.membership.protocol import Trouble
 from harnesses.notices import Notices
 
 

@@ -14,16 +14,16 @@ import torch
 from safetensors.torch import load_file
 
 import gossamer as gm
+from gossamer.cli.stop import stop
 from gossamer.cluster.process import shutdown
 from gossamer.cluster.process.ending import Ending
 from gossamer.cluster.process.late_sites import waiting_in
 from gossamer.cluster.process.user_syncer import UserSyncerProcess
-from gossamer.commands.stop import stop
+from gossamer.core.checkpoint_folders import complete
 from gossamer.decoupled.default.message_size import MessageSizes
 from gossamer.errors import Interrupted, TooLate
-from gossamer.exporting import export_run
 from gossamer.notices import notify_once
-from gossamer.utils.checkpoint_folders import complete
+from gossamer.report.exporting import export_run
 from harnesses.joining import with_syncers
 from harnesses.launching import PATIENCE_S
 from harnesses.polling import wait_for, wait_until

@@ -17,6 +17,9 @@ from torch import nn
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
 from gossamer import cli
+from gossamer.cli.init import KINDS
+from gossamer.cli.launch import _as_launched
+from gossamer.cli.processes import _coordinated, prepare_process, run_process
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.export import export_averaged, worker_folder
 from gossamer.cluster.job import Job
@@ -25,9 +28,6 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.results import write_final
 from gossamer.comm.context import MethodState
-from gossamer.commands.init import KINDS
-from gossamer.commands.launch import _as_launched
-from gossamer.commands.processes import _coordinated, prepare_process, run_process
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.recipe_session import LaunchPlan, RecipeSession
@@ -38,7 +38,6 @@ from gossamer.launch.supervisor import (
     refusal_of,
     start_here,
 )
-from gossamer.membership.protocol import Status, Trouble, WorkerStatus
 from gossamer.methods import build_method
 from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
 from gossamer.recipe.runtime_support import unplayed
@@ -46,6 +45,7 @@ from gossamer.recipe.validation import prepare
 from gossamer.report.cluster_view import ClusterView, has_trouble
 from gossamer.report.followed import read_runs
 from gossamer.report.run_folder import RunFolder
+from gossamer.runtime.membership.protocol import Status, Trouble, WorkerStatus
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.launching import PATIENCE_S, rounds_done

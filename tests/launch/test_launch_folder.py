@@ -12,20 +12,20 @@ from typing import Any
 import pytest
 
 from gossamer import cli
+from gossamer.cli.processes import run_process
 from gossamer.cluster.job import Job
 from gossamer.cluster.net.certs import issue
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-from gossamer.commands.processes import run_process
+from gossamer.core.checkpoint_folders import read_sealed, seal
 from gossamer.errors import CheckpointError, TooLate
 from gossamer.launch.supervisor import parse_event
-from gossamer.membership.protocol import Status
 from gossamer.methods import build_method
 from gossamer.notices import Channel
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
+from gossamer.runtime.membership.protocol import Status
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
-from gossamer.utils.checkpoint_folders import read_sealed, seal
 from harnesses.recipes import RECIPE
 
 

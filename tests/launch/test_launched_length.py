@@ -7,7 +7,7 @@ import pytest
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.commands.watch import _follow
+from gossamer.cli.watch import _follow
 from harnesses.joining import coordinator
 from harnesses.tiers import scheduled
 

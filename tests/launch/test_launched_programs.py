@@ -13,18 +13,18 @@ import torch
 
 import gossamer as gm
 from gossamer import cli
+from gossamer.cli.status import _certificates_of
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.net.certs import issue
 from gossamer.cluster.settings import ClusterSettings
-from gossamer.commands.status import _certificates_of
+from gossamer.core.checkpoint_folders import FolderLock, complete, seal
 from gossamer.errors import ConfigError
 from gossamer.launch.program_session import new_run, stopped_run
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.resources import Needs, resources_of
 from gossamer.recipe.loading import build_recipe
 from gossamer.report.run_folder import RunFolder
-from gossamer.utils.checkpoint_folders import FolderLock, complete, seal
 from harnesses.launching import PATIENCE_S, PROGRAM
 from harnesses.notices import Notices
 from harnesses.polling import wait_for

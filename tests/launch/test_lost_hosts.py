@@ -13,10 +13,11 @@ from types import SimpleNamespace
 import pytest
 
 from gossamer import cli
+from gossamer.cli import hosts_ending, launch_hosts
+from gossamer.cli.hosts_start import Ready
 from gossamer.cluster.coordinator.collector import not_delivered
 from gossamer.cluster.coordinator.store import Store
-from gossamer.commands import hosts_ending, launch_hosts
-from gossamer.commands.hosts_start import Ready
+from gossamer.core.run_files import REVISED_ELSEWHERE
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.site_file import STORE_FILE, read_site_file
 from gossamer.launch.ssh import address, host_watch, keys, node, startup
@@ -27,10 +28,9 @@ from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.working_folder import files_to_copy
-from gossamer.membership.persistence import dump
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
-from gossamer.utils.run_files import REVISED_ELSEWHERE
+from gossamer.runtime.membership.persistence import dump
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
 from harnesses import lost_hosts
 from harnesses.folder_hosts import FolderHosts, put_checkpoint
 from harnesses.notices import Notices

@@ -14,13 +14,13 @@ from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.store import Store, peek_state
 from gossamer.cluster.storage.abandoned import write_rollbacks
 from gossamer.cluster.storage.selection import read_label
+from gossamer.core.checkpoint_folders import complete
 from gossamer.launch import places, site_session, supervisor
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.site_file import read_site_file
 from gossamer.launch.site_programs import prepared_of
-from gossamer.membership.protocol import Rollback
-from gossamer.membership.records import SPOILT
-from gossamer.utils.checkpoint_folders import complete
+from gossamer.runtime.membership.protocol import Rollback
+from gossamer.runtime.membership.records import SPOILT
 from harnesses.command_line import folder, gossamer
 from harnesses.relays import closed_address
 

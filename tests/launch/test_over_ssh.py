@@ -19,8 +19,8 @@ import pytest
 from safetensors.torch import load_file
 
 from gossamer import cli
+from gossamer.cli import hosts_ending
 from gossamer.cluster.storage.abandoned import write_rollbacks
-from gossamer.commands import hosts_ending
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.ssh import login, models, monitor, startup, supplies, transfer, working_folder
 from gossamer.launch.ssh.address import split_given
@@ -34,8 +34,8 @@ from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.results import fetch_outputs
 from gossamer.launch.ssh.working_folder import files_to_copy
-from gossamer.membership.protocol import Rollback
 from gossamer.report.run_folder import claim_folder
+from gossamer.runtime.membership.protocol import Rollback
 from harnesses.folder_hosts import put_checkpoint
 from harnesses.polling import wait_until
 from harnesses.ssh_hosts import ACTIVATE, SshHosts, missing, put, ssh_hosts

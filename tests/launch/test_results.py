@@ -11,11 +11,11 @@ import torch
 from safetensors.torch import save_file
 
 from gossamer.errors import RunFailed
-from gossamer.exporting import export_run
 from gossamer.launch.results import Export, export_newest, write_results
 from gossamer.launch.summary import summary_of
-from gossamer.membership.protocol import Status
+from gossamer.report.exporting import export_run
 from gossamer.report.followed import stored_history
+from gossamer.runtime.membership.protocol import Status
 from harnesses.notices import Notices
 from harnesses.ssh_hosts import put
 

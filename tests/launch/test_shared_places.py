@@ -18,10 +18,10 @@ from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.places import Tenant
 from gossamer.launch.site_file import read_site_file
 from gossamer.launch.site_programs import SiteOptions, SitePrograms
-from gossamer.membership.protocol import PlaceRequest
-from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
+from gossamer.runtime.membership.protocol import PlaceRequest
+from gossamer.runtime.membership.settings import FoundingSettings
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
 from harnesses.command_line import folder, gossamer
 from harnesses.coordinators import RECIPE, ManualClock
 from harnesses.polling import until

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.net import certs
+from gossamer.core.checkpoint_folders import FolderLock
+from gossamer.core.fingerprint import fingerprint
 from gossamer.launch.site_file import read_site_file
 from gossamer.launch.site_programs import SiteOptions, SitePrograms
-from gossamer.utils.checkpoint_folders import FolderLock
-from gossamer.utils.fingerprint import fingerprint
 from harnesses.command_line import folder, gossamer
 
 __all__ = ["folder", "gossamer"]

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from gossamer import cli
+from gossamer.cli import hosts_ending, launch_hosts
 from gossamer.comm import transfers
-from gossamer.commands import hosts_ending, launch_hosts
 from gossamer.errors import ConfigError
 from gossamer.launch.rank_launchers import ranks_started_by
 from gossamer.launch.ssh import (

@@ -14,10 +14,10 @@ import pytest
 from safetensors.torch import load_file
 
 from gossamer.cluster.outcome import Outcome
+from gossamer.core.checkpoint_folders import complete
 from gossamer.launch import site_session
 from gossamer.launch.programs import SiteProgram
 from gossamer.notices import notify
-from gossamer.utils.checkpoint_folders import complete
 from harnesses.command_line import folder, gossamer
 from harnesses.machines import Machines
 from harnesses.polling import wait_for, wait_until

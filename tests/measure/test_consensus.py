@@ -9,8 +9,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.measure import consensus
-from gossamer.measure.consensus import l2_consensus, worker_mean
+from gossamer.runtime.measure import consensus
+from gossamer.runtime.measure.consensus import l2_consensus, worker_mean
 
 
 def pairwise(parameters: torch.Tensor) -> float:

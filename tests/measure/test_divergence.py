@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
+from gossamer.comm import divergence
+from gossamer.comm.divergence import js_distance, js_distance_matrix, js_divergence_mway
 from gossamer.errors import ConfigError
-from gossamer.measure import divergence
-from gossamer.measure.divergence import js_distance, js_distance_matrix, js_divergence_mway
 from gossamer.training.probes import log_probabilities
 
 

@@ -5,7 +5,14 @@ from itertools import product
 
 import pytest
 
-from gossamer.measure.epoch_factor import FIT, KINDS, Fit, MergePattern, epoch_factors, why_unknown
+from gossamer.runtime.measure.epoch_factor import (
+    FIT,
+    KINDS,
+    Fit,
+    MergePattern,
+    epoch_factors,
+    why_unknown,
+)
 
 USUAL = MergePattern(sites=4, steps=300, interval=12, size=1)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
+from gossamer.runtime.measure.settings import Measure
 
 
 def due(every: int, num_rounds: int) -> list[int]:

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 import pytest
 from rich.progress import Progress
 
-from gossamer.measure.pace import Pace
 from gossamer.report.progress import _TimeLeftColumn
+from gossamer.runtime.measure.pace import Pace
 
 
 def estimates(seconds: Iterable[float], num_steps: int = 1000) -> dict[int, float]:

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 from torch.func import functional_call
 
+from gossamer.comm.divergence import js_distance
 from gossamer.errors import ConfigError
-from gossamer.measure.divergence import js_distance
-from gossamer.measure.sensitivity import (
+from gossamer.runtime.measure.sensitivity import (
     BlockSensitivity,
     SensitivityResult,
     propose_subset,

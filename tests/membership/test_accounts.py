@@ -2,8 +2,8 @@
 
 import json
 
-from gossamer.membership.goodput import Accounts
-from gossamer.membership.protocol import Effort, SiteTime
+from gossamer.runtime.membership.goodput import Accounts
+from gossamer.runtime.membership.protocol import Effort, SiteTime
 
 SYNCERS = range(2, 3)
 

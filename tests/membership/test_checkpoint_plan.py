@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from gossamer.errors import ConfigError
-from gossamer.membership.checkpoint_plan import first_plan, interval_line
-from gossamer.membership.lineage import Retention, possible_rounds, series_of
-from gossamer.membership.persistence import begun, dump, load, rebuild
-from gossamer.membership.protocol import Report, Saving
-from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.views import view_of
+from gossamer.runtime.membership.checkpoint_plan import first_plan, interval_line
+from gossamer.runtime.membership.lineage import Retention, possible_rounds, series_of
+from gossamer.runtime.membership.persistence import begun, dump, load, rebuild
+from gossamer.runtime.membership.protocol import Report, Saving
+from gossamer.runtime.membership.settings import FoundingSettings
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.views import view_of
 
 RUN = "0" * 32
 

@@ -3,12 +3,12 @@
 import json
 from typing import Any
 
-from gossamer.membership import persistence
-from gossamer.membership.early_end import note_report
-from gossamer.membership.protocol import Report
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
-from gossamer.membership.views import view_of
+from gossamer.runtime.membership import persistence
+from gossamer.runtime.membership.early_end import note_report
+from gossamer.runtime.membership.protocol import Report
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.views import view_of
 
 PLAN, RUN = RunSpec(3, 100, SharedSettings()), "a" * 32
 

@@ -7,12 +7,18 @@ import pytest
 
 from gossamer.cluster.changes import check_changes
 from gossamer.errors import ConfigError
-from gossamer.membership.persistence import begun, dump, take_lineage
-from gossamer.membership.protocol import JoinRequest, ReassignRequest, Report, Saving, WatchRequest
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
-from gossamer.membership.views import note_of
 from gossamer.methods import DecoupledDiLoCo
+from gossamer.runtime.membership.persistence import begun, dump, take_lineage
+from gossamer.runtime.membership.protocol import (
+    JoinRequest,
+    ReassignRequest,
+    Report,
+    Saving,
+    WatchRequest,
+)
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.views import note_of
 
 RUN, ROUNDS, SYNCER = "0" * 32, 10, 2
 

@@ -5,7 +5,7 @@ import json
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.membership.member_log import MemberLog
+from gossamer.runtime.membership.member_log import MemberLog
 
 
 def test_a_change_leaves_as_many_rounds_alone_as_it_should() -> None:

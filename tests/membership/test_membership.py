@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
 from gossamer.errors import ConfigError
-from gossamer.membership.drain import drain, is_drained
-from gossamer.membership.member_log import MemberLog
-from gossamer.membership.persistence import dump, load, rebuild
-from gossamer.membership.protocol import (
+from gossamer.runtime.membership.drain import drain, is_drained
+from gossamer.runtime.membership.member_log import MemberLog
+from gossamer.runtime.membership.persistence import dump, load, rebuild
+from gossamer.runtime.membership.protocol import (
     LONGEST_BUSY_S,
     Busy,
     JoinRequest,
@@ -22,11 +22,11 @@ from gossamer.membership.protocol import (
     Report,
     WatchRequest,
 )
-from gossamer.membership.records import MemberRecord, choose_donor, choose_round
-from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import KEEPALIVE_S, EventRefused, RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
-from gossamer.membership.views import note_of, status_of, view_of
+from gossamer.runtime.membership.records import MemberRecord, choose_donor, choose_round
+from gossamer.runtime.membership.settings import FoundingSettings
+from gossamer.runtime.membership.spec import KEEPALIVE_S, EventRefused, RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.views import note_of, status_of, view_of
 
 RUN = "0" * 32
 DEADLINE_S = 8.0

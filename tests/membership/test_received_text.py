@@ -2,10 +2,18 @@
 
 import pytest
 
-from gossamer.membership.protocol import Busy, Event, Refusal, Report, Status, decode, encode
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
-from gossamer.membership.views import status_of
+from gossamer.runtime.membership.protocol import (
+    Busy,
+    Event,
+    Refusal,
+    Report,
+    Status,
+    decode,
+    encode,
+)
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.views import status_of
 
 RUN = "0" * 32
 

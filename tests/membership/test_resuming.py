@@ -11,9 +11,10 @@ import pytest
 import gossamer as gm
 from gossamer.cluster.coordinator.admission import decided_rollbacks
 from gossamer.cluster.storage.abandoned import beside_store, write_rollbacks
-from gossamer.membership.lineage import series_of
-from gossamer.membership.persistence import begun, dump, load
-from gossamer.membership.protocol import (
+from gossamer.methods import METHODS
+from gossamer.runtime.membership.lineage import series_of
+from gossamer.runtime.membership.persistence import begun, dump, load
+from gossamer.runtime.membership.protocol import (
     JoinRequest,
     LeaveRequest,
     Report,
@@ -22,12 +23,11 @@ from gossamer.membership.protocol import (
     Saving,
     WatchRequest,
 )
-from gossamer.membership.rollback import decide, end_wait
-from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
-from gossamer.membership.views import status_of
-from gossamer.methods import METHODS
+from gossamer.runtime.membership.rollback import decide, end_wait
+from gossamer.runtime.membership.settings import FoundingSettings
+from gossamer.runtime.membership.spec import EventRefused, RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.views import status_of
 from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import simulate

@@ -5,12 +5,12 @@ from typing import Any
 
 import pytest
 
-from gossamer.membership import persistence
-from gossamer.membership.protocol import JoinRequest, PairRate, Report, Saving, WatchRequest
-from gossamer.membership.shares import Candidate, reassigned, relative_rates
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
-from gossamer.membership.views import note_of, view_of
+from gossamer.runtime.membership import persistence
+from gossamer.runtime.membership.protocol import JoinRequest, PairRate, Report, Saving, WatchRequest
+from gossamer.runtime.membership.shares import Candidate, reassigned, relative_rates
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.views import note_of, view_of
 
 EVEN = (0, 1, 2, 3) * 3
 RUN = "a" * 32

@@ -5,17 +5,17 @@ from typing import Any
 import pytest
 from test_membership import Rig
 
+from gossamer.cli.status import _print_status
+from gossamer.cli.stop import _index_of
 from gossamer.cluster.progress_lines import ProgressLines, ProgressPoint
 from gossamer.cluster.site_name import NAME_VARIABLE, give_name, site_name
-from gossamer.commands.status import _print_status
-from gossamer.commands.stop import _index_of
 from gossamer.errors import ConfigError
-from gossamer.membership.drain import drain
-from gossamer.membership.persistence import rebuild
-from gossamer.membership.protocol import Busy, JoinRequest, Trouble
-from gossamer.membership.troubles import TroubleWatch
-from gossamer.membership.views import note_of, status_of, view_of
 from gossamer.report.site_table import site_rows
+from gossamer.runtime.membership.drain import drain
+from gossamer.runtime.membership.persistence import rebuild
+from gossamer.runtime.membership.protocol import Busy, JoinRequest, Trouble
+from gossamer.runtime.membership.troubles import TroubleWatch
+from gossamer.runtime.membership.views import note_of, status_of, view_of
 
 
 class Watched(Rig):

@@ -5,13 +5,13 @@ from typing import Any
 
 import pytest
 
-from gossamer.measure.costs import RunCosts, Tally, Workload
-from gossamer.measure.verdict import Verdict, verdict_of
-from gossamer.membership.goodput import Accounts
-from gossamer.membership.persistence import dump, take_lineage
-from gossamer.membership.protocol import Effort
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
+from gossamer.runtime.measure.costs import RunCosts, Tally, Workload
+from gossamer.runtime.measure.verdict import Verdict, verdict_of
+from gossamer.runtime.membership.goodput import Accounts
+from gossamer.runtime.membership.persistence import dump, take_lineage
+from gossamer.runtime.membership.protocol import Effort
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
 
 STEPS, BATCH = 100, 8
 

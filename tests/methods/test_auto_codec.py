@@ -7,10 +7,10 @@ import pytest
 import gossamer as gm
 from gossamer.comm.context import MethodState
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import ModelSize
 from gossamer.methods import Method, build_method
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.recipe.loading import load_recipe, split_method, variant, with_changes
+from gossamer.runtime.membership.protocol import ModelSize
 from gossamer.runtime.remedies import Load, cycle_bytes, for_merges, traffic_line
 from gossamer.tasks.toy import TinyMLP
 

@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.codec import decoded, encoded
+from gossamer.comm.codec import decoded, encoded
 from gossamer.comm.coding import Coding
-from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, build_method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network

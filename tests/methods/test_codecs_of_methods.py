@@ -7,11 +7,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.codec import codec_of
+from gossamer.comm.codec import codec_of
 from gossamer.comm.context import Context, MethodState
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, DiLoCo, build_method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network

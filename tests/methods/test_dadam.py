@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch import nn
 
+from gossamer.comm.mixing.topologies import mixing_graph, parse_topology
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, DAdam, DataParallel, LocalDAdam, Method
-from gossamer.mixing.topologies import mixing_graph, parse_topology
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
+from gossamer.comm.mixing.schedule import Schedule
 from gossamer.errors import ConfigError
 from gossamer.methods import DecoupledDiLoCo, DiLoCo, Method
 from gossamer.methods.decoupled_diloco import EMBEDDINGS
-from gossamer.mixing.schedule import Schedule
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.chaos import elastic
 from gossamer.sim.faults.settings import BrokenPath, CrashAt, Faults, Outage

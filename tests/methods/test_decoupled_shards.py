@@ -10,13 +10,13 @@ from pydantic import PrivateAttr
 
 from gossamer.cluster.job import Job
 from gossamer.comm.context import Context, MethodState
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.comm.mixing.schedule import Schedule
 from gossamer.decoupled.letters import LetterContext
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.methods.base import state_of
 from gossamer.methods.decoupled_diloco import SyncerState
-from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.schedule import Schedule
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Outage
 from gossamer.sim.network.links import Network

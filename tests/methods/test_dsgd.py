@@ -8,10 +8,10 @@ import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from gossamer.measure.settings import Measure
+from gossamer.comm.mixing.topologies import mixing_graph, parse_topology
 from gossamer.methods import DSGD, DataParallel, GASLoC, LocalSGD, Method, SlowMo
-from gossamer.mixing.topologies import mixing_graph, parse_topology
 from gossamer.notices import notify_once
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults, Outage
 from gossamer.sim.network.links import Network

@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, EagerDiLoCo, FactoredGossip, Method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network

@@ -8,8 +8,8 @@ import pytest
 
 from gossamer import cli
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+from gossamer.comm.mixing.schedule import Schedule
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
-from gossamer.mixing.schedule import Schedule
 
 STORED = Path(__file__).parents[1] / "releases/stored/6e1ad2e7/launch-decoupled-int8"
 

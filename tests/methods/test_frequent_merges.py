@@ -4,10 +4,10 @@ from itertools import accumulate, count
 
 import pytest
 
+from gossamer.comm.mixing.costs import FRAGMENT_S, MergeCost
+from gossamer.core.metrics import EFFECTIVE_STEPS
 from gossamer.decoupled.merging.interval import merge_interval
 from gossamer.methods import DecoupledDiLoCo
-from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.mixing.costs import FRAGMENT_S, MergeCost
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.training.settings import Training

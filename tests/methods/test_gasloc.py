@@ -8,14 +8,14 @@ import torch
 from torch import nn
 
 from gossamer.comm.context import Context, Round
+from gossamer.comm.mixing.topologies import parse_topology
 from gossamer.comm.neighbours import mix_accepted_
 from gossamer.comm.news import NOTHING, News, Row, steps_by_speed
 from gossamer.comm.shown import PeerView
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
-from gossamer.mixing.topologies import parse_topology
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate

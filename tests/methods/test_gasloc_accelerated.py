@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 import torch
 
+from gossamer.comm.mixing.consensus import fastest_gossip
+from gossamer.comm.mixing.topologies import TOPOLOGIES
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, AcceleratedGASLoC, DiLoCo, FactoredGossip, LocalSGD, Method
-from gossamer.mixing.consensus import fastest_gossip
-from gossamer.mixing.topologies import TOPOLOGIES
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic, TinyMLP, Vector
 from gossamer.training.layout import ParameterLayout

@@ -9,9 +9,9 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from gossamer.errors import RunFailed
-from gossamer.measure.settings import Measure
 from gossamer.methods import AcceleratedGASLoC, GASLoC, Method, build_method
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage, Partition, SlowPhase
 from gossamer.sim.network.links import Network

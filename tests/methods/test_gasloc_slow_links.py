@@ -11,9 +11,9 @@ import torch
 from gossamer.comm.link_steps import steps_by_link
 from gossamer.comm.news import Row
 from gossamer.comm.slow_links import TimedSwap, link_seconds, slices_of
-from gossamer.measure.settings import Measure
 from gossamer.methods import GASLoC, Method
 from gossamer.methods.gasloc import GASLoCState
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network

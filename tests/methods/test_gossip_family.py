@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.measure.settings import Measure
 from gossamer.methods import ADPSGD, DSGD, SGP, A2CiD2, LocalDAdam, Method, NoLoCo, SlowMo
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Partition
 from gossamer.sim.network.links import Network

@@ -11,11 +11,11 @@ from gossamer import simulate
 from gossamer.comm import reuse
 from gossamer.comm.coding import Encoding
 from gossamer.comm.reuse import reusing_memory
+from gossamer.core import host_memory
 from gossamer.methods import build_method
 from gossamer.outer.nesterov import nesterov_step_, nesterov_step_towards_
 from gossamer.tasks.toy import PureNoise
 from gossamer.training.layout import BLOCK_VALUES
-from gossamer.utils import host_memory
 from harnesses.shard_groups import shard_groups, sharded
 from harnesses.tiers import scheduled
 

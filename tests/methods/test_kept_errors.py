@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.codec.kernels import Kernels
+from gossamer.comm.codec.kernels import Kernels
 from gossamer.decoupled.merging.last_merge import deserves_precision, is_overdue
 from gossamer.decoupled.merging.rounding import codec_of_payload
 from gossamer.training.layout import BLOCK_VALUES

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.metrics import OVERWRITTEN_STEPS
 from gossamer.methods import DecoupledDiLoCo
-from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, LeaveAt
 from gossamer.sim.simulate import simulate

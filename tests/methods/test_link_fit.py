@@ -8,21 +8,21 @@ import pytest
 import torch
 
 from gossamer.comm.slice_average import SliceAverage
+from gossamer.core.metrics import EFFECTIVE_STEPS
+from gossamer.core.seeding import torch_stream
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
+from gossamer.lab.plan.estimate import estimate
+from gossamer.lab.plan.question import build_question
 from gossamer.methods import Method, build_method
-from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.plan.estimate import estimate
-from gossamer.plan.question import build_question
 from gossamer.report.over_seeds import over_seeds
 from gossamer.report.tables import remarks
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, JoinAt, SlowPhase
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic
 from gossamer.training.settings import Training
-from gossamer.utils.seeding import torch_stream
 from harnesses.stops import assert_same, stopped_again_and_again
 from harnesses.thread_sites import train_sites
 

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.measure.settings import Measure
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, Method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt, Outage
 from gossamer.sim.network.links import Network, PairLink

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 
 from gossamer.comm.context import Context, Round
 from gossamer.comm.meetings import Meetings
+from gossamer.comm.mixing.meetings import chi_of_meetings, meetings_of_round
+from gossamer.comm.mixing.topologies import parse_topology
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import ADPSGD, A2CiD2, Method
-from gossamer.mixing.meetings import chi_of_meetings, meetings_of_round
-from gossamer.mixing.topologies import parse_topology
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage
 from gossamer.sim.network.links import Network

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
+from gossamer.core.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
 from gossamer.report.ages import merge_interval_lines
 from gossamer.sim.faults.settings import Faults, Outage
 from gossamer.sim.simulate import SimulationResult

@@ -14,10 +14,10 @@ from torch import Tensor
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Members, Round
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.measure.settings import Measure
 from gossamer.methods import LocalMixVR, LocalSGD, Method, Mu2SGD, Storm
 from gossamer.methods.mu2_sgd import DoubleMomentumState
 from gossamer.outer.double_momentum import theory_momenta
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Partition
 from gossamer.sim.network.links import Network

@@ -9,11 +9,11 @@ import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
+from gossamer.comm.mixing.groups import group_of, pull_of_random_groups, random_groups
+from gossamer.comm.mixing.matchings import random_matching
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import FactoredGossip, Method, NoLoCo
-from gossamer.mixing.groups import group_of, pull_of_random_groups, random_groups
-from gossamer.mixing.matchings import random_matching
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP

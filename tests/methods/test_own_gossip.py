@@ -12,10 +12,10 @@ import torch
 from torch import Tensor
 
 import gossamer as gm
-from gossamer.codec import decode_into, encoded
+from gossamer.comm.codec import decode_into, encoded
 from gossamer.comm.context import Round
+from gossamer.comm.mixing.matchings import random_matching
 from gossamer.methods import METHODS
-from gossamer.mixing.matchings import random_matching
 from gossamer.sim.faults.settings import BrokenPath, CrashAt
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout

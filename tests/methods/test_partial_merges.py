@@ -10,11 +10,11 @@ import pytest
 import torch
 
 import gossamer as gm
+from gossamer.core.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
 from gossamer.decoupled.default.message_size import MessageSizes
 from gossamer.decoupled.messages import Pull
 from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.methods import PRESETS
-from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
 from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt, Outage
 from gossamer.sim.listener import NullListener
 from gossamer.sim.network.letters import SimLetters

@@ -8,8 +8,8 @@ import torch
 
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, Method, build_method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim import run_state
 from gossamer.sim.disk_clock import DiskClock
 from gossamer.sim.disks import Disk, SaveRounds

@@ -11,10 +11,10 @@ import gossamer as gm
 from gossamer.comm import manifest
 from gossamer.comm.segments import TABLE
 from gossamer.comm.transfers import WEIGHTS_BYTES
+from gossamer.core.metrics import OVERWRITTEN_STEPS
 from gossamer.decoupled.storage.update_log import UpdateLog
 from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
-from gossamer.membership.settings import FoundingSettings
-from gossamer.metrics import OVERWRITTEN_STEPS
+from gossamer.runtime.membership.settings import FoundingSettings
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.sim.faults.settings import CoordinatorRestart, CrashAt, Outage
 from gossamer.sim.simulate import simulate

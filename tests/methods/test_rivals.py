@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import (
     AnytimeSGD,
     DiLoCo,
@@ -29,6 +28,7 @@ from gossamer.methods import (
 from gossamer.methods.base import training_of
 from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe, variant
 from gossamer.recipe.validation import prepare
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.measure.settings import Measure
+from gossamer.comm.mixing.topologies import parse_topology
 from gossamer.methods import DSGD, SGP
 from gossamer.methods.base import state_of
 from gossamer.methods.rivals.sgp import SGPState
-from gossamer.mixing.topologies import parse_topology
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults, Hang, Outage
 from gossamer.sim.network.links import Network

@@ -8,10 +8,10 @@ from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import DSGD, DataParallel, DiLoCo, LocalSGD, NoLoCo, SlowMo
 from gossamer.methods.base import state_of
 from gossamer.methods.rivals.slowmo import SlowMoState
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP

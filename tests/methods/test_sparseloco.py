@@ -9,12 +9,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.codec.chunks import ChunkFormat
+from gossamer.comm.codec.chunks import ChunkFormat
 from gossamer.comm.context import Context, MethodState, Outgoing, Transfer
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, Method, SparseLoCo, build_method
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network

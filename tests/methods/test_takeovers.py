@@ -10,11 +10,11 @@ import pytest
 import torch
 
 import gossamer as gm
+from gossamer.core.metrics import OVERWRITTEN_STEPS
 from gossamer.decoupled.messages import UnsentError, send
 from gossamer.decoupled.syncer import GlobalModel
 from gossamer.decoupled.updates.downlink import UpdateSender
 from gossamer.decoupled.updates.recovery import REPLAYED_UPDATES, GlobalWeights
-from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.sim.faults.settings import CrashAt, JoinAt, Outage
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP

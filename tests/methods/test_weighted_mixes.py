@@ -12,7 +12,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.comm.context import Context, MethodState
 from gossamer.errors import ConfigError
-from gossamer.exporting import export_run
+from gossamer.report.exporting import export_run
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
 from harnesses.tiers import scheduled

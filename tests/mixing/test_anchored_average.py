@@ -10,11 +10,11 @@ import torch
 import gossamer as gm
 from gossamer.cluster.export import read_average
 from gossamer.cluster.storage.results import write_final
+from gossamer.comm.mixing.anchored_average import final_model
 from gossamer.methods import DecoupledDiLoCo
-from gossamer.mixing.anchored_average import final_model
+from gossamer.runtime.transfer.final_average import average_replicas
 from gossamer.sim.faults.settings import Faults, SlowPhase
 from gossamer.tasks.toy import TinyMLP
-from gossamer.transfer.final_average import average_replicas
 from harnesses.final_models import CASES, Case, learner
 from harnesses.goodput_cases import LoadedLinks
 from harnesses.simulated_workers import run_workers

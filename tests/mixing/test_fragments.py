@@ -8,15 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.cluster.process.syncer_model import copy_share
-from gossamer.errors import ConfigError
-from gossamer.methods import build_method
-from gossamer.mixing.fragments import (
+from gossamer.comm.mixing.fragments import (
     Fragment,
     Scheme,
     equal_fragments,
     fragments_of,
     most_fragments,
 )
+from gossamer.errors import ConfigError
+from gossamer.methods import build_method
 from gossamer.training.layout import ParameterLayout, Slot, gather, scatter
 
 SCHEMES: tuple[Scheme, ...] = ("balanced", "layer", "strided")

@@ -5,8 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from gossamer.errors import ConfigError
-from gossamer.mixing.consensus import (
+from gossamer.comm.mixing.consensus import (
     HeavyBallGossip,
     NesterovGossip,
     check_agreement,
@@ -14,8 +13,9 @@ from gossamer.mixing.consensus import (
     fastest_gossip,
     stable_choice,
 )
-from gossamer.mixing.matrices import Matrix
-from gossamer.mixing.topologies import EdgeList, Topology, mixing_graph, parse_topology
+from gossamer.comm.mixing.matrices import Matrix
+from gossamer.comm.mixing.topologies import EdgeList, Topology, mixing_graph, parse_topology
+from gossamer.errors import ConfigError
 
 PAIRS, RING = parse_topology("random_pairs"), parse_topology("random_ring")
 GOSSIPS = (HeavyBallGossip, NesterovGossip)

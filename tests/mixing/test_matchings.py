@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossamer.comm.mixing.matchings import partner_of, random_matching
 from gossamer.errors import ConfigError
-from gossamer.mixing.matchings import partner_of, random_matching
 
 MEMBERS = st.sets(st.integers(0, 1000), min_size=1, max_size=12).map(sorted)
 

@@ -5,13 +5,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.errors import ConfigError
-from gossamer.mixing.matchings import Matching, random_matching
-from gossamer.mixing.matrices import (
+from gossamer.comm.mixing.matchings import Matching, random_matching
+from gossamer.comm.mixing.matrices import (
     Matrix,
     contraction,
     global_matrix,
 )
+from gossamer.errors import ConfigError
 from harnesses.closed_forms import (
     expected_contraction_of_random_pairs,
     matching_matrix,

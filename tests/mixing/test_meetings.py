@@ -5,9 +5,13 @@ import math
 import numpy as np
 import pytest
 
+from gossamer.comm.mixing.meetings import (
+    check_topology_of_meetings,
+    chi_of_meetings,
+    meetings_of_round,
+)
+from gossamer.comm.mixing.topologies import parse_topology
 from gossamer.errors import ConfigError
-from gossamer.mixing.meetings import check_topology_of_meetings, chi_of_meetings, meetings_of_round
-from gossamer.mixing.topologies import parse_topology
 
 
 def ring(num_workers: int) -> tuple[tuple[int, int], ...]:

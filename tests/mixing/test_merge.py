@@ -10,15 +10,15 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from gossamer.errors import ConfigError
-from gossamer.mixing.fragments import fragments_of
-from gossamer.mixing.merge import (
+from gossamer.comm.mixing.fragments import fragments_of
+from gossamer.comm.mixing.merge import (
     mean_of,
     merge_fragment,
     radial_directional_average,
     token_weight,
     weighted_average,
 )
+from gossamer.errors import ConfigError
 from gossamer.training.layout import ParameterLayout
 
 RULES = [

@@ -6,11 +6,10 @@ import math
 import numpy as np
 import pytest
 
-from gossamer.errors import ConfigError
-from gossamer.mixing.graphs import Weights
-from gossamer.mixing.matchings import Matching
-from gossamer.mixing.matrices import contraction
-from gossamer.mixing.spectra import (
+from gossamer.comm.mixing.graphs import Weights
+from gossamer.comm.mixing.matchings import Matching
+from gossamer.comm.mixing.matrices import contraction
+from gossamer.comm.mixing.spectra import (
     closed_contraction,
     closed_eigenvalues,
     computed_contraction,
@@ -18,7 +17,7 @@ from gossamer.mixing.spectra import (
     expected_laplacian,
     mixing_figures,
 )
-from gossamer.mixing.topologies import (
+from gossamer.comm.mixing.topologies import (
     TOPOLOGIES,
     EdgeList,
     RandomRing,
@@ -26,6 +25,7 @@ from gossamer.mixing.topologies import (
     mixing_graph,
     parse_topology,
 )
+from gossamer.errors import ConfigError
 from harnesses.closed_forms import (
     expected_contraction_of_random_pairs,
 )

@@ -6,9 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.errors import ConfigError
-from gossamer.mixing.graphs import Edge, MixingGraph, Weights, weighted_graph
-from gossamer.mixing.topologies import (
+from gossamer.comm.mixing.graphs import Edge, MixingGraph, Weights, weighted_graph
+from gossamer.comm.mixing.topologies import (
     TOPOLOGIES,
     EdgeList,
     ErdosRenyi,
@@ -19,7 +18,8 @@ from gossamer.mixing.topologies import (
     mixing_graph,
     parse_topology,
 )
-from gossamer.settings import Settings
+from gossamer.core.settings import Settings
+from gossamer.errors import ConfigError
 
 NAMED = sorted(set(TOPOLOGIES) - {"edges"})
 WEIGHTS: list[Weights] = ["metropolis", "uniform", "laplacian"]
@@ -212,7 +212,7 @@ def test_a_topology_reads_as_a_recipe_says_it() -> None:
 
 
 def test_a_setting_takes_a_name_or_a_table_and_gives_the_table_back() -> None:
-    from gossamer.mixing.topologies import TopologySetting, topology_field
+    from gossamer.comm.mixing.topologies import TopologySetting, topology_field
 
     class Example(Settings):
         topology: TopologySetting = topology_field("ring")

@@ -5,8 +5,8 @@ from itertools import combinations
 import numpy as np
 import pytest
 
-from gossamer.mixing.data_weights import change_weights, weighted_row
-from gossamer.mixing.graphs import weighted_graph
+from gossamer.comm.mixing.data_weights import change_weights, weighted_row
+from gossamer.comm.mixing.graphs import weighted_graph
 
 
 def test_a_change_counts_by_its_share_for_each_step() -> None:

@@ -8,14 +8,14 @@ from functools import partial
 
 import pytest
 
-from gossamer.order.account import Account, stored_order
-from gossamer.order.cursor import Cursor
-from gossamer.order.division import Batching
-from gossamer.order.ledger import DataLedger, Sites
-from gossamer.order.messages import Claim
-from gossamer.order.permutation import shuffled, strided
-from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
-from gossamer.order.ranges import Ranges
+from gossamer.runtime.order.account import Account, stored_order
+from gossamer.runtime.order.cursor import Cursor
+from gossamer.runtime.order.division import Batching
+from gossamer.runtime.order.ledger import DataLedger, Sites
+from gossamer.runtime.order.messages import Claim
+from gossamer.runtime.order.permutation import shuffled, strided
+from gossamer.runtime.order.queue import AsynchronousQueue, QueueSettings, StepQueue
+from gossamer.runtime.order.ranges import Ranges
 from harnesses.tiers import by_tier
 
 H, EPOCHS = 5, 3

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from gossamer.cluster.process.position import DataPlan, Position
-from gossamer.order.cursor import Cursor
-from gossamer.order.division import Batching
-from gossamer.order.ledger import DataLedger, Sites
+from gossamer.runtime.order.cursor import Cursor
+from gossamer.runtime.order.division import Batching
+from gossamer.runtime.order.ledger import DataLedger, Sites
 
 H, SIZE = 30, 2
 

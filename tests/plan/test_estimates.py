@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.commands.plan_answer import needs_lines
+from gossamer.cli.plan_answer import needs_lines
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
+from gossamer.lab.plan import rank_costs
+from gossamer.lab.plan.decision import best_for, best_of, choose_sites, decide, faster_without_loss
+from gossamer.lab.plan.estimate import RunEstimate, all_methods, alone, estimate, planned_settings
+from gossamer.lab.plan.evidence import nearest_published
+from gossamer.lab.plan.links import network_of, network_of_pairs, scaled
+from gossamer.lab.plan.model import count, planned_model, shape_for
+from gossamer.lab.plan.question import Question, build_question
+from gossamer.lab.plan.sweep import parse_sweep, with_value
 from gossamer.methods import PAPER_SUBSET, build_method
-from gossamer.plan import rank_costs
-from gossamer.plan.decision import best_for, best_of, choose_sites, decide, faster_without_loss
-from gossamer.plan.estimate import RunEstimate, all_methods, alone, estimate, planned_settings
-from gossamer.plan.evidence import nearest_published
-from gossamer.plan.links import network_of, network_of_pairs, scaled
-from gossamer.plan.model import count, planned_model, shape_for
-from gossamer.plan.question import Question, build_question
-from gossamer.plan.sweep import parse_sweep, with_value
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.models.llama import SHAPES, Llama
 from gossamer.training.layout import ParameterLayout

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from gossamer.errors import ConfigError
-from gossamer.plan.estimate import alone
-from gossamer.plan.model import PlannedModel, count, planned_model
-from gossamer.plan.question import build_question
+from gossamer.lab.plan.estimate import alone
+from gossamer.lab.plan.model import PlannedModel, count, planned_model
+from gossamer.lab.plan.question import build_question
 
 _KEYS = ("vocab_size", "hidden_size", "num_hidden_layers", "num_attention_heads")
 _KEYS_OF_LLAMA = (*_KEYS, "num_key_value_heads", "intermediate_size", "head_dim")

@@ -7,18 +7,18 @@ from typing import Any
 
 import pytest
 
+from gossamer.comm.mixing.costs import MergeCosts
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
+from gossamer.lab.plan import rank_costs
+from gossamer.lab.plan.decision import best_for
+from gossamer.lab.plan.estimate import estimate, planned_settings
+from gossamer.lab.plan.evidence import INT4_INCREASE, PUBLISHED, loss_increase
+from gossamer.lab.plan.question import Question, build_question
+from gossamer.lab.plan.start import start_together
 from gossamer.methods import build_method
-from gossamer.mixing.costs import MergeCosts
-from gossamer.plan import rank_costs
-from gossamer.plan.decision import best_for
-from gossamer.plan.estimate import estimate, planned_settings
-from gossamer.plan.evidence import INT4_INCREASE, PUBLISHED, loss_increase
-from gossamer.plan.question import Question, build_question
-from gossamer.plan.start import start_together
 from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.recipe.loading import build_recipe, split_method, variant
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import simulate
 from harnesses.tiers import scheduled
 
@@ -172,7 +172,7 @@ def test_merges_are_as_rare_as_in_a_simulation() -> None:
 
 def test_a_syncer_with_too_few_cores_costs_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
     costs = MergeCosts(encode_s=0, decode_s=10e-9, step_s=0, apply_s=0)  # 210 s for three sites
-    monkeypatch.setattr("gossamer.plan.question.costs_with", lambda *_: costs)
+    monkeypatch.setattr("gossamer.lab.plan.question.costs_with", lambda *_: costs)
     asked = question(network="100Gbit/s", step_time="1s", inner_steps=30)
     enough, few = (estimate(asked.changed({"syncer_cores": n}), "decoupled_diloco") for n in (8, 2))
     assert enough.syncer and (enough.syncer.cores, enough.effective_steps) == (7, 30)
@@ -191,7 +191,7 @@ def test_only_a_syncer_with_kernels_needs_memory_for_numba(monkeypatch: pytest.M
         return syncer.memory
 
     compiled, plain = memory("int8"), memory("bf16")
-    monkeypatch.setattr("gossamer.plan.needs.NUMBA_BYTES", 0)
+    monkeypatch.setattr("gossamer.lab.plan.needs.NUMBA_BYTES", 0)
     assert compiled - memory("int8") == pytest.approx(rank_costs.NUMBA_BYTES)
     assert plain == memory("bf16")
 

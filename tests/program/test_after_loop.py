@@ -23,9 +23,9 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.storage.results import read_summary
+from gossamer.core.run_files import REVISED_ELSEWHERE
 from gossamer.errors import ConfigError
-from gossamer.exporting import export_run
-from gossamer.utils.run_files import REVISED_ELSEWHERE
+from gossamer.report.exporting import export_run
 
 Exits = list[Callable[[bool], None]]
 State = dict[str, Tensor]

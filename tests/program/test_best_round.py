@@ -16,9 +16,9 @@ from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.storage import remote
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.errors import RunFailed
-from gossamer.measure.overshoot import overshoot_warning
-from gossamer.membership.lineage import ALL_SITES
-from gossamer.membership.protocol import BestRound, BestVerdict
+from gossamer.runtime.measure.overshoot import overshoot_warning
+from gossamer.runtime.membership.lineage import ALL_SITES
+from gossamer.runtime.membership.protocol import BestRound, BestVerdict
 from harnesses.command_line import folder, gossamer
 from harnesses.joining import PATIENCE_S, coordinator
 

@@ -11,13 +11,13 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.core.seeding import derive_seed
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.methods import Method
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.optimizers import learning_rate_at
 from gossamer.training.settings import Training
-from gossamer.utils.seeding import derive_seed
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.tiers import scheduled
 

@@ -9,10 +9,10 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler
 
 from gossamer.cluster.coordinator import declarations
-from gossamer.membership.protocol import Declaration, Stage
 from gossamer.program.loaders.comparison import sample_of, sample_of_map, sample_of_stream
 from gossamer.program.loaders.sampling import Sampling
 from gossamer.program.loaders.user_loader import UserLoader
+from gossamer.runtime.membership.protocol import Declaration, Stage
 
 IMAGES = torch.rand(40, 3, 32, 32, generator=torch.Generator().manual_seed(0))
 EXAMPLES = {  # of a number, the site, and the dataset's generator, which differs between sites

@@ -7,10 +7,10 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
 from gossamer.cluster.coordinator.overlap import check_overlap
-from gossamer.membership.protocol import MARKED, DataMarks, Declaration, Stage
-from gossamer.membership.spec import EventRefused
 from gossamer.program.loaders.marks import Marker, drawn_contents
 from gossamer.program.loaders.user_loader import UserLoader
+from gossamer.runtime.membership.protocol import MARKED, DataMarks, Declaration, Stage
+from gossamer.runtime.membership.spec import EventRefused
 
 
 def is_refused(drawn, *, counts_epochs=True):

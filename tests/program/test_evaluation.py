@@ -20,12 +20,12 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.storage.selection import Selection, select_models
 from gossamer.decoupled.merge_watch import Unmerged
-from gossamer.exporting import export_selected
-from gossamer.measure.sketches import sketch_parameters
-from gossamer.membership.lineage import Retention
-from gossamer.membership.protocol import BestRound
 from gossamer.methods import Method
 from gossamer.program.engine.evaluation import sums_of
+from gossamer.report.exporting import export_selected
+from gossamer.runtime.measure.sketches import sketch_parameters
+from gossamer.runtime.membership.lineage import Retention
+from gossamer.runtime.membership.protocol import BestRound
 from harnesses.joining import PATIENCE_S, with_syncers
 from harnesses.tiers import scheduled
 

@@ -20,7 +20,7 @@ from gossamer.errors import LinkFailed, RunFailed
 from gossamer.methods import Method, build_method
 from gossamer.runtime import model_agreement
 from gossamer.runtime.context import WorkerContext
-from gossamer.transfer.final_average import average_replicas
+from gossamer.runtime.transfer.final_average import average_replicas
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.tiers import scheduled
 

@@ -19,10 +19,10 @@ from gossamer.cluster.process import base, trainer
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.errors import ConfigError, NonFiniteError
+from gossamer.lab.replay.conductor import Replay
+from gossamer.lab.replay.tapes import read_tapes
 from gossamer.program.engine.engine import UserEngine
 from gossamer.program.engine.handoff import EndOfPart
-from gossamer.replay.conductor import Replay
-from gossamer.replay.tapes import read_tapes
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.coordinators import running

@@ -21,12 +21,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 import gossamer as gm
+from gossamer.cli.ending import note_results
 from gossamer.cluster.outcome import Outcome
 from gossamer.cluster.storage.loading import loading_code
-from gossamer.commands.ending import note_results
-from gossamer.exporting import export_run
 from gossamer.launch.coordinator_results import STORE_FILE, write_beside_coordinator
 from gossamer.launch.results import export_newest, write_results
+from gossamer.report.exporting import export_run
 from harnesses import model_kinds
 from harnesses.joining import coordinator
 from harnesses.model_kinds import KINDS, base_of, follow_advice

@@ -12,11 +12,11 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import gossamer as gm
 from gossamer.errors import GossamerError
-from gossamer.order.division import Batching, Division
-from gossamer.order.messages import Grant
-from gossamer.order.queue import AsynchronousQueue, QueueSettings
-from gossamer.order.ranges import Ranges
 from gossamer.program.loaders import LoaderRun, numbered, prepared_loader
+from gossamer.runtime.order.division import Batching, Division
+from gossamer.runtime.order.messages import Grant
+from gossamer.runtime.order.queue import AsynchronousQueue, QueueSettings
+from gossamer.runtime.order.ranges import Ranges
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*set_vital", "ignore:This DataLoader will create")
 

@@ -26,11 +26,11 @@ from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue
 from gossamer.cluster.site_name import site_name
 from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.errors import ConfigError, Interrupted, NonFiniteError, TooLate
-from gossamer.membership.protocol import Report
-from gossamer.membership.state_machine import Membership
 from gossamer.methods import build_method
 from gossamer.program.engine.handoff import EndOfPart
 from gossamer.program.state.optimizer import UserOptimizer
+from gossamer.runtime.membership.protocol import Report
+from gossamer.runtime.membership.state_machine import Membership
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training

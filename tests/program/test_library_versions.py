@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from gossamer.core.versions import RELEASES, check_versions
 from gossamer.errors import ConfigError
 from gossamer.integrations import GossamerCallback, LightningCallback
-from gossamer.utils.versions import RELEASES, check_versions
 
 
 @pytest.mark.parametrize(

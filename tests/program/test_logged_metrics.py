@@ -13,21 +13,21 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer import tracking
 from gossamer.cluster.coordinator.metrics import run_metrics
 from gossamer.cluster.coordinator.outbox import Outbox
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.logged import LoggedValues, checked_values
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.progress_lines import position_of
+from gossamer.core import tracking
+from gossamer.core.metrics import METRICS, NAMES_MAX, Metric
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import Age, ProgressReport
 from gossamer.methods import Method
-from gossamer.metrics import METRICS, NAMES_MAX, Metric
 from gossamer.report.ages import age_lines
 from gossamer.report.followed import read_runs, stored_history
 from gossamer.report.history_figures import history_plots
 from gossamer.report.page import Page
+from gossamer.runtime.membership.protocol import Age, ProgressReport
 from harnesses.coordinators import Worker, running
 from harnesses.joining import PATIENCE_S, with_syncers
 from harnesses.programs import make_job, warm_up

@@ -11,10 +11,10 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.cluster.process import step_timer
-from gossamer.measure.verdict import Verdict
 from gossamer.report.followed import read_runs
 from gossamer.report.page import Page
 from gossamer.report.records import whole_runs
+from gossamer.runtime.measure.verdict import Verdict
 from harnesses.joining import coordinator
 
 EXAMPLES, BATCH = 102, 4

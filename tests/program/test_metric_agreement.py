@@ -18,9 +18,9 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 import gossamer as gm
 from gossamer.cluster.coordinator.metric_series import MetricSeries
 from gossamer.cluster.coordinator.scheduler_metrics import SchedulerMetrics
-from gossamer.membership.protocol import SchedulerMetric, SiteMetrics
-from gossamer.membership.records import MemberRecord
 from gossamer.program.schedule.metric_agreement import MetricAgreement
+from gossamer.runtime.membership.protocol import SchedulerMetric, SiteMetrics
+from gossamer.runtime.membership.records import MemberRecord
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
 from harnesses.notices import Notices
 

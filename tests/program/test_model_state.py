@@ -22,12 +22,12 @@ from gossamer.cluster.process import worker as worker_module
 from gossamer.cluster.storage.loading import loading_code
 from gossamer.cluster.storage.state_dicts import encode_state
 from gossamer.errors import ConfigError
-from gossamer.exporting import export_run
 from gossamer.program.given import GivenProgram
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.kept_state import KeptState
 from gossamer.program.state.optimizer import UserOptimizer
+from gossamer.report.exporting import export_run
 from gossamer.training.watch import trainable_averages
 from harnesses.engines import engine_of
 from harnesses.joining import coordinator

@@ -9,9 +9,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import gossamer as gm
 from gossamer.cluster.storage.selection import read_label
+from gossamer.core.checkpoint_folders import complete
+from gossamer.core.run_files import worker_folder
 from gossamer.program.loaders import streams
-from gossamer.utils.checkpoint_folders import complete
-from gossamer.utils.run_files import worker_folder
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
 

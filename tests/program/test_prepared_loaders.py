@@ -15,12 +15,12 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 import gossamer as gm
 from gossamer.cluster.coordinator.declarations import difference
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
-from gossamer.order.division import Division
-from gossamer.order.messages import Grant
-from gossamer.order.queue import QueueSettings, StepQueue
 from gossamer.program.loaders import LoaderRun, prepared_loader, streams
 from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.program.ranks.tensor_parallel import data_rank
+from gossamer.runtime.order.division import Division
+from gossamer.runtime.order.messages import Grant
+from gossamer.runtime.order.queue import QueueSettings, StepQueue
 from harnesses.tiers import scheduled
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*set_vital", "ignore:This DataLoader will create")

@@ -13,7 +13,7 @@ from test_several_models import at_two_sites, layer, saved
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.exporting import export_run
+from gossamer.report.exporting import export_run
 from gossamer.training.turn import Turn
 from harnesses import engines
 from harnesses.joining import coordinator_and_syncers

@@ -10,11 +10,11 @@ from test_several_models import at_two_sites, descend, layer, saved
 from torch.nn.utils import prune
 
 import gossamer as gm
-from gossamer.exporting import export_run
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.master_weights import OverwriteCheck
 from gossamer.program.state.zero_masks import ZeroMasks
-from gossamer.transfer import held_zeros
+from gossamer.report.exporting import export_run
+from gossamer.runtime.transfer import held_zeros
 
 WIDTH = 12
 DILOCO = gm.DiLoCo(inner_steps=6)

@@ -15,11 +15,11 @@ from torch.optim.swa_utils import update_bn
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
 
-from gossamer.exporting import export_run
 from gossamer.program.engine.evaluation import evaluation_mode
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state import recent_batches
 from gossamer.program.state.recent_batches import RecentBatches
+from gossamer.report.exporting import export_run
 
 Forward = Callable[[Tensor], object]
 

@@ -12,12 +12,12 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.core.checkpoint_folders import complete
 from gossamer.methods import RECOMMENDED
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.ema import Ema
 from gossamer.runtime import syncer_link
 from gossamer.runtime.remainder import remainder_of
-from gossamer.utils.checkpoint_folders import complete
 from harnesses.joining import with_syncers
 
 pytestmark = pytest.mark.extended

@@ -13,10 +13,10 @@ import torch
 from torch.utils import data
 from torch.utils.data import DataLoader
 
-from gossamer.order.division import Division
-from gossamer.order.messages import Grant
-from gossamer.order.queue import QueueSettings, StepQueue
 from gossamer.program.loaders import LoaderRun, prepared_loader
+from gossamer.runtime.order.division import Division
+from gossamer.runtime.order.messages import Grant
+from gossamer.runtime.order.queue import QueueSettings, StepQueue
 from harnesses.rank_threads import on_ranks
 from harnesses.tiers import by_tier
 

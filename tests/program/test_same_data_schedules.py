@@ -14,15 +14,15 @@ import pytest
 import torch
 from torch.optim import lr_scheduler as lr
 
-from gossamer.order.division import Batching, Division
-from gossamer.order.messages import Grant
-from gossamer.order.queue import SLACK_LEAST, AsynchronousQueue, QueueSettings, StepQueue
 from gossamer.program.ranks.commands import WorkerState
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.schedule.loop_rates import LoopRates
 from gossamer.program.schedule.program_schedules import ProgramSchedules
 from gossamer.program.state.optimizer import UserOptimizer
 from gossamer.program.zero.schedules import ZeroSchedule
+from gossamer.runtime.order.division import Batching, Division
+from gossamer.runtime.order.messages import Grant
+from gossamer.runtime.order.queue import SLACK_LEAST, AsynchronousQueue, QueueSettings, StepQueue
 from harnesses import schedule_kinds as kinds
 from harnesses.tiers import by_tier
 

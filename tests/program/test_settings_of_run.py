@@ -17,6 +17,8 @@ import pytest
 import torch
 
 import gossamer as gm
+from gossamer.cli.processes import user_loops_of
+from gossamer.cli.syncer import _job_of_run, _wait_for_settings
 from gossamer.cluster.coordinator.run_settings import (
     method_of,
     settings_to_share,
@@ -24,13 +26,11 @@ from gossamer.cluster.coordinator.run_settings import (
 )
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.commands.processes import user_loops_of
-from gossamer.commands.syncer import _job_of_run, _wait_for_settings
+from gossamer.core.signals import signals_call
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.membership.protocol import RunSettings, decode, encode
 from gossamer.methods import METHODS, PRESETS
-from gossamer.utils.signals import signals_call
+from gossamer.runtime.membership.protocol import RunSettings, decode, encode
 from harnesses.joining import PATIENCE_S, serving
 from harnesses.polling import wait_until
 from harnesses.ports import reserve_address, reserve_port
@@ -207,7 +207,7 @@ def test_a_signal_that_comes_together_with_the_settings_stops_a_syncer(
             yield
             signal.raise_signal(signal.SIGTERM)
 
-    monkeypatch.setattr("gossamer.commands.syncer.signals_call", signalled_at_the_end)
+    monkeypatch.setattr("gossamer.cli.syncer.signals_call", signalled_at_the_end)
     with serving(planned(tmp_path, "decoupled_diloco")) as address:
         link: Any = SimpleNamespace(coordinator=address, credentials=None, proxy=None)
         with pytest.raises(Interrupted, match="stopped while waiting for the coordinator"):

@@ -17,11 +17,11 @@ from torch.testing import assert_close
 
 import gossamer as gm
 from gossamer.errors import ConfigError
-from gossamer.exporting import export_run
 from gossamer.methods import METHODS
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.models import as_module, outside_parameters
+from gossamer.report.exporting import export_run
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.thread_sites import thread_sites
 
@@ -235,7 +235,9 @@ def test_learners_end_with_the_emas_that_had_the_most_updates(tmp_path: Path) ->
 
 @pytest.mark.extended
 def test_all_ranks_of_a_site_end_with_the_runs_ema(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr("gossamer.transfer.final_tensors.FEW_VALUES", 0)  # as a rounded difference
+    monkeypatch.setattr(
+        "gossamer.runtime.transfer.final_tensors.FEW_VALUES", 0
+    )  # as a rounded difference
     results = at_two_sites(tmp_path, DILOCO, with_ema, ranks=2)
     expected = (ema_of(results[0][1]) + ema_of(results[1][1])) / 2
     for states, seen in results:

@@ -17,11 +17,11 @@ from transformers import Trainer, TrainingArguments
 
 import gossamer as gm
 from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
-from gossamer.exporting import export_run
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.program import Run
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.parameters import UserParameters
+from gossamer.report.exporting import export_run
 from harnesses import joining
 from harnesses.tiers import scheduled
 

@@ -72,7 +72,7 @@ def test_a_group_inherits_no_operation_of_a_single_process() -> None:
 NEVER_ENTERED = """
 import os, sys, torch, torch.distributed as dist
 from gossamer.program.ranks.process_group import GroupSite
-from gossamer.sharding import group
+from gossamer.training.sharding import group
 group.TICK_S = 0.05
 child = os.fork()
 dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=int(child > 0), world_size=2)

@@ -18,13 +18,13 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.export import save_model
 from gossamer.comm.state import state_tensors
+from gossamer.core.host_memory import return_unused_memory
 from gossamer.methods import METHODS
 from gossamer.program.ranks.site import ALONE, Site
 from gossamer.program.state.models import tensors_to_save
 from gossamer.program.state.optimizer import UserOptimizer
 from gossamer.program.state.parameters import UserParameters
 from gossamer.training.layout import copy_of
-from gossamer.utils.host_memory import return_unused_memory
 from harnesses.joining import coordinator_and_syncers
 from harnesses.thread_sites import thread_sites
 from harnesses.tiers import scheduled

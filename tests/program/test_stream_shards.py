@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, default_collate
 
 import gossamer as gm
 from gossamer.cluster.process.position import DataPlan, Position, reads_by_cursor
-from gossamer.order.ledger import DataLedger, Sites
 from gossamer.program.loaders import LoaderRun, prepared_loader
+from gossamer.runtime.order.ledger import DataLedger, Sites
 from harnesses import sharded_streams
 from harnesses.lockstep_ranks import LockstepRun
 from harnesses.sharded_streams import BATCH, loader_of

@@ -18,12 +18,12 @@ import gossamer as gm
 from gossamer.cluster.coordinator import server
 from gossamer.cluster.process.measurements import Measurements
 from gossamer.cluster.progress_lines import showing_progress
-from gossamer.exporting import export_run
+from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.early_stopping import PooledMonitor
-from gossamer.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.program.engine.merged_model import MergedModel
 from gossamer.program.ranks.site import Site
+from gossamer.report.exporting import export_run
 from gossamer.report.records import read_records, whole_runs
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled

@@ -21,8 +21,8 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 import gossamer as gm
 from gossamer.cluster.process import checkpointer
 from gossamer.cluster.storage.selection import read_label
+from gossamer.core.checkpoint_folders import complete
 from gossamer.integrations import GossamerCallback, LightningCallback
-from gossamer.utils.checkpoint_folders import complete
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers, with_syncers
 
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # Lightning's advice

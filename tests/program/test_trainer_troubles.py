@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import gossamer as gm
+from gossamer.core.run_files import TRAINER_BEST
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.attach import attach_to
@@ -28,8 +29,7 @@ from gossamer.program.ranks.site import ALONE
 from gossamer.program.trainer_best import StoredBest
 from gossamer.program.trainer_gradients import SKIPPED_MAX
 from gossamer.runtime.guard import judge, updates
-from gossamer.transfer.best_model import BestHistory, SavedBest
-from gossamer.utils.run_files import TRAINER_BEST
+from gossamer.runtime.transfer.best_model import BestHistory, SavedBest
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
 from harnesses.notices import noticed
 

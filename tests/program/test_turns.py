@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn
 
-from gossamer.codec import decoded
+from gossamer.comm.codec import decoded
 from gossamer.decoupled.vectors.answers import advance_anchor, encode_answer
 from gossamer.errors import ConfigError
-from gossamer.sharding import gathered
+from gossamer.training.sharding import gathered
 from gossamer.training.turn import Turn, Write
 from harnesses.joining import PATIENCE_S
 from harnesses.turns import (

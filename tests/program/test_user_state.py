@@ -27,10 +27,10 @@ from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.user_state import USER_FILE, StateSource, small_copy, user_tensors
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import CheckpointPlan, Period
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.generators import GlobalGenerators
 from gossamer.program.state.user_state import UserState
+from gossamer.runtime.membership.protocol import CheckpointPlan, Period
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.notices import Notices
 from harnesses.polling import wait_until

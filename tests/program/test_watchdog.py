@@ -14,9 +14,9 @@ from torch import nn
 
 import gossamer as gm
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.core.signals import GRACE_VARIABLE, grace_period_s
 from gossamer.errors import ConfigError
 from gossamer.methods import build_method
-from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
 from harnesses import ending_site, warm_python
 from harnesses.joining import PATIENCE_S, coordinator, with_syncers
 from harnesses.tiers import scheduled

@@ -13,10 +13,10 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.errors import ConfigError
-from gossamer.exporting import export_run
 from gossamer.integrations import LightningCallback
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.ema import Ema, EmaObserver
+from gossamer.report.exporting import export_run
 from harnesses import joining
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 

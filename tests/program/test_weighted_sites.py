@@ -13,8 +13,8 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader, IterableDataset
 
 import gossamer as gm
-from gossamer.exporting import export_run
-from gossamer.utils.seeding import torch_stream
+from gossamer.core.seeding import torch_stream
+from gossamer.report.exporting import export_run
 from harnesses import joining
 from harnesses.thread_sites import NUMEL, ROUNDS, TENSORS, train_sites
 from harnesses.tiers import scheduled

@@ -12,8 +12,8 @@ from safetensors.torch import load_file
 
 import gossamer as gm
 from gossamer.cluster.storage.disk_room import bytes_in
-from gossamer.exporting import export_run
-from gossamer.utils.checkpoint_folders import complete
+from gossamer.core.checkpoint_folders import complete
+from gossamer.report.exporting import export_run
 from harnesses.joining import with_syncers
 
 pytestmark = pytest.mark.extended

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from gossamer.core.text_files import parse_toml
 from gossamer.errors import ConfigError
-from gossamer.experiments.tuning import TunedRange
+from gossamer.lab.experiments.tuning import TunedRange
 from gossamer.methods import METHODS, PRESETS, find_method
 from gossamer.recipe.loading import (
     build_recipe,
@@ -19,7 +20,6 @@ from gossamer.recipe.loading import (
     with_changes,
 )
 from gossamer.recipe.overrides import split_outside_brackets
-from gossamer.utils.text_files import parse_toml
 from harnesses.tiers import by_tier
 
 RECIPE = build_recipe({"method": {"name": "diloco"}}, base=Path())

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossamer.core.settings import Settings
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, DiLoCo, FactoredGossip, Method
 from gossamer.methods.base import training_of
 from gossamer.recipe.loading import (
@@ -25,7 +25,7 @@ from gossamer.recipe.loading import (
 )
 from gossamer.recipe.overrides import apply_overrides, parse_value
 from gossamer.recipe.validation import prepare
-from gossamer.settings import Settings
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Outage, Partition
 from gossamer.sim.network.links import Network, WorkerLink

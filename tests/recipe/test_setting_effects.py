@@ -8,7 +8,7 @@ import pytest
 
 import gossamer
 from gossamer import cli
-from gossamer.commands import processes
+from gossamer.cli import processes
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError
 from gossamer.launch.program_recipe import of_user_loops, program_settings

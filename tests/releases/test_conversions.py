@@ -19,15 +19,15 @@ from gossamer.cluster.storage.selection import read_label
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError
+from gossamer.lab.reproduce.results import PlannedRun
 from gossamer.launch.program_session import stopped_run
-from gossamer.measure.verdict import lines_in
-from gossamer.membership.persistence import dump
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
 from gossamer.recipe.loading import dump_recipe, load_recipe, variant
 from gossamer.report.run_folder import RunFolder
-from gossamer.reproduce.results import PlannedRun
 from gossamer.runtime.identity.description import frozen_names
+from gossamer.runtime.measure.verdict import lines_in
+from gossamer.runtime.membership.persistence import dump
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
 from gossamer.stored.checkpoints import VERSION, has_other_cut, open_checkpoint
 from gossamer.stored.programs import open_order
 from gossamer.stored.runs import RECIPE_HEADING

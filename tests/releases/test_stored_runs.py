@@ -23,9 +23,9 @@ from gossamer.cluster.program_fingerprint import changes_since, of_command, reco
 from gossamer.cluster.storage.abandoned import newest_record
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.deployment import coordinator_of, job_of
+from gossamer.lab.replay.tapes import read_tapes
 from gossamer.launch.ssh import keys
 from gossamer.recipe.loading import load_recipe
-from gossamer.replay.tapes import read_tapes
 from gossamer.report.followed import stored_history
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
@@ -418,8 +418,8 @@ def test_partial_merges_are_resumed(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The losses compare only if the merges fall on the same steps, so they get their former costs.
-    monkeypatch.setattr("gossamer.mixing.costs._RESIDENT_VALUES_MAX", 0)
-    monkeypatch.setattr("gossamer.mixing.costs.SiteWork.costs", lambda _, on_cpu: on_cpu)
+    monkeypatch.setattr("gossamer.comm.mixing.costs._RESIDENT_VALUES_MAX", 0)
+    monkeypatch.setattr("gossamer.comm.mixing.costs.SiteWork.costs", lambda _, on_cpu: on_cpu)
     run = copy(release, "partial/train-partial", tmp_path)
     ended = json.loads((run / "summary.json").read_text())
     (run / "summary.json").unlink()

@@ -17,8 +17,8 @@ from threaded import (
 
 from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.comm.tasks import uninterrupted
-from gossamer.replay.conductor import Replay
-from gossamer.replay.tapes import read_tapes
+from gossamer.lab.replay.conductor import Replay
+from gossamer.lab.replay.tapes import read_tapes
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.clock import VirtualLoop
 

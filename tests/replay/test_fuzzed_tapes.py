@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.replay.faults import TapedRun
-from gossamer.replay.tapes import read_tapes, unlike
+from gossamer.lab.replay.faults import TapedRun
+from gossamer.lab.replay.tapes import read_tapes, unlike
 from harnesses.tiers import by_tier
 
 STORED = Path(__file__).parents[1] / "releases/stored/b94ab781"

@@ -14,21 +14,21 @@ from torch import Tensor
 
 import gossamer
 from gossamer import cli
+from gossamer.cli.replay import _changed, _simulate
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage import tape
 from gossamer.comm.rules import Rules
-from gossamer.commands.replay import _changed, _simulate
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.membership.spec import SharedSettings
+from gossamer.lab.replay.conductor import Replay, ReplayedWorker
+from gossamer.lab.replay.faults import TapedRun
+from gossamer.lab.replay.tapes import TapedPart, parts_of, read_tapes
 from gossamer.methods import METHODS, LocalSGD, build_method
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import Prepared
-from gossamer.replay.conductor import Replay, ReplayedWorker
-from gossamer.replay.faults import TapedRun
-from gossamer.replay.tapes import TapedPart, parts_of, read_tapes
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import BrokenPath, CrashAt, Faults, JoinAt, LeaveAt, Partition
 from gossamer.sim.network.links import Network
@@ -372,7 +372,7 @@ def test_workers_that_are_killed_in_a_simulation_have_checkpoints_as_in_the_run(
         every.append(prepared.recipe.run.checkpoint_every)
         folder.close()
 
-    monkeypatch.setattr("gossamer.commands.train.train_and_report", train)
+    monkeypatch.setattr("gossamer.cli.train.train_and_report", train)
     kept = build_recipe({"method": {"name": "diloco"}}, base=Path.cwd())
     for number, without in enumerate(([], [1])):
         _simulate(kept, taped, [], without, run / f"again-{number}", json=False)

@@ -13,9 +13,9 @@ from torch import Tensor
 
 from gossamer.cluster.job import Job
 from gossamer.comm.context import Context, MethodState
-from gossamer.membership.spec import SharedSettings
 from gossamer.methods import METHODS, LocalSGD
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network

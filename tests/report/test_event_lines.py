@@ -2,13 +2,13 @@
 
 import pytest
 
+from gossamer.cli.processes import event_sink
 from gossamer.cluster.process.user_syncer import UserSyncerJob
-from gossamer.commands.processes import event_sink
-from gossamer.membership.protocol import Entry, Loss
-from gossamer.membership.records import MemberRecord, check_vacant
-from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.report.event_lines import event_line
+from gossamer.runtime.membership.protocol import Entry, Loss
+from gossamer.runtime.membership.records import MemberRecord, check_vacant
+from gossamer.runtime.membership.spec import EventRefused, RunSpec, SharedSettings
 from gossamer.training.settings import Training
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from rich.color import Color, ColorSystem
 
-from gossamer.commands.report import picture_of
-from gossamer.commands.watch import _follow
+from gossamer.cli.report import picture_of
+from gossamer.cli.watch import _follow
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.figures import loss_plots
 from gossamer.report.page import Page

@@ -9,10 +9,10 @@ import pytest
 import gossamer as gm
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.journal import Journal
+from gossamer.core.metrics_file import MetricsFile
 from gossamer.report import long_journals
 from gossamer.report.followed import read_runs
 from gossamer.report.records import DEAD, whole_runs
-from gossamer.utils.metrics_file import MetricsFile
 
 STORED = Path(__file__).parents[1] / "releases" / "stored"
 ABOUT = {"method": "m", "workers": 2, "seed": 0, "world": "cluster", "run_id": "a", "settings": {}}

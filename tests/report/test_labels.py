@@ -15,8 +15,10 @@ from xml.etree import ElementTree
 import pytest
 
 from gossamer import cli
-from gossamer.commands.processes import log_with_times
-from gossamer.commands.report import picture_of
+from gossamer.cli.processes import log_with_times
+from gossamer.cli.report import picture_of
+from gossamer.core.shell import print_note
+from gossamer.core.terminal import PlainConsole
 from gossamer.report import progress
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.comparison import entries_of
@@ -24,8 +26,6 @@ from gossamer.report.page import Page
 from gossamer.report.progress import Display
 from gossamer.report.records import Record, read_records, table_rows
 from gossamer.report.tables import table_cells
-from gossamer.utils.shell import print_note
-from gossamer.utils.terminal import PlainConsole
 
 Gossamer = Callable[..., Any]
 

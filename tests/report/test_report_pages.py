@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.commands.report import picture_of
+from gossamer.cli.report import picture_of
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.figures import loss_plots

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-from gossamer.experiments.runner import ProgressReader, Relay
+from gossamer.lab.experiments.runner import ProgressReader, Relay
 from gossamer.report import progress as progress_module
 from gossamer.report.plots import COLOURS, OVER_TIME, Curve, Look, picture
 from gossamer.report.progress import Display

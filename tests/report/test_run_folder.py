@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.commands.train import resumed_recipe
+from gossamer.cli.train import resumed_recipe
+from gossamer.core.checkpoint_folders import seal
+from gossamer.core.files import to_json, write_atomically
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.exporting import export_run
 from gossamer.recipe.loading import Recipe, build_recipe, dump_recipe
 from gossamer.report.comparison import entries_of
+from gossamer.report.exporting import export_run
 from gossamer.report.run_folder import RunFolder, claim_folder, claim_next, read_json_object
-from gossamer.utils.checkpoint_folders import seal
-from gossamer.utils.files import to_json, write_atomically
 
 
 @pytest.fixture

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from gossamer.cli.status import status
 from gossamer.cluster.coordinator.outbox import Outbox
-from gossamer.commands.status import status
-from gossamer.membership.protocol import EventBatch
 from gossamer.report.followed import read_runs
 from gossamer.report.history_figures import history_plots
 from gossamer.report.page import Page
 from gossamer.report.share_table import recorded_table
+from gossamer.runtime.membership.protocol import EventBatch
 from harnesses.coordinators import running
 
 

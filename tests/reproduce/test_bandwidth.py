@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossamer.reproduce.bandwidth import (
+from gossamer.lab.reproduce.bandwidth import (
     DATA_PARALLEL,
     FITTED,
     OF_EXPERIMENTS,

@@ -7,10 +7,10 @@ import pytest
 
 from gossamer import cli
 from gossamer.errors import ConfigError
-from gossamer.reproduce.bandwidth import SETTINGS
-from gossamer.reproduce.catalogue import TABLES, find_tables
-from gossamer.reproduce.findings import Contest, Order
-from gossamer.reproduce.tuned import Results
+from gossamer.lab.reproduce.bandwidth import SETTINGS
+from gossamer.lab.reproduce.catalogue import TABLES, find_tables
+from gossamer.lab.reproduce.findings import Contest, Order
+from gossamer.lab.reproduce.tuned import Results
 
 CONTESTS = {name: table.make for name, table in TABLES.items() if isinstance(table.make, Contest)}
 
@@ -39,7 +39,7 @@ def test_the_random_graphs_are_the_papers(capsys: pytest.CaptureFixture[str]) ->
 def test_a_straggler_takes_the_published_steps(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.reproduce.gasloc._TIMED_ROUNDS", 5)
+    monkeypatch.setattr("gossamer.lab.reproduce.gasloc._TIMED_ROUNDS", 5)
     assert cli.run(["reproduce", "gasloc/local-steps", "--json"]) == 0
     (table,) = json.loads(capsys.readouterr().out)["tables"]
     assert [row["straggler's steps"] for row in table["rows"]] == [1, 15, 15, 30]
@@ -74,7 +74,9 @@ def test_a_missing_file_is_an_error(
 def test_auto_says_once_which_device_it_took(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.reproduce.findings.run_comparison", lambda *given: None)  # hours
+    monkeypatch.setattr(
+        "gossamer.lab.reproduce.findings.run_comparison", lambda *given: None
+    )  # hours
     words = ["reproduce", "gasloc/many-steps", "--results", str(tmp_path / "none.jsonl")]
     (tmp_path / "none.jsonl").touch()
     for more, times in (([], 1), (["--show"], 0), (["--set", "train.device=cpu"], 0)):
@@ -99,10 +101,10 @@ def test_decoupled_diloco_has_its_tables_too(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With few of their cells."""
-    monkeypatch.setattr("gossamer.commands.reproduce.usable_cores", lambda: 1)
-    monkeypatch.setattr("gossamer.reproduce.goodput.CHIPS", (150e3,))
-    monkeypatch.setattr("gossamer.reproduce.goodput.LEARNERS", ())
-    monkeypatch.setattr("gossamer.reproduce.bandwidth.SETTINGS", SETTINGS[:1])
+    monkeypatch.setattr("gossamer.cli.reproduce.usable_cores", lambda: 1)
+    monkeypatch.setattr("gossamer.lab.reproduce.goodput.CHIPS", (150e3,))
+    monkeypatch.setattr("gossamer.lab.reproduce.goodput.LEARNERS", ())
+    monkeypatch.setattr("gossamer.lab.reproduce.bandwidth.SETTINGS", SETTINGS[:1])
     assert cli.run(["reproduce", "decoupled-diloco", "--json"]) == 0
     goodput, uptime, bandwidth = json.loads(capsys.readouterr().out)["tables"]
     assert goodput["rows"][1]["150k"].endswith("(88)") and "fitted" in uptime["remarks"][-1]

@@ -6,9 +6,7 @@ from typing import Any
 import pytest
 
 from gossamer import cli
-from gossamer.measure.settings import Measure
-from gossamer.methods import DecoupledDiLoCo
-from gossamer.reproduce.goodput import (
+from gossamer.lab.reproduce.goodput import (
     CHIPS,
     PUBLISHED_GOODPUT,
     PUBLISHED_UPTIME,
@@ -16,7 +14,9 @@ from gossamer.reproduce.goodput import (
     all_stopped_s,
     measure,
 )
-from gossamer.reproduce.shapes import Shapes
+from gossamer.lab.reproduce.shapes import Shapes
+from gossamer.methods import DecoupledDiLoCo
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.chaos import Chaos, Stops, elastic
 from gossamer.sim.faults.settings import Faults

@@ -9,15 +9,15 @@ from typing import Any
 import numpy as np
 import pytest
 
+from gossamer.lab.reproduce.catalogue import TABLES
+from gossamer.lab.reproduce.disagreement import blocks_table, spikes, spikes_table
+from gossamer.lab.reproduce.findings import Order, Races, findings_of_race
+from gossamer.lab.reproduce.race import Entrant, Race
+from gossamer.lab.reproduce.results import Results, run_comparison
+from gossamer.lab.reproduce.text import ALONE, byte_pair_loss
+from gossamer.lab.reproduce.tuned import Contender, TunedComparison
 from gossamer.recipe.loading import build_recipe, load_recipe, with_changes, with_one_worker
 from gossamer.recipe.validation import prepare
-from gossamer.reproduce.catalogue import TABLES
-from gossamer.reproduce.disagreement import blocks_table, spikes, spikes_table
-from gossamer.reproduce.findings import Order, Races, findings_of_race
-from gossamer.reproduce.race import Entrant, Race
-from gossamer.reproduce.results import Results, run_comparison
-from gossamer.reproduce.text import ALONE, byte_pair_loss
-from gossamer.reproduce.tuned import Contender, TunedComparison
 from gossamer.sim.listener import StopFlag
 
 # Two workers exchange 250M values in fp32 in 8 s, which is as long as their two steps.

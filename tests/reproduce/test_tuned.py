@@ -10,10 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.recipe.loading import Recipe, build_recipe
-from gossamer.reproduce import results
-from gossamer.reproduce.findings import findings_of
-from gossamer.reproduce.tuned import (
+from gossamer.lab.reproduce import results
+from gossamer.lab.reproduce.findings import findings_of
+from gossamer.lab.reproduce.tuned import (
     RATE_STEP,
     Contender,
     Results,
@@ -22,6 +21,7 @@ from gossamer.reproduce.tuned import (
     next_tries,
     run_comparison,
 )
+from gossamer.recipe.loading import Recipe, build_recipe
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.together import simulate_together
 

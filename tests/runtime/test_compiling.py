@@ -13,7 +13,7 @@ import torch
 
 import gossamer as gm
 from gossamer.cluster.process.user_syncer import UserSyncerProcess
-from gossamer.codec import kernels
+from gossamer.comm.codec import kernels
 from gossamer.runtime.compiling import prepare_kernels
 from harnesses.joining import coordinator_and_syncers
 from harnesses.notices import Notices
@@ -26,7 +26,7 @@ import json, os, sys, time, zlib
 from pathlib import Path
 import torch
 import gossamer as gm
-from gossamer.codec import kernels
+from gossamer.comm.codec import kernels
 
 folder, side = Path(sys.argv[1]), int(sys.argv[2])
 try:
@@ -52,7 +52,7 @@ result = {"is_loaded": is_loaded, "means": means, "crc": zlib.crc32(weights.nump
 
 WITHOUT_CACHE = """
 import torch
-from gossamer.codec import codec_of, kernels
+from gossamer.comm.codec import codec_of, kernels
 import numba.core.caching
 
 def refuse(self):

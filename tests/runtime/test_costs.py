@@ -13,16 +13,16 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gossamer.codec.logarithm import log_decoded, log_encoded
+from gossamer.comm.codec.logarithm import log_decoded, log_encoded
 from gossamer.comm.collectives import all_reduce_mean, average_survivors
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.manifest import PART_VALUES, Item, Writing, parts_of, round_as_sent_
 from gossamer.comm.segments import num_segments
 from gossamer.comm.state import shared_tensors
 from gossamer.errors import EncodingError
-from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, DiLoCo, Method, build_method
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults

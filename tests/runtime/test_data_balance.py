@@ -10,9 +10,9 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.measure.site_shares import SiteWork, site_shares, summed_work
 from gossamer.report.page import Page
 from gossamer.runtime.data_balance import CODE, BalanceWatch
+from gossamer.runtime.measure.site_shares import SiteWork, site_shares, summed_work
 from gossamer.sim.listener import NullListener
 
 METHODS = ("diloco", "GlobalM1LocalM2", "gasloc", "local_mixvr", "decoupled_diloco")

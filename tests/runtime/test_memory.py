@@ -13,11 +13,11 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from gossamer.errors import ConfigError
-from gossamer.experiments.single import check_room
-from gossamer.measure import consensus
+from gossamer.lab.experiments.single import check_room
 from gossamer.methods import build_method
 from gossamer.recipe.loading import build_recipe
 from gossamer.runtime import memory
+from gossamer.runtime.measure import consensus
 from gossamer.runtime.memory import MemoryPlan, plan_memory
 from gossamer.sim.checkpoint import _unshared
 from gossamer.sim.faults.settings import Faults

@@ -24,9 +24,9 @@ from gossamer.comm.predictions import group_js_distance
 from gossamer.comm.push import push_shares
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CollectiveFailed, PayloadCorrupt
-from gossamer.measure.settings import Measure
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, DiLoCo, Method
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.settings import Measure
 from gossamer.runtime.state_transfer import Donation, accept
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults

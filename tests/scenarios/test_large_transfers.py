@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, StuckTraining
 from gossamer.sim.network.links import Network, PairLink, WorkerLink

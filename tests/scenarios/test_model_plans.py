@@ -12,7 +12,7 @@ from gossamer.decoupled.messages import Report
 from gossamer.errors import InvariantViolated
 from gossamer.methods import RECOMMENDED
 from gossamer.methods.gasloc import GASLoC
-from gossamer.order.account import Account
+from gossamer.runtime.order.account import Account
 from gossamer.sim.faults.settings import Faults
 from harnesses.last_rounds import FAULTS, Fault, check_end, faults_of
 from harnesses.model_plans import (

@@ -16,9 +16,9 @@ import torch
 
 from gossamer.comm.context import Outgoing, Transfer
 from gossamer.errors import RunFailed
-from gossamer.membership.state_machine import Membership
 from gossamer.methods import DecoupledDiLoCo, DiLoCo
 from gossamer.runtime.context import WorkerContext, _Unsent
+from gossamer.runtime.membership.state_machine import Membership
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, SlowPhase
 from gossamer.sim.simulate import simulate

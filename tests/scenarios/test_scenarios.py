@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, GASLoC
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.coordinator import SimCoordinator
 from gossamer.sim.faults.settings import (

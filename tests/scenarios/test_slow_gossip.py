@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from gossamer.errors import RunFailed
-from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import (
     BrokenPath,

@@ -11,14 +11,22 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.checks import Digest, checksum
+from gossamer.comm.mixing.merge import mean_of, weighted_average
 from gossamer.comm.neighbours import add_differences_
 from gossamer.comm.pairs import average_
 from gossamer.errors import RunFailed
-from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.runtime.guard.updates import distance
-from gossamer.sharding import LocalShard, Placement, ShardGroup, gathered, on_ranks, placed, posted
 from gossamer.training.layout import BLOCK_VALUES, scatter
+from gossamer.training.sharding import (
+    LocalShard,
+    Placement,
+    ShardGroup,
+    gathered,
+    on_ranks,
+    placed,
+    posted,
+)
 from harnesses.shard_groups import shard_groups, sharded
 
 PATIENCE_S = 60.0
@@ -32,7 +40,9 @@ def groups(
     connect = socket.socket.connect_ex
     endings = iter([b"" if request.param == "one machine" else b"-elsewhere", b""])
     monkeypatch.setattr(socket.socket, "connect_ex", lambda s, to: connect(s, to + next(endings)))
-    monkeypatch.setattr("gossamer.sharding.group.TICK_S", PATIENCE_S)  # a tick waits for all
+    monkeypatch.setattr(
+        "gossamer.training.sharding.group.TICK_S", PATIENCE_S
+    )  # a tick waits for all
     with shard_groups(3) as found:
         yield found
 

@@ -9,14 +9,21 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.codec.payloads import decoded, encoded
 from gossamer.comm.checks import checksum
+from gossamer.comm.codec.payloads import decoded, encoded
+from gossamer.comm.mixing.merge import mean_of, weighted_average
+from gossamer.core.tensors import is_finite
 from gossamer.errors import ConfigError, EncodingError, RunFailed
-from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.outer.nesterov import nesterov_step_on_
-from gossamer.sharding import LocalShard, Placement, ShardedTensor, ShardGroup, gathered, on_ranks
-from gossamer.sharding import tensor as operations
-from gossamer.utils.tensors import is_finite
+from gossamer.training.sharding import (
+    LocalShard,
+    Placement,
+    ShardedTensor,
+    ShardGroup,
+    gathered,
+    on_ranks,
+)
+from gossamer.training.sharding import tensor as operations
 from harnesses.shard_groups import shard_groups, sharded
 
 N = 5003
@@ -176,7 +183,7 @@ def test_jobs_return_results_and_errors(group: ShardGroup) -> None:
 
 
 def test_a_rank_that_leaves_ends_the_others_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.sharding.group.TICK_S", 0.02)
+    monkeypatch.setattr("gossamer.training.sharding.group.TICK_S", 0.02)
     with shard_groups(3) as groups:
         values = sharded(groups[0], vector(0))
         groups[1].close()

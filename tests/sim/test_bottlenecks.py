@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from gossamer.measure.settings import Measure
-from gossamer.membership.protocol import ModelSize
+from gossamer.core.metrics import LINK_SHORTFALL
+from gossamer.lab.plan.model import planned_model
 from gossamer.methods import build_method
-from gossamer.metrics import LINK_SHORTFALL
-from gossamer.plan.model import planned_model
 from gossamer.runtime.bottlenecks import BottleneckWatch
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.membership.protocol import ModelSize
 from gossamer.runtime.progress import Progress
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults

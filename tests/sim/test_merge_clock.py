@@ -9,13 +9,13 @@ import pytest
 import gossamer as gm
 from gossamer.cluster.coordinator.adviser import Adviser
 from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.comm.mixing.costs import COMPILED, FRAGMENT_S, SiteWork, partial_costs
 from gossamer.decoupled.codec_costs import costs_with
-from gossamer.membership.protocol import ArithmeticTime, ModelSize, Report, RoundSums
-from gossamer.mixing.costs import COMPILED, FRAGMENT_S, SiteWork, partial_costs
-from gossamer.plan.estimate import estimate
-from gossamer.plan.model import planned_model
-from gossamer.plan.question import build_question
+from gossamer.lab.plan.estimate import estimate
+from gossamer.lab.plan.model import planned_model
+from gossamer.lab.plan.question import build_question
 from gossamer.runtime.bottlenecks import PERIODS, BottleneckWatch
+from gossamer.runtime.membership.protocol import ArithmeticTime, ModelSize, Report, RoundSums
 from harnesses.listeners import Advice
 
 SIZE = 2_000_000_000

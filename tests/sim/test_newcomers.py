@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from gossamer.comm.state import state_scalars
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
-from gossamer.membership.settings import FoundingSettings
 from gossamer.methods import DecoupledDiLoCo, DiLoCo, LocalSGD
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.membership.settings import FoundingSettings
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, JoinAt, LeaveAt

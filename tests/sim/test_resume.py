@@ -11,8 +11,8 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from safetensors import SafetensorError
 
+from gossamer.core.checkpoint_folders import read_sealed, seal
 from gossamer.errors import CheckpointError, ConfigError, Interrupted, RunFailed
-from gossamer.measure.settings import Measure
 from gossamer.methods import (
     AcceleratedGASLoC,
     DataParallel,
@@ -25,6 +25,7 @@ from gossamer.methods import (
     SparseLoCo,
     StreamingDiLoCo,
 )
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim import checkpoint
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import (
@@ -42,7 +43,6 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import Training
-from gossamer.utils.checkpoint_folders import read_sealed, seal
 from harnesses import stops
 from harnesses.stops import assert_same, stopped_again_and_again
 from harnesses.tiers import by_tier

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from gossamer import cli
+from gossamer.core.checkpoint_folders import read_sealed
 from gossamer.errors import Interrupted
 from gossamer.methods import AsyncDiLoCo, DecoupledDiLoCo, Method
 from gossamer.report.run_folder import RunFolder
@@ -18,7 +19,6 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
-from gossamer.utils.checkpoint_folders import read_sealed
 from harnesses import stops
 from harnesses.accounts import AccountedDiLoCo
 

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from gossamer.measure.settings import Measure
-from gossamer.measure.verdict import Verdict
+from gossamer.lab.plan.model import planned_model
 from gossamer.methods import DiLoCo, build_method
-from gossamer.plan.model import planned_model
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.measure.verdict import Verdict
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.network.links import Network

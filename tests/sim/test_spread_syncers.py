@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import ModelSize
 from gossamer.methods import DecoupledDiLoCo
+from gossamer.runtime.membership.protocol import ModelSize
 from gossamer.runtime.remedies import traffic_line
 from gossamer.sim.clock import VirtualLoop
 from gossamer.sim.compute import Timing

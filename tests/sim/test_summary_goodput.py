@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.measure.settings import Measure
 from gossamer.methods import DiLoCo, build_method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, LeaveAt
 from gossamer.sim.network.links import Network

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from gossamer.errors import GossamerError
-from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.sim.together import simulate_together
 from gossamer.tasks.toy import Quadratic, TinyMLP

@@ -10,8 +10,6 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from gossamer.errors import GossamerError, NonFiniteError, RunFailed
-from gossamer.measure.settings import Measure
-from gossamer.membership import persistence as stored
 from gossamer.methods import (
     DataParallel,
     DecoupledDiLoCo,
@@ -23,6 +21,8 @@ from gossamer.methods import (
     SparseLoCo,
     StreamingDiLoCo,
 )
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.membership import persistence as stored
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import (
     BrokenPath,

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 import torch
 
-from gossamer.measure.settings import Measure
+from gossamer.comm.mixing.matchings import random_matching
+from gossamer.lab.reproduce.factored_gossip import PAPER, utilisation
 from gossamer.methods import DataParallel, DiLoCo, FactoredGossip, LocalSGD
-from gossamer.mixing.matchings import random_matching
-from gossamer.reproduce.factored_gossip import PAPER, utilisation
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate

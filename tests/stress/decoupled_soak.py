@@ -32,11 +32,11 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from gossamer.core.metrics import LINK_SHORTFALL
 from gossamer.decoupled.updates.recovery import FETCHED_SNAPSHOTS, REPLAYED_UPDATES
 from gossamer.errors import GossamerError
-from gossamer.measure.settings import Measure
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
-from gossamer.metrics import LINK_SHORTFALL
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from unittest import mock
 
 from gossamer.errors import ConfigError
-from gossamer.experiments.demo import demo_runs
-from gossamer.experiments.single import simulate_prepared
+from gossamer.lab.experiments.demo import demo_runs
+from gossamer.lab.experiments.single import simulate_prepared
 from gossamer.recipe.loading import Recipe, load_recipe, shipped_recipes, variant, with_changes
 from gossamer.recipe.validation import prepare
 from gossamer.report.comparison import ALONE

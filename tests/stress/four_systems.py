@@ -38,13 +38,13 @@ from torch import Tensor, nn
 from transformers import LlamaConfig, LlamaForCausalLM
 
 import gossamer as gm
+from gossamer.core.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError
 from gossamer.program.run import Run
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult
 from gossamer.tasks.causal_lm import CausalLMTask
 from gossamer.tasks.data.tokenizer import shipped_tokenizer
-from gossamer.utils.stored_tensors import StoredTensors
 
 WORKERS = 3
 ROUNDS = 12

@@ -30,12 +30,12 @@ from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue, worker_n
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.membership.spec import SharedSettings
+from gossamer.core.host_memory import return_freed_memory
 from gossamer.methods import build_method
+from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
-from gossamer.utils.host_memory import return_freed_memory
 
 FORK = multiprocessing.get_context("fork")  # torch is imported once
 WORKERS = 3

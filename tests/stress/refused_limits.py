@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from gossamer.utils import limits
+from gossamer.core import limits
 
 CAP_BYTES = 2 * 10**9
 ALLOWED_S = 5.0

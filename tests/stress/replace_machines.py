@@ -32,8 +32,8 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.launch.site_file import read_site_file
-from gossamer.membership.protocol import WorkerStatus
 from gossamer.methods import build_method
+from gossamer.runtime.membership.protocol import WorkerStatus
 from harnesses import fleet_site
 from harnesses.order_scenarios import SYSTEMS
 from harnesses.polling import PATIENCE_S, wait_until

@@ -33,11 +33,11 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.membership.spec import SharedSettings
+from gossamer.core.host_memory import return_freed_memory
 from gossamer.methods import build_method
+from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
-from gossamer.utils.host_memory import return_freed_memory
 
 FORK = multiprocessing.get_context("fork")  # torch is imported once
 PAGE_KIB = os.sysconf("SC_PAGE_SIZE") // 1024

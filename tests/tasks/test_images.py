@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
+from gossamer.core.seeding import torch_stream
 from gossamer.deployment import _about_task, job_of
 from gossamer.errors import ConfigError
 from gossamer.methods import DiLoCo, LocalSGD
@@ -27,7 +28,6 @@ from gossamer.training.buffers import BufferLayout
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.training.task import Counts, Predicts, Prepares, Scores, Task
-from gossamer.utils.seeding import torch_stream
 
 Pairs = list[tuple[Any, Any]]
 

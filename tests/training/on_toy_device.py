@@ -38,18 +38,19 @@ from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.transport.copier import Copier, Copy
-from gossamer.codec.partial import PartialFormat
-from gossamer.codec.tile_values import TileBatch
 from gossamer.comm.checks import checksum
+from gossamer.comm.codec.partial import PartialFormat
+from gossamer.comm.codec.tile_values import TileBatch
 from gossamer.comm.context import Outgoing
+from gossamer.comm.mixing.fragments import equal_fragments
 from gossamer.comm.state import shared_tensors, tensors_by_name
 from gossamer.comm.tags import Tag
+from gossamer.core.seeding import torch_stream
+from gossamer.core.streams import on_stream
 from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.launch.recipe_session import LaunchPlan, Measurer
-from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, RECOMMENDED, Method, build_method
-from gossamer.mixing.fragments import equal_fragments
 from gossamer.program.engine.sample_counts import SampleCounts
 from gossamer.program.ranks.process_group import GroupSite
 from gossamer.program.ranks.site import ALONE
@@ -62,7 +63,7 @@ from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime import memory as runtime_memory
 from gossamer.runtime.compiling import prepare_kernels
-from gossamer.sharding import gathered
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.simulate import SimulationResult, simulate
@@ -77,10 +78,9 @@ from gossamer.training.device_room import OF_RANK, DeviceRoom, slices_on
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
+from gossamer.training.sharding import gathered
 from gossamer.training.turn import Turn
 from gossamer.training.watch import StateWatch
-from gossamer.utils.seeding import torch_stream
-from gossamer.utils.streams import on_stream
 from harnesses.coordinators import running
 from harnesses.joining import coordinator, coordinator_and_syncers
 from harnesses.notices import noticed
@@ -231,7 +231,7 @@ def test_a_sampled_js_distance_is_that_of_the_cpu() -> None:
 def test_merges_in_few_bits_give_what_they_give_on_the_cpu(
     codec: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.codec.blocks.DEVICE_BLOCK_VALUES", 100)
+    monkeypatch.setattr("gossamer.comm.codec.blocks.DEVICE_BLOCK_VALUES", 100)
     method = gm.DecoupledDiLoCo(inner_steps=2, codec=codec, codec_down=codec)
     assert_same(run(method, "toy"), run(method, "cpu"))
 
@@ -564,7 +564,7 @@ def test_ranks_wait_for_no_stream_while_idle_or_writing_copies(
     """Such a wait would fail the user's capture of a CUDA graph."""
     waits: list[Event] = []
     monkeypatch.setattr(Event, "synchronize", lambda event: waits.append(event))  # noqa: PLW0108
-    monkeypatch.setattr("gossamer.sharding.group.TICK_S", 0.01)
+    monkeypatch.setattr("gossamer.training.sharding.group.TICK_S", 0.01)
     sites = thread_sites(2)
 
     def work(site: ThreadSite) -> None:

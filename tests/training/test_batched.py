@@ -10,12 +10,13 @@ import torch
 from torch import Tensor, nn
 from torch._dynamo.testing import CompileCounterWithBackend
 
+from gossamer.core.seeding import torch_stream
 from gossamer.errors import ConfigError, NonFiniteError
-from gossamer.experiments.single import simulate_prepared
-from gossamer.measure.settings import Measure
+from gossamer.lab.experiments.single import simulate_prepared
 from gossamer.methods import DiLoCo, LocalSGD, build_method
 from gossamer.recipe.loading import build_recipe
 from gossamer.recipe.validation import prepare
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import NullListener, StopFlag
@@ -25,7 +26,6 @@ from gossamer.tasks.toy import TinyMLP
 from gossamer.training.batched import BatchedEngine
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
-from gossamer.utils.seeding import torch_stream
 
 CRASH = Faults(crashes=(CrashAt(worker=1, start=0.9, return_after=1.0),))
 SETTINGS = {

@@ -11,10 +11,10 @@ import torch
 from torch import nn
 
 import gossamer as gm
+from gossamer.comm.mixing.fragments import fragments_of
+from gossamer.comm.mixing.subsets import select_subset
 from gossamer.errors import ConfigError
 from gossamer.methods import PAPER_SUBSET, build_method
-from gossamer.mixing.fragments import fragments_of
-from gossamer.mixing.subsets import select_subset
 from gossamer.training.layout import ParameterLayout, Slot
 from harnesses.joining import PATIENCE_S, coordinator
 

@@ -13,9 +13,10 @@ from torch import Tensor, nn
 
 from gossamer.comm import outer_step
 from gossamer.comm.context import MethodState
+from gossamer.core.seeding import derive_seed, torch_stream
 from gossamer.errors import ConfigError, NonFiniteError
-from gossamer.measure.settings import Measure
 from gossamer.methods import DataParallel, DiLoCo, LocalSGD, Method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.text import TextTask
@@ -23,7 +24,6 @@ from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
-from gossamer.utils.seeding import derive_seed, torch_stream
 from harnesses.simulated_workers import run_workers
 
 AT_THE_END = Measure(every=0)

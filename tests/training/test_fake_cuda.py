@@ -15,11 +15,11 @@ from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map
 
-from gossamer.codec.partial import PartialFormat, tensor_of_masks
+from gossamer.comm.codec.partial import PartialFormat, tensor_of_masks
+from gossamer.comm.mixing.fragments import Fragment, count_for_size, equal_fragments
+from gossamer.core import streams
 from gossamer.decoupled.vectors import answers, partial_merge
-from gossamer.mixing.fragments import Fragment, count_for_size, equal_fragments
 from gossamer.training.layout import ParameterLayout, gather
-from gossamer.utils import streams
 
 pytestmark = [
     pytest.mark.extended,

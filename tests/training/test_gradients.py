@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer
 from gossamer.comm.context import Context, Round
+from gossamer.core.seeding import torch_stream
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults, SlowPhase
@@ -20,7 +21,6 @@ from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
-from gossamer.utils.seeding import torch_stream
 from harnesses import engines
 from harnesses.simulated_workers import run_workers
 

@@ -6,11 +6,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.sharding import Placement, placed
+from gossamer.core import tensors
+from gossamer.core.tensors import NORM_AT_ONCE_MAX, norm_of
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
-from gossamer.utils import tensors
-from gossamer.utils.tensors import NORM_AT_ONCE_MAX, norm_of
+from gossamer.training.sharding import Placement, placed
 from harnesses.shard_groups import shard_groups
 
 LONG = NORM_AT_ONCE_MAX + 5

@@ -9,9 +9,9 @@ from torch.utils.data import TensorDataset
 
 import gossamer as gm
 from gossamer.errors import ConfigError
-from gossamer.measure import replicas
-from gossamer.measure.sensitivity import sensitivity_of
-from gossamer.measure.settings import Measure
+from gossamer.runtime.measure import replicas
+from gossamer.runtime.measure.sensitivity import sensitivity_of
+from gossamer.runtime.measure.settings import Measure
 from gossamer.tasks.images import ImageTask
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine

@@ -13,8 +13,8 @@ import gossamer as gm
 from gossamer.cluster.export import worker_folder
 from gossamer.cluster.storage.results import write_final, write_summary
 from gossamer.deployment import job_of
-from gossamer.exporting import export_run
 from gossamer.recipe.loading import load_recipe
+from gossamer.report.exporting import export_run
 from gossamer.sim.simulate import SimulationResult
 from gossamer.training.engine import Engine
 

@@ -12,10 +12,10 @@ import gossamer as gm
 from gossamer.comm.tasks import in_background
 from gossamer.decoupled.messages import Weights, send
 from gossamer.errors import TimedOut
+from gossamer.runtime.transfer.fetch import Fetcher, serve
+from gossamer.runtime.transfer.final_weights import FinalUpdates
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.layout import gather
-from gossamer.transfer.fetch import Fetcher, serve
-from gossamer.transfer.final_weights import FinalUpdates
 from harnesses.simulated_workers import run_workers
 
 METHOD = gm.DecoupledDiLoCo(inner_steps=2, fragments=2)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from gossamer.errors import CheckpointError
-from gossamer.transfer.files import FileFetcher, Piece, WantedFile
+from gossamer.runtime.transfer.files import FileFetcher, Piece, WantedFile
 
 CONTENT = b"".join(b"%04d" % number for number in range(20))
 

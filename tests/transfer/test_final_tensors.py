@@ -10,18 +10,18 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.mixing.anchored_average import Anchored, MergeRecord
-from gossamer.sim.faults.settings import CrashAt, Faults
-from gossamer.transfer import final_tensors
-from gossamer.transfer.best_model import (
+from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord
+from gossamer.core.run_files import EMA_STEPS
+from gossamer.runtime.transfer import final_tensors
+from gossamer.runtime.transfer.best_model import (
     BestHistory,
     SavedBest,
     find_lost_best,
     share_best,
     share_first,
 )
-from gossamer.transfer.final_average import average_replicas
-from gossamer.utils.run_files import EMA_STEPS
+from gossamer.runtime.transfer.final_average import average_replicas
+from gossamer.sim.faults.settings import CrashAt, Faults
 from harnesses.simulated_workers import run_workers
 
 WIDTH = 200

@@ -8,9 +8,9 @@ import torch
 
 from gossamer.cli import run
 from gossamer.cluster.storage.host_copies import HostCopies
-from gossamer.codec.payloads import decode_into, encoded
+from gossamer.comm.codec.payloads import decode_into, encoded
+from gossamer.core.debug_log import is_debug_line, start_debug_log
 from gossamer.outer.nesterov import nesterov_step_
-from gossamer.utils.debug_log import is_debug_line, start_debug_log
 
 
 @pytest.mark.parametrize(("level", "count"), [("", 0), ("info", 1), ("DEBUG", 2)])

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 import torch
 
-from gossamer.utils.eager import uncompiled
+from gossamer.core.eager import uncompiled
 
 
 @pytest.mark.extended

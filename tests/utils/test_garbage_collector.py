@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from gossamer.measure.settings import Measure
+from gossamer.core.gc_tuning import large_imports, light_collector
 from gossamer.methods import DiLoCo
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import PureNoise
-from gossamer.utils.gc_tuning import large_imports, light_collector
 
 
 @pytest.fixture(autouse=True)

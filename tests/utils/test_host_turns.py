@@ -7,10 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from gossamer.utils import host_turns
+from gossamer.core import host_turns
 
 HOLDER = """
-from gossamer.utils.host_turns import in_turn
+from gossamer.core.host_turns import in_turn
 with in_turn("work", 1):
     print(flush=True)
     input()

@@ -6,8 +6,8 @@ import platform
 import pytest
 import torch
 
+from gossamer.core.private import set_private
 from gossamer.errors import ConfigError
-from gossamer.utils.private import set_private
 
 
 class Loader(torch.utils.data.DataLoader):

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import gossamer as gm
 from gossamer.cluster.job import Job
+from gossamer.core.protocols import implements
 from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.task import Prepares
-from gossamer.utils.protocols import implements
 
 
 class Wrapper:

@@ -6,7 +6,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.utils.seeding import derive_seed, stream, torch_stream
+from gossamer.core.seeding import derive_seed, stream, torch_stream
 
 GOLDEN = 8655595027085619628
 PART = st.integers() | st.text()

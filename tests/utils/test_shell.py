@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from gossamer.core import shell
 from gossamer.errors import ConfigError
-from gossamer.utils import shell
 
 ROOT = Path(__file__).parents[2]
 

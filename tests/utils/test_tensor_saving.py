@@ -9,8 +9,8 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from gossamer.utils import tensor_saving
-from gossamer.utils.tensor_saving import save_atomically
+from gossamer.core import tensor_saving
+from gossamer.core.tensor_saving import save_atomically
 
 
 def test_the_file_has_the_tensors_and_the_usual_permissions(tmp_path: Path) -> None:

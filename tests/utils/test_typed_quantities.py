@@ -8,14 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.errors import ConfigError
-from gossamer.plan.hardware import GPUS, parse_gpus
-from gossamer.plan.links import changed, network_of
-from gossamer.plan.question import PlannedSite
-from gossamer.plan.sweep import parse_sweep
-from gossamer.recipe.loading import load_recipe, with_changes
-from gossamer.sim.network.settings import Network
-from gossamer.utils.units import (
+from gossamer.core.units import (
     format_bytes,
     format_count,
     format_duration,
@@ -27,6 +20,13 @@ from gossamer.utils.units import (
     write_duration,
     write_rate,
 )
+from gossamer.errors import ConfigError
+from gossamer.lab.plan.hardware import GPUS, parse_gpus
+from gossamer.lab.plan.links import changed, network_of
+from gossamer.lab.plan.question import PlannedSite
+from gossamer.lab.plan.sweep import parse_sweep
+from gossamer.recipe.loading import load_recipe, with_changes
+from gossamer.sim.network.settings import Network
 
 Parser = Callable[[object], float]
 PARSERS = (parse_count, parse_duration, parse_latency, parse_rate, parse_size)

@@ -6,10 +6,10 @@ It compares two configurations (`Job.configuration`), for the coordinator and fo
 from collections.abc import Mapping
 from typing import Any
 
+from gossamer.core.settings import Scope, Settings, keys_with
 from gossamer.errors import ConfigError
 from gossamer.methods import METHODS
 from gossamer.methods.auto_outer import OuterMethod
-from gossamer.settings import Scope, Settings, keys_with
 from gossamer.training.settings import Training
 
 Changes = dict[str, list[Any]]

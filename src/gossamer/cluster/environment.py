@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.net.link_options import LinkOptions
+from gossamer.core.urls import COPIED_TO, below
 from gossamer.errors import ConfigError
-from gossamer.utils.urls import COPIED_TO, below
 
 PREFIX = "GOSSAMER_"
 REAPER = "gossamer.launch.reaper"  # the module through which a launcher starts a program

@@ -20,31 +20,31 @@ from gossamer.cluster.storage.checkpoint import EVALUATES_ANCHOR, SHARED_MODEL
 from gossamer.cluster.storage.results import read_summary
 from gossamer.cluster.storage.selection import read_label, select_models
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
-from gossamer.errors import CheckpointError, ConfigError
-from gossamer.mixing.anchored_average import (
+from gossamer.comm.mixing.anchored_average import (
     ANCHOR,
     RECORD,
     FinalWeights,
     MergeRecord,
     sample_slices,
 )
-from gossamer.mixing.merge import mean_of, weighted_average
+from gossamer.comm.mixing.merge import mean_of, weighted_average
+from gossamer.core.checkpoint_folders import is_empty, written_atomically
+from gossamer.core.heartbeat import beating_while_written
+from gossamer.core.protocols import implements
+from gossamer.core.run_files import EMA_STEPS, EMA_WEIGHTS, OUTSIDE_MODEL
+from gossamer.core.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
+from gossamer.core.run_files import worker_folder as worker_folder  # noqa: PLC0414
+from gossamer.core.signatures import signature_of
+from gossamer.core.stored_tensors import StoredTensors, read_values
+from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.printing import without_transformers_bars
-from gossamer.sharding import ShardedTensor, gathered
 from gossamer.tasks.models.portable import make_portable
 from gossamer.training.engine import Engine
 from gossamer.training.layout import plain_name
+from gossamer.training.sharding import ShardedTensor, gathered
 from gossamer.training.task import Exports
 from gossamer.training.trial_export import failure_of, small_state
-from gossamer.utils.checkpoint_folders import is_empty, written_atomically
-from gossamer.utils.heartbeat import beating_while_written
-from gossamer.utils.protocols import implements
-from gossamer.utils.run_files import EMA_STEPS, EMA_WEIGHTS, OUTSIDE_MODEL
-from gossamer.utils.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
-from gossamer.utils.run_files import worker_folder as worker_folder  # noqa: PLC0414
-from gossamer.utils.signatures import signature_of
-from gossamer.utils.stored_tensors import StoredTensors, read_values
 
 Vectors = tuple[Tensor, Tensor, Tensor]  # parameters [P], buffers [B], counters [I]
 VECTORS = ("parameters", "buffers", "counters")
@@ -141,7 +141,7 @@ def read_average(
 ) -> Vectors:
     """Return the average of the workers' vectors in files; see `read_vectors`.
 
-    The bits are those of `gossamer.measure.replicas.average`, but one file is read at a time: the
+    The bits are those of `gossamer.runtime.measure.replicas.average`, but one file is read at a time: the
     models of all workers may not fit into memory. Learners' files give their `final_model`.
 
     Args:

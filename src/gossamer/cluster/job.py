@@ -12,13 +12,15 @@ from torch import Tensor
 
 from gossamer.cluster.settings import USER_TASK
 from gossamer.cluster.storage.results import write_final
-from gossamer.measure.costs import Tally, Workload
-from gossamer.membership.protocol import OwnData, View
-from gossamer.membership.settings import Interval
-from gossamer.membership.spec import Moments, RunSpec, SharedSettings
+from gossamer.comm.mixing.anchored_average import Anchored
+from gossamer.core.protocols import implements
+from gossamer.core.run_files import FINAL
 from gossamer.methods.base import Method, training_of
-from gossamer.mixing.anchored_average import Anchored
 from gossamer.runtime.data_balance import DatasetSize
+from gossamer.runtime.measure.costs import Tally, Workload
+from gossamer.runtime.membership.protocol import OwnData, View
+from gossamer.runtime.membership.settings import Interval
+from gossamer.runtime.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.runtime.memory import free_bytes, plan_memory
 from gossamer.runtime.workload import recipe_workload
 from gossamer.training.devices import device_name, find_device
@@ -29,8 +31,6 @@ from gossamer.training.step_watcher import WholeStep
 from gossamer.training.task import Prepares, Task
 from gossamer.training.trial_export import check_export
 from gossamer.training.turn import Turn
-from gossamer.utils.protocols import implements
-from gossamer.utils.run_files import FINAL
 
 
 class StepEngine(Protocol):

@@ -19,10 +19,10 @@ from pathlib import Path
 
 from gossamer.cluster.outcome import OUTCOME_VARIABLE, is_launched
 from gossamer.cluster.site_name import site_name
-from gossamer.membership.protocol import FILES_COMPARED, ProgramFingerprint
+from gossamer.core.command_lines import without_values, words_of
+from gossamer.core.files import write_atomically
 from gossamer.printing import printable
-from gossamer.utils.command_lines import without_values, words_of
-from gossamer.utils.files import write_atomically
+from gossamer.runtime.membership.protocol import FILES_COMPARED, ProgramFingerprint
 
 PROGRAM_VARIABLE = "GOSSAMER_PROGRAM"
 JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")

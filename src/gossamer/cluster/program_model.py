@@ -25,11 +25,11 @@ from gossamer.cluster.export import (
 from gossamer.cluster.storage.loading import EXTRA_STATE, OTHER_WEIGHTS, WEIGHTS, Loading
 from gossamer.cluster.storage.read_back import read_back
 from gossamer.cluster.storage.tensor_file import write_tensors
-from gossamer.sharding import gathered
+from gossamer.core.protocols import implements
+from gossamer.core.signatures import signature_of
+from gossamer.core.stored_tensors import StoredTensors
+from gossamer.training.sharding import gathered
 from gossamer.training.watch import extra_state_owners
-from gossamer.utils.protocols import implements
-from gossamer.utils.signatures import signature_of
-from gossamer.utils.stored_tensors import StoredTensors
 
 
 def save_program_model(

@@ -9,12 +9,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from gossamer.measure.pooled import missing_note
-from gossamer.membership.protocol import Status, Trouble
-from gossamer.metrics import mean
+from gossamer.core.metrics import mean
+from gossamer.core.units import format_duration
 from gossamer.notices import hides_details
 from gossamer.printing import bars_cleared, folded
-from gossamer.utils.units import format_duration
+from gossamer.runtime.measure.pooled import missing_note
+from gossamer.runtime.membership.protocol import Status, Trouble
 
 LINE_EVERY_S = 5.0
 WITHIN_ROUND_EVERY_S = 30.0  # only the step is new in these lines

@@ -16,9 +16,9 @@ from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.relay.protocol import FRAME_BYTES
 from gossamer.cluster.relay.server import WINDOW_BYTES, RelayService, relay_connections
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.membership.protocol import Roster
-from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.notices import notify
+from gossamer.runtime.membership.protocol import Roster
+from gossamer.runtime.membership.spec import NEWCOMERS_MAX
 
 
 async def serve_relay(

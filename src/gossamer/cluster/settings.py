@@ -7,19 +7,19 @@ from pydantic import Field, model_validator
 
 from gossamer.cluster.changes import check_changes
 from gossamer.cluster.net.addresses import join_address, split_address
+from gossamer.core.fingerprint import first_difference
+from gossamer.core.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
+from gossamer.core.settings import Scope
+from gossamer.core.text_files import find_file
+from gossamer.core.tracking import TrackerName
+from gossamer.core.units import Duration
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
-from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
-from gossamer.membership.settings import FoundingSettings
-from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.outer.rule import outer_values_in
-from gossamer.settings import Scope
-from gossamer.tracking import TrackerName
-from gossamer.utils.fingerprint import first_difference
-from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
-from gossamer.utils.text_files import find_file
-from gossamer.utils.units import Duration
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.membership.records import ALIVE, MemberRecord, check_none_left_behind
+from gossamer.runtime.membership.settings import FoundingSettings
+from gossamer.runtime.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
 
 COORDINATOR_PORT = 7700
 USER_TASK = {"name": "own"}

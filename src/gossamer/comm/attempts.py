@@ -13,8 +13,8 @@ from gossamer.comm.context import Context, Read, Transfer
 from gossamer.comm.receiving import Missed, receive_all, receive_contributions
 from gossamer.comm.segments import Flight, Pipeline, average_chunk
 from gossamer.comm.tags import Tag
-from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import new_like
+from gossamer.training.sharding import ShardedTensor
 
 
 class _Attempt:

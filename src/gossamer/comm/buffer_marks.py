@@ -13,9 +13,9 @@ from itertools import accumulate, pairwise
 import torch
 from torch import Tensor
 
-from gossamer.sharding.crc import crc32
 from gossamer.training.layout import merge
 from gossamer.training.replica import Replica
+from gossamer.training.sharding.crc import crc32
 
 KIND = "buffer_marks"
 _BITS = 32

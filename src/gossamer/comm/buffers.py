@@ -15,9 +15,9 @@ from gossamer.comm import buffer_marks
 from gossamer.comm.checks import checked
 from gossamer.comm.collectives import average_survivors, continue_with
 from gossamer.comm.context import Context, Round
+from gossamer.comm.mixing.matchings import partner_of, random_matching
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CommError
-from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.training.layout import gather, scatter
 
 

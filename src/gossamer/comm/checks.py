@@ -14,12 +14,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossamer.core.streams import read_back
+from gossamer.core.tensors import is_finite, raw_bytes
 from gossamer.errors import PayloadCorrupt
-from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks
 from gossamer.training.devices import to_host
 from gossamer.training.layout import in_one_piece
-from gossamer.utils.streams import read_back
-from gossamer.utils.tensors import is_finite, raw_bytes
+from gossamer.training.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks
 
 _FEW = 2048  # values
 _PLAIN_TYPES = (torch.float32, torch.float64, torch.uint8)  # of them numpy makes arrays

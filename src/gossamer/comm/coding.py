@@ -21,16 +21,16 @@ from functools import cache, partial
 import torch
 from torch import Tensor
 
-from gossamer.codec import PLAIN, codec_of, decode_into, encoded
-from gossamer.codec.base import as_bytes, from_bytes
-from gossamer.codec.blocks import BlockCodec
-from gossamer.codec.payloads import block_codec_of, precise_codec
 from gossamer.comm.checks import Digest, checked
+from gossamer.comm.codec import PLAIN, codec_of, decode_into, encoded
+from gossamer.comm.codec.base import as_bytes, from_bytes
+from gossamer.comm.codec.blocks import BlockCodec
+from gossamer.comm.codec.payloads import block_codec_of, precise_codec
+from gossamer.comm.mixing.merge import mean_of, weighted_average
+from gossamer.core.tensors import as_one_call
 from gossamer.errors import EncodingError, PayloadCorrupt
-from gossamer.mixing.merge import mean_of, weighted_average
-from gossamer.sharding import gathered
 from gossamer.training.layout import blocks_of, has_blocks, new_like
-from gossamer.utils.tensors import as_one_call
+from gossamer.training.sharding import gathered
 
 _Piece = tuple[int, str]  # values, and the codec that they are written by
 _UNSETTLED = ".unsettled"  # the encoding error of a letter that is not yet known to be merged
@@ -89,7 +89,7 @@ class Encoding:
             parameters. None without a codec.
         keeps_error: a learner leaves the rounding error of an answer in its weights.
         keeps_error_down: a syncer adds the rounding error of an update to its next outer step.
-        has_partial_merges: slow links get the payloads of `gossamer.codec.partial`.
+        has_partial_merges: slow links get the payloads of `gossamer.comm.codec.partial`.
     """
 
     codec: str = PLAIN

@@ -5,11 +5,11 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from gossamer.codec import PLAIN
+from gossamer.comm.codec import PLAIN
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round
+from gossamer.core.forks import private
 from gossamer.training.layout import has_blocks, new_like
-from gossamer.utils.forks import private
 
 
 class CommonVectors:

@@ -14,16 +14,16 @@ from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
-from gossamer.codec import PLAIN, codec_of
 from gossamer.comm.buffers import synchronise_buffers
+from gossamer.comm.codec import PLAIN, codec_of
 from gossamer.comm.coding import AS_IS
 from gossamer.comm.collectives import all_reduce_until_complete, gather_numbers
 from gossamer.comm.context import Context, Round
 from gossamer.comm.link_probe import probe_links
+from gossamer.comm.mixing.slice_sizes import SLICE_CODEC, Exchanges, fitting_share
 from gossamer.comm.slice_average import SliceAverage, SliceState
 from gossamer.comm.slow_links import slices_of
-from gossamer.metrics import EFFECTIVE_STEPS, SLICE_TIMES
-from gossamer.mixing.slice_sizes import SLICE_CODEC, Exchanges, fitting_share
+from gossamer.core.metrics import EFFECTIVE_STEPS, SLICE_TIMES
 from gossamer.notices import notify
 from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import copy_of

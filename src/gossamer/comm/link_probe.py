@@ -2,8 +2,8 @@
 
 from gossamer.comm.collectives import average_survivors, gather_numbers
 from gossamer.comm.context import Context, Round
+from gossamer.comm.mixing.slice_sizes import NOISE_S, Exchanges, all_reduce_vectors, is_too_slow
 from gossamer.comm.slow_links import slices_of
-from gossamer.mixing.slice_sizes import NOISE_S, Exchanges, all_reduce_vectors, is_too_slow
 from gossamer.training.layout import gather
 
 _PROBE_SHARES = (1 / 256, 1 / 64, 1 / 16, 1 / 4, 1.0)  # of the model

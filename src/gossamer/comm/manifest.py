@@ -17,10 +17,14 @@ from typing import Any, Literal, get_args
 import torch
 from torch import Tensor
 
-from gossamer.codec.logarithm import largest_size, log_bytes, log_decoded, log_encoded
+from gossamer.comm.codec.logarithm import largest_size, log_bytes, log_decoded, log_encoded
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.core.heartbeat import beat
+from gossamer.core.tensors import is_finite
 from gossamer.errors import EncodingError
-from gossamer.sharding import (
+from gossamer.training.devices import to_host
+from gossamer.training.layout import blocks_of
+from gossamer.training.sharding import (
     LocalShard,
     Placement,
     ShardedTensor,
@@ -30,10 +34,6 @@ from gossamer.sharding import (
     on_ranks,
     placed,
 )
-from gossamer.training.devices import to_host
-from gossamer.training.layout import blocks_of
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.tensors import is_finite
 
 PART_VALUES = 1 << 22
 """The most values in one message, and so the most that is held in addition to the state."""
@@ -41,7 +41,7 @@ PART_VALUES = 1 << 22
 Writing = Literal["exact", "fp24", "bf16", "log8", "zero"]
 """The form in which values are sent.
 
-As they are; fp32 rounded to three bytes or two; in one byte (see `codec.logarithm`); or not at all,
+As they are; fp32 rounded to three bytes or two; in one byte (see `comm.codec.logarithm`); or not at all,
 so that the joiner begins with zeros.
 """
 

@@ -6,10 +6,10 @@ import math
 from torch import Tensor
 
 from gossamer.comm.context import Context, Round
+from gossamer.comm.mixing.meetings import Meeting, meetings_of_round
+from gossamer.comm.mixing.topologies import Topology
 from gossamer.comm.neighbours import exchange
 from gossamer.comm.shown import PeerView
-from gossamer.mixing.meetings import Meeting, meetings_of_round
-from gossamer.mixing.topologies import Topology
 
 
 class WaitableCounter:

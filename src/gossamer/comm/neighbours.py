@@ -13,14 +13,14 @@ from torch import Tensor
 
 from gossamer.comm import buffer_marks
 from gossamer.comm.context import Context, Read, Round, Transfer
+from gossamer.comm.mixing.data_weights import hastings_row
 from gossamer.comm.shown import PeerView
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.core.tensors import as_one_call
 from gossamer.errors import CommError
-from gossamer.mixing.data_weights import hastings_row
-from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of, gather, scatter, temporary
-from gossamer.utils.tensors import as_one_call
+from gossamer.training.sharding import elementwise
 
 
 async def exchange(
@@ -150,7 +150,7 @@ async def mix_neighbours(
         kind: what the bytes are for, in the ledger.
         values: this worker's vector; overwritten.
         neighbours: (peer, W_ij), sorted by peer; both ends give the same weight. See
-            `MixingGraph.neighbours`, and for data weights `mixing.data_weights.weighted_row`.
+            `MixingGraph.neighbours`, and for data weights `comm.mixing.data_weights.weighted_row`.
         step: position in the round, where a round has several.
         traffic: `CONTROL` goes without a codec.
         coding, origin: see `PeerView`.

@@ -11,10 +11,10 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.manifest import round_as_sent_
 from gossamer.comm.rounding import ROUNDED_ANCHOR, AnchorState
 from gossamer.comm.shown import non_finite
+from gossamer.core.tensors import is_finite
 from gossamer.outer.nesterov import nesterov_step_
-from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of
-from gossamer.utils.tensors import is_finite
+from gossamer.training.sharding import elementwise
 
 
 async def outer_gradient(ctx: Context, start: Tensor, *, just_trained: bool = False) -> Tensor:

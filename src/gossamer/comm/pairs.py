@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from gossamer.comm.context import Context, Read, Round
+from gossamer.comm.mixing.data_weights import shares_among
+from gossamer.comm.mixing.matchings import partner_of, random_matching
 from gossamer.comm.shown import PeerView
+from gossamer.core.tensors import as_one_call
 from gossamer.errors import CommError
-from gossamer.mixing.data_weights import shares_among
-from gossamer.mixing.matchings import partner_of, random_matching
-from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of
-from gossamer.utils.tensors import as_one_call
+from gossamer.training.sharding import elementwise
 
 
 def random_partner(ctx: Context, round_: Round, name: str = "mix") -> int | None:

@@ -21,8 +21,8 @@ from gossamer.comm.coding import AS_IS
 from gossamer.comm.collectives import all_reduce_until_complete, average_survivors, continue_with
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.traffic import CONTROL
-from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of, copy_of, new_like
+from gossamer.training.sharding import elementwise
 
 ORIGIN = "origin"
 _LAST_MEAN = "last_mean"  # in `residuals`, which no donor hands on

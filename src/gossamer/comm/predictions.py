@@ -14,17 +14,17 @@ from torch import Tensor
 from gossamer.comm.checks import check_alike
 from gossamer.comm.collectives import average_survivors
 from gossamer.comm.context import Context, Round
-from gossamer.comm.shown import non_finite
-from gossamer.comm.tags import Tag
-from gossamer.comm.traffic import CONTROL
-from gossamer.errors import CommError, PayloadCorrupt
-from gossamer.measure.divergence import js_distance
-from gossamer.measure.sampled_divergence import (
+from gossamer.comm.divergence import js_distance
+from gossamer.comm.sampled_divergence import (
     SAMPLE_WIDTH,
     distance_of_halves,
     half_divergences,
     sample_classes,
 )
+from gossamer.comm.shown import non_finite
+from gossamer.comm.tags import Tag
+from gossamer.comm.traffic import CONTROL
+from gossamer.errors import CommError, PayloadCorrupt
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.probes import POSITIONS_MAX
 

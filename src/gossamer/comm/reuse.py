@@ -9,12 +9,12 @@ from contextlib import contextmanager
 
 from torch import Tensor
 
-from gossamer.codec import PLAIN, codec_of
-from gossamer.codec.kernels import LARGE_VALUES
+from gossamer.comm.codec import PLAIN, codec_of
+from gossamer.comm.codec.kernels import LARGE_VALUES
 from gossamer.comm.context import Context
-from gossamer.mixing.fragments import Fragment
-from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, elementwise, on_ranks
-from gossamer.utils.host_memory import keep_blocks, keeping_blocks
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.core.host_memory import keep_blocks, keeping_blocks
+from gossamer.training.sharding import LocalShard, ShardedTensor, ShardGroup, elementwise, on_ranks
 
 
 @contextmanager

@@ -17,11 +17,11 @@ from gossamer.comm.agreement import digest_of
 from gossamer.comm.checks import Digest, clipped, has_equals
 from gossamer.comm.coding import AS_IS, Averaged, EncodedVector
 from gossamer.comm.context import Context, Transfer
+from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.comm.shown import encoding_errors
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import CommError
-from gossamer.mixing.data_weights import shares_among
 
 SEGMENTS_MAX = 8  # a link that fails is noticed after the first, and the rest does without it
 SEGMENT_MESSAGES_MAX = 64  # segments times workers: each worker sends so many pieces, twice

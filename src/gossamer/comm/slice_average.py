@@ -22,8 +22,8 @@ from gossamer.comm.coding import Coding
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import OPTIONAL, Context, MethodState, Round
 from gossamer.comm.manifest import round_as_sent_
+from gossamer.comm.mixing.slice_sizes import FINAL_CODEC, SLICE_CODEC
 from gossamer.comm.shown import encoding_errors
-from gossamer.mixing.slice_sizes import FINAL_CODEC, SLICE_CODEC
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import copy_of, gather, new_like, scatter, subtract_from_

@@ -21,12 +21,12 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Context, Round
+from gossamer.comm.mixing.data_weights import normalised
 from gossamer.comm.neighbours import exchange, mix_accepted_, swap
 from gossamer.comm.news import News, Row
 from gossamer.comm.shown import PeerView
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
-from gossamer.mixing.data_weights import normalised
 from gossamer.training.layout import gather, pieces_in
 
 SLOW_RATIO = 2.5  # to the best link; equal links differ by up to 2 where exchanges share them
@@ -124,7 +124,7 @@ class TimedMix:
         inner_steps: H.
         budget: see `is_slow`.
         closes_ring: the graph is a ring with equal weights, in which any two may become peers.
-        masses: see `gossamer.mixing.data_weights.GossipRow`.
+        masses: see `gossamer.comm.mixing.data_weights.GossipRow`.
     """
 
     _report: LinkReport  # from `begin` on

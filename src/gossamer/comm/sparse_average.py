@@ -1,6 +1,6 @@
 """The average of sparse messages: each worker sends the largest values of a vector to all others.
 
-The messages (`codec.chunks`) are gathered, and every worker combines the same ones in the same
+The messages (`comm.codec.chunks`) are gathered, and every worker combines the same ones in the same
 order, so all get the same bits and the mean is not compressed again.
 """
 
@@ -9,14 +9,14 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gossamer.codec.chunks import CHUNK_VALUES, ChunkFormat
 from gossamer.comm.checks import clipped, has_equals
+from gossamer.comm.codec.chunks import CHUNK_VALUES, ChunkFormat
 from gossamer.comm.collectives import all_gather_until_agreed
 from gossamer.comm.context import Context, Round
 from gossamer.comm.segments import EQUAL_WORK, note_clipped
 from gossamer.comm.shown import encoding_errors
 from gossamer.errors import EncodingError, PayloadCorrupt
-from gossamer.sharding import gathered
+from gossamer.training.sharding import gathered
 
 __all__ = ["CHUNK_VALUES", "SparseAverage"]
 

@@ -8,15 +8,15 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import MethodState
+from gossamer.core.forks import has_loop, private
+from gossamer.core.run_files import EMA_STEPS
+from gossamer.core.stored_tensors import DTYPE_NAMES
 from gossamer.errors import ConfigError
-from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, on_ranks, posted
-from gossamer.sharding.group import uses_device
 from gossamer.stored.states import open_progress
 from gossamer.training.devices import to_device
 from gossamer.training.replica import Replica
-from gossamer.utils.forks import has_loop, private
-from gossamer.utils.run_files import EMA_STEPS
-from gossamer.utils.stored_tensors import DTYPE_NAMES
+from gossamer.training.sharding import LocalShard, ShardedTensor, ShardGroup, on_ranks, posted
+from gossamer.training.sharding.group import uses_device
 
 PROGRESS = (
     "steps_completed",

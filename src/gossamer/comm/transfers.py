@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from gossamer.core.units import format_bytes, format_duration
 from gossamer.notices import notify
-from gossamer.utils.units import format_bytes, format_duration
 
 QUIET_S = 10.0
 WEIGHTS_BYTES = "weights_bytes"  # this and the next have a record for each transfer

@@ -1,11 +1,10 @@
-"""The choice among the costs in `gossamer.mixing.costs`, by a run's codec and size."""
+"""The choice among the costs in `gossamer.comm.mixing.costs`, by a run's codec and size."""
 
-from gossamer.codec import PLAIN
-from gossamer.codec.kernels import LARGE_VALUES
-from gossamer.codec.partial import PartialFormat
-from gossamer.codec.payloads import has_kernels
-from gossamer.decoupled.letters import LetterContext
-from gossamer.mixing.costs import (
+from gossamer.comm.codec import PLAIN
+from gossamer.comm.codec.kernels import LARGE_VALUES
+from gossamer.comm.codec.partial import PartialFormat
+from gossamer.comm.codec.payloads import has_kernels
+from gossamer.comm.mixing.costs import (
     COMPILED,
     MASK_PRODUCTS,
     NOT_COMPILED,
@@ -14,6 +13,7 @@ from gossamer.mixing.costs import (
     MergeWork,
     factor_products,
 )
+from gossamer.decoupled.letters import LetterContext
 
 
 def costs_with(codec: str, num_values: float) -> MergeCosts:

@@ -11,8 +11,9 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from gossamer.codec.partial import PartialFormat
+from gossamer.comm.codec.partial import PartialFormat
 from gossamer.comm.context import OPTIONAL, MethodState
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import (
     PaperPull,
@@ -22,10 +23,9 @@ from gossamer.decoupled.messages import (
 )
 from gossamer.decoupled.rule import MergeRule
 from gossamer.decoupled.updates.fragment_record import FragmentRecord, Work
-from gossamer.mixing.fragments import Fragment
-from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import TrainReport
+from gossamer.training.sharding import ShardedTensor
 
 SENT = "sent."  # key prefix of sent weights or payloads in `residuals`, which joiners never get
 _ANSWERS_KEPT = 2  # of a fragment, while no update says which of them was merged

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.learner import LearnerState, accept
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import (
@@ -15,7 +16,6 @@ from gossamer.decoupled.messages import (
 )
 from gossamer.decoupled.updates.fragment_record import FragmentRecord
 from gossamer.decoupled.updates.recovery import GlobalWeights
-from gossamer.mixing.fragments import Fragment
 
 
 @dataclass

@@ -9,9 +9,12 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from gossamer.codec.blocks import BlockCodec
-from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.codec.blocks import BlockCodec
+from gossamer.comm.codec.payloads import block_codec_of
 from gossamer.comm.coding import Coding
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.comm.mixing.merge import merge_fragment
+from gossamer.core.host_memory import keeping_blocks
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.merging.rounding import codec_of_payload
 from gossamer.decoupled.rule import MergeRule
@@ -20,10 +23,7 @@ from gossamer.decoupled.vectors.block_merge import (
     merge_by_blocks,
     payload_readers,
 )
-from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.merge import merge_fragment
 from gossamer.training.layout import gather, has_blocks, new_like
-from gossamer.utils.host_memory import keeping_blocks
 
 _KEPT_BYTES_MAX = 1 << 29
 

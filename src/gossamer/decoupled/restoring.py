@@ -8,7 +8,9 @@ learner has later merges, only those cross a link.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from gossamer.codec.partial import DENSE
+from gossamer.comm.codec.partial import DENSE
+from gossamer.comm.mixing.costs import MergeWork
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.comm.transfers import announced
 from gossamer.decoupled.letters import LOST, LetterContext
 from gossamer.decoupled.messages import (
@@ -23,8 +25,6 @@ from gossamer.decoupled.reports import Reports, warn_of_restoring
 from gossamer.decoupled.syncer import GlobalModel
 from gossamer.decoupled.token_budget import Tally
 from gossamer.decoupled.updates.recovery import CATCHING_UP, GlobalWeights
-from gossamer.mixing.costs import MergeWork
-from gossamer.mixing.fragments import Fragment
 
 
 @dataclass

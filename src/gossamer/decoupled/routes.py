@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import Answer, AnswerToRelay, Report, send
 from gossamer.decoupled.rule import MergeRule
 from gossamer.decoupled.shards import in_charge, owners_of
-from gossamer.mixing.fragments import Fragment
 
 
 class Routes:

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
+from gossamer.comm.mixing.schedule import Schedule
 from gossamer.decoupled.merging.outer_step import FixedRule, IntervalRule, OuterRule
-from gossamer.mixing.schedule import Schedule
 from gossamer.outer.rule import OuterValues
 
 _AVERAGING = FixedRule(OuterValues(1.0, 0.0))

@@ -1,7 +1,7 @@
 """One syncer's link and memory limit a run, so several can divide the fragments or the learners.
 
 `ByFragment`: each merges fragments of its own, of which it alone has the state, from all learners.
-A single syncer merges all of them. Among spread syncers they move (`gossamer.membership.shares`).
+A single syncer merges all of them. Among spread syncers they move (`gossamer.runtime.membership.shares`).
 
 `ByLearner`: each is at the site of learners of its own, and all hold copies of the whole state.
 Each fragment has a syncer in charge, which gathers outer gradients from the others, merges them and
@@ -29,6 +29,7 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Coding
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.letters import LOST, LetterContext
 from gossamer.decoupled.merging.outer_step import Occasion, OuterState
 from gossamer.decoupled.merging.plan import MergePlan
@@ -47,7 +48,6 @@ from gossamer.decoupled.messages import (
 )
 from gossamer.decoupled.rule import MergeRule
 from gossamer.errors import EncodingError
-from gossamer.mixing.fragments import Fragment
 from gossamer.outer.zero_pages import clear
 from gossamer.training.layout import gather, scatter, subtract_from_
 

@@ -12,6 +12,8 @@ from typing import Any, ClassVar, NamedTuple
 from torch import Tensor
 
 from gossamer.comm.context import OPTIONAL, MethodState
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.comm.mixing.merge import token_weight
 from gossamer.comm.state import make_room
 from gossamer.decoupled.letters import LOST, LetterContext
 from gossamer.decoupled.merging.outer_step import Occasion, OuterState
@@ -20,8 +22,6 @@ from gossamer.decoupled.messages import Answer, RestoredWeights
 from gossamer.decoupled.rule import MergeRule
 from gossamer.decoupled.shards import ByFragment, ByLearner
 from gossamer.decoupled.updates.downlink import FED_BACK, KEPT_ERROR, UpdateSender
-from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.merge import token_weight
 from gossamer.outer.zero_pages import free
 
 type MergedWork = list[tuple[int, int]]

@@ -3,6 +3,9 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.comm.mixing.merge import APART_STEPS
+from gossamer.core.metrics import EFFECTIVE_STEPS
 from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.merge_watch import MergeWatch, Unmerged
@@ -11,9 +14,6 @@ from gossamer.decoupled.routes import Routes
 from gossamer.decoupled.rule import MergeRule
 from gossamer.decoupled.token_budget import RoundLength
 from gossamer.decoupled.updates.fragment_record import Work
-from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.merge import APART_STEPS
 
 
 class WorkAccount:

@@ -16,6 +16,8 @@ from torch import Tensor
 from gossamer.cluster.storage.read_back import tensor_files
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
+from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.tensors import raw_bytes
 from gossamer.integrations.hooks import wrapped
 from gossamer.program.ranks.site import named_parameters
 from gossamer.program.state.held_weights import is_shard
@@ -25,8 +27,6 @@ from gossamer.program.state.parameters import sampled
 from gossamer.program.state.projection_trace import is_plain
 from gossamer.program.trainer_run import TrainerRun
 from gossamer.training.model_tensors import persistent_buffers
-from gossamer.utils.stored_tensors import StoredTensors
-from gossamer.utils.tensors import raw_bytes
 
 # 1 is its version. Some loaders take every `*.safetensors` in a folder for a part of the model.
 INDEX = "gossamer-index-1.tensors"

@@ -9,10 +9,10 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.measure.pooled import workers_named
-from gossamer.metrics import NAMES_MAX, is_name
+from gossamer.core.metrics import NAMES_MAX, is_name
 from gossamer.notices import notify
 from gossamer.program.trainer_run import TrainerRun
+from gossamer.runtime.measure.pooled import workers_named
 
 _HELD_OUT = ("val", "eval", "loss/val")
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time")

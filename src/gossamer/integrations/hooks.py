@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.utils.private import get_private
+from gossamer.core.private import get_private
 
 
 def wrap(owner: object, name: str, around: Callable[..., Any]) -> None:

@@ -8,10 +8,10 @@ from concurrent.futures import Future
 from importlib import import_module
 from typing import Any
 
+from gossamer.core.signatures import signature_of
 from gossamer.integrations.hooks import wrap, wrapped
 from gossamer.notices import notify
 from gossamer.program.trainer_site import TrainerSite
-from gossamer.utils.signatures import signature_of
 
 
 class HubUploads:

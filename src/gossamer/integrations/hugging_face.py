@@ -13,6 +13,8 @@ from weakref import WeakSet
 from torch import nn
 from torch.utils.data import IterableDataset
 
+from gossamer.core.shell import needs_extra
+from gossamer.core.versions import check_versions
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.integrations.best_checkpoint import (
     evaluate_merged_model,
@@ -49,8 +51,6 @@ from gossamer.program.schedule.hyperparameters import values_in, warn_of_restore
 from gossamer.program.schedule.run_length import LENGTHS_APART
 from gossamer.program.trainer_data import shuffle_anew
 from gossamer.program.trainer_run import MARK, TrainerRun
-from gossamer.utils.shell import needs_extra
-from gossamer.utils.versions import check_versions
 
 try:
     TrainerCallback: Any = import_module("transformers.trainer_callback").TrainerCallback

@@ -4,11 +4,11 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
+from gossamer.core.private import set_private
 from gossamer.errors import ConfigError
 from gossamer.integrations.hooks import StepFigures, wrapped
 from gossamer.integrations.output_folder import OutputFolder
 from gossamer.program.trainer_run import MARK, TrainerRun
-from gossamer.utils.private import set_private
 
 
 class StepFollower:

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from gossamer.cluster.process.position import ENDLESS
+from gossamer.core.versions import check_versions
 from gossamer.errors import ConfigError
 from gossamer.integrations.best_checkpoint import share_lightning_best
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
@@ -36,7 +37,6 @@ from gossamer.program.schedule.hyperparameters import values_in, warn_of_restore
 from gossamer.program.trainer_data import shuffle_anew
 from gossamer.program.trainer_run import MARK, TrainerRun
 from gossamer.program.trainer_site import is_site
-from gossamer.utils.versions import check_versions
 
 _LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from torch import Tensor
 
+from gossamer.core.private import set_private
 from gossamer.integrations.hooks import wrapped
 from gossamer.program.trainer_run import TrainerRun
-from gossamer.utils.private import set_private
 
 
 class LoopFollower:

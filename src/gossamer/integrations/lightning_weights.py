@@ -11,11 +11,11 @@ from typing import Any
 
 from torch.optim.swa_utils import AveragedModel
 
+from gossamer.core.private import get_private, set_private
 from gossamer.integrations.hooks import wrapped
 from gossamer.integrations.weight_samples import has_changed, samples_of
 from gossamer.program.state.ema_decay import UniformAverage
 from gossamer.program.trainer_run import TrainerRun
-from gossamer.utils.private import get_private, set_private
 
 
 class _StochasticAverage(UniformAverage):

@@ -17,11 +17,11 @@ from typing import IO, Any
 import torch
 
 from gossamer.cluster.storage.output_lock import lock_output
+from gossamer.core.run_files import worker_folder
 from gossamer.integrations.hooks import wrap
 from gossamer.integrations.hub_uploads import HubUploads
 from gossamer.program.run import Run
 from gossamer.program.trainer_site import TrainerSite, is_site
-from gossamer.utils.run_files import worker_folder
 
 _STATE_FILE = "trainer_state.json"  # the last file of a checkpoint
 _LOCK_FILE = "_gossamer.lock"  # `push_to_hub` leaves out names that begin so

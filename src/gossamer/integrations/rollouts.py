@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import IterableDataset
 
+from gossamer.core.private import set_private
 from gossamer.integrations.hooks import wrapped
 from gossamer.integrations.hugging_face_batch import count_whole_batch, set_arguments
 from gossamer.program.loaders import PreparedLoader, SiteLoader
 from gossamer.program.loaders.batch_division import Lowered
 from gossamer.program.trainer_run import TrainerRun
-from gossamer.utils.private import set_private
 
 _ROLL_OUT = "_generate_and_score_completions"
 _TOKENS = "num_items_in_batch"  # of a rollout's completions, by which GRPO divides its loss

@@ -8,16 +8,16 @@ import torch
 from gossamer.cluster.coordinator.store import peek_state
 from gossamer.cluster.outcome import Outcome
 from gossamer.cluster.storage.results import read_summary
+from gossamer.core.run_files import DELIVERED, WORKER_GLOB
 from gossamer.deployment import job_of
 from gossamer.launch.recipe_session import check_room
 from gossamer.launch.results import RunResults, export_newest, write_results
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.site_programs import SitePrograms
 from gossamer.launch.summary import summary_of
-from gossamer.membership.persistence import stored_status
 from gossamer.notices import notify
 from gossamer.recipe.loading import load_recipe
-from gossamer.utils.run_files import DELIVERED, WORKER_GLOB
+from gossamer.runtime.membership.persistence import stored_status
 
 
 def write_beside_coordinator(site: SitePrograms, outcome: Outcome) -> RunResults | None:

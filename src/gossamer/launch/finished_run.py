@@ -22,6 +22,10 @@ from gossamer.cluster.program_fingerprint import (
 )
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.core.checkpoint_folders import complete
+from gossamer.core.files import is_launched_folder
+from gossamer.core.run_files import SUMMARY, WORKER_GLOB
+from gossamer.core.urls import below, scrubbed, without_secrets
 from gossamer.errors import ConfigError, ProgramChanged, RunFailed
 from gossamer.launch.later_runs import LaterRun, latest, run_folder, stamp_in
 from gossamer.launch.site_file import (
@@ -32,12 +36,8 @@ from gossamer.launch.site_file import (
     started_in,
 )
 from gossamer.launch.site_programs import SitePrograms
-from gossamer.membership import persistence
 from gossamer.notices import notify
-from gossamer.utils.checkpoint_folders import complete
-from gossamer.utils.files import is_launched_folder
-from gossamer.utils.run_files import SUMMARY, WORKER_GLOB
-from gossamer.utils.urls import below, scrubbed, without_secrets
+from gossamer.runtime.membership import persistence
 
 BUCKET_TIMEOUT_S = 10.0
 NEW_RUN_LOOKS = 3  # further waits of a changed program for the coordinator of a new run

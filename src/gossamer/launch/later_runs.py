@@ -11,8 +11,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from gossamer.errors import GossamerError
-from gossamer.membership.protocol import STAMP
 from gossamer.notices import notify
+from gossamer.runtime.membership.protocol import STAMP
 
 RUN_NAME = "prepared-run.txt"  # in each run's folder
 _FORMAT = "%Y%m%d-%H%M%S"

@@ -16,15 +16,15 @@ from gossamer.cluster.coordinator.client import Client, JoinRefused
 from gossamer.cluster.coordinator.place_leases import LEASE_S, RENEW_S
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.outcome import FAILED_ENDS, Outcome, read_run_end
+from gossamer.core.checkpoint_folders import FolderLock
+from gossamer.core.signals import signals_call
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.finished_run import check_unchanged, late_outcome, recorded_outcome
 from gossamer.launch.later_runs import LaterRun
 from gossamer.launch.site_file import SiteFile, explaining_refusal
 from gossamer.launch.site_programs import SiteOptions, SitePrograms
-from gossamer.membership.protocol import Place, PlaceRequest
 from gossamer.notices import notify
-from gossamer.utils.checkpoint_folders import FolderLock
-from gossamer.utils.signals import signals_call
+from gossamer.runtime.membership.protocol import Place, PlaceRequest
 
 ENDED_S = 20.0  # without a coordinator, after which the run's files are asked for its end
 _MARK = "machine.txt"

@@ -19,6 +19,8 @@ from gossamer.cluster.net.certs import (
 )
 from gossamer.cluster.net.revocations import REVOKED_FILE
 from gossamer.cluster.settings import ClusterSettings
+from gossamer.core.checkpoint_folders import FolderLock
+from gossamer.core.urls import without_secrets
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
 from gossamer.launch.program_method import method_to_store
@@ -34,7 +36,6 @@ from gossamer.launch.site_file import (
     holders_at,
     read_site_file,
 )
-from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.recipe.loading import (
     Recipe,
     find_recipe,
@@ -45,8 +46,7 @@ from gossamer.recipe.loading import (
 from gossamer.recipe.runtime_support import of_the_coordinator
 from gossamer.recipe.validation import prepare
 from gossamer.runtime.default_syncers import default_syncers, may_spread, with_spares
-from gossamer.utils.checkpoint_folders import FolderLock
-from gossamer.utils.urls import without_secrets
+from gossamer.runtime.membership.spec import NEWCOMERS_MAX
 
 _REPLACED = {
     "cluster.coordinator": "give --coordinator",

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from gossamer.core.settings import Scope, keys_with
 from gossamer.errors import ConfigError
-from gossamer.membership.settings import FoundingSettings
-from gossamer.settings import Scope, keys_with
+from gossamer.runtime.membership.settings import FoundingSettings
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -18,6 +18,20 @@ from gossamer.cluster.process.position import ENDLESS
 from gossamer.cluster.settings import check_given_rounds
 from gossamer.cluster.storage.folder_settings import configurations_in
 from gossamer.cluster.storage.results import read_summary
+from gossamer.core.checkpoint_folders import LOCK, FolderLock, complete
+from gossamer.core.files import PROGRAM_JSON, to_json, write_atomically
+from gossamer.core.limits import LOCAL_WORKERS_MAX, check_limit
+from gossamer.core.metrics_file import METRICS, MetricsFile
+from gossamer.core.run_files import (
+    PROGRAM_MODEL,
+    SUMMARY,
+    SYNCER_GLOB,
+    WORKER_GLOB,
+    syncer_folder,
+    worker_folder,
+)
+from gossamer.core.settings import Settings
+from gossamer.core.units import format_workers
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.events import Failed
@@ -32,8 +46,6 @@ from gossamer.launch.rollback import set_results_aside
 from gossamer.launch.session import LAUNCH_LOG, Session, follow
 from gossamer.launch.site_lines import SiteLines
 from gossamer.launch.summary import summary_of
-from gossamer.membership.persistence import stored_status
-from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
 from gossamer.notices import hides_details, notify
 from gossamer.outer.rule import outer_values_in
@@ -46,21 +58,9 @@ from gossamer.report.run_folder import (
     how_to_resume,
     read_json_object,
 )
-from gossamer.settings import Settings
+from gossamer.runtime.membership.persistence import stored_status
+from gossamer.runtime.membership.protocol import Status, WorkerStatus
 from gossamer.stored.settings import open_options
-from gossamer.utils.checkpoint_folders import LOCK, FolderLock, complete
-from gossamer.utils.files import PROGRAM_JSON, to_json, write_atomically
-from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
-from gossamer.utils.metrics_file import METRICS, MetricsFile
-from gossamer.utils.run_files import (
-    PROGRAM_MODEL,
-    SUMMARY,
-    SYNCER_GLOB,
-    WORKER_GLOB,
-    syncer_folder,
-    worker_folder,
-)
-from gossamer.utils.units import format_workers
 
 PATIENCE_S = 10.0  # after the last round, until the programs that still run are named
 

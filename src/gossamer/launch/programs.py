@@ -12,6 +12,7 @@ from gossamer.cluster.environment import REAPER, SITE_MARK, WorkerEnvironment
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.outcome import OUTCOME_VARIABLE
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE, of_command
+from gossamer.core.signals import GRACE_VARIABLE, UNLIMITED
 from gossamer.launch.rank_launchers import with_free_port
 from gossamer.notices import (
     CONSOLE_VARIABLE,
@@ -19,12 +20,11 @@ from gossamer.notices import (
     DETAILS_VARIABLE,
     hides_details,
 )
-from gossamer.utils.signals import GRACE_VARIABLE, UNLIMITED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from gossamer.membership.protocol import ProgramFingerprint, Role
+    from gossamer.runtime.membership.protocol import ProgramFingerprint, Role
 
 
 NOT_ATTACHED = (

@@ -16,14 +16,14 @@ from functools import partial
 from typing import Any
 
 from gossamer.cluster.outcome import Outcome
+from gossamer.core.debug_log import LOG_VARIABLE
+from gossamer.core.shell import needs_extra
 from gossamer.errors import ConfigError
 from gossamer.events import Started
 from gossamer.launch.programs import Program
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.supervisor import Child, EventSink, Programs, StartedProcess, refusal_of
 from gossamer.notices import NoticeRecord
-from gossamer.utils.debug_log import LOG_VARIABLE
-from gossamer.utils.shell import needs_extra
 
 PLACED_S = 10.0  # within which Ray places a process where there is room
 News = tuple[list[tuple[str, dict[str, Any]]], int | None, str, Outcome | None]

@@ -14,27 +14,9 @@ from gossamer.cluster.export import Vectors, has_own_rule, read_average, read_ve
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.selection import Selection, read_label, select_models
-from gossamer.deployment import coordinator_of
-from gossamer.errors import CheckpointError, ConfigError, RunFailed
-from gossamer.launch.programs import Program, RecipeProgram
-from gossamer.launch.resources import Resources
-from gossamer.launch.results import RunResults, write_results
-from gossamer.launch.session import Session
-from gossamer.measure.replicas import averaged_state, is_measured_first, measure_replicas, sha256_of
-from gossamer.membership.lineage import restrict, series_of
-from gossamer.membership.protocol import Role
-from gossamer.mixing.data_weights import shares_among
-from gossamer.notices import notify
-from gossamer.recipe.loading import Recipe
-from gossamer.report.cluster_view import ClusterView
-from gossamer.report.progress import evaluation_lines
-from gossamer.report.run_folder import RunFolder, check_folder_version
-from gossamer.runtime.memory import free_bytes
-from gossamer.training.devices import current_device, device_thread, find_device
-from gossamer.training.engine import Engine
-from gossamer.training.layout import ParameterLayout
-from gossamer.utils.checkpoint_folders import complete
-from gossamer.utils.run_files import (
+from gossamer.comm.mixing.data_weights import shares_among
+from gossamer.core.checkpoint_folders import complete
+from gossamer.core.run_files import (
     FINAL,
     SUMMARY,
     SYNCER_GLOB,
@@ -43,7 +25,30 @@ from gossamer.utils.run_files import (
     syncer_folder,
     worker_folder,
 )
-from gossamer.utils.units import format_bytes
+from gossamer.core.units import format_bytes
+from gossamer.deployment import coordinator_of
+from gossamer.errors import CheckpointError, ConfigError, RunFailed
+from gossamer.launch.programs import Program, RecipeProgram
+from gossamer.launch.resources import Resources
+from gossamer.launch.results import RunResults, write_results
+from gossamer.launch.session import Session
+from gossamer.notices import notify
+from gossamer.recipe.loading import Recipe
+from gossamer.report.cluster_view import ClusterView
+from gossamer.report.progress import evaluation_lines
+from gossamer.report.run_folder import RunFolder, check_folder_version
+from gossamer.runtime.measure.replicas import (
+    averaged_state,
+    is_measured_first,
+    measure_replicas,
+    sha256_of,
+)
+from gossamer.runtime.membership.lineage import restrict, series_of
+from gossamer.runtime.membership.protocol import Role
+from gossamer.runtime.memory import free_bytes
+from gossamer.training.devices import current_device, device_thread, find_device
+from gossamer.training.engine import Engine
+from gossamer.training.layout import ParameterLayout
 
 STORE = "coordinator.sqlite"  # the coordinator's, in the run's folder
 
@@ -377,7 +382,7 @@ def first_round(
     """
     from gossamer.cluster.coordinator.store import check_store_version
     from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
-    from gossamer.membership.records import (
+    from gossamer.runtime.membership.records import (
         MemberRecord,
         check_none_left_behind,
         rounds_to_resume_from,

@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.storage.selection import select_newest
+from gossamer.core.files import write_atomically
+from gossamer.core.run_files import MODEL, REPORT, RESERVED, WORKER_GLOB
+from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError, GossamerError, RunFailed
-from gossamer.exporting import export_selected
 from gossamer.notices import notify
+from gossamer.report.exporting import export_selected
 from gossamer.report.followed import read_runs
 from gossamer.report.model_folder import has_launchers_model, mark_as_launchers, replacing_model
 from gossamer.report.page import Page
 from gossamer.report.records import whole_runs
 from gossamer.report.run_folder import RunFolder
-from gossamer.utils.files import write_atomically
-from gossamer.utils.run_files import MODEL, REPORT, RESERVED, WORKER_GLOB
-from gossamer.utils.shell import gossamer_command
 
 Export = Callable[[Path], str | None]
 """Writes a run's model to a new folder, and returns any note on it for the user."""

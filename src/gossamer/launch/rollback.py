@@ -22,16 +22,8 @@ from gossamer.cluster.storage.abandoned import (
 from gossamer.cluster.storage.results import abandon_results
 from gossamer.cluster.storage.selection import read_label, worker_folders_of
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.errors import ConfigError, NotOwner
-from gossamer.membership import persistence
-from gossamer.membership.lineage import last_generation, series_of
-from gossamer.membership.protocol import RollbackReply, RollbackRequest
-from gossamer.membership.rollback import decide
-from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
-from gossamer.notices import notify
-from gossamer.utils.checkpoint_folders import complete
-from gossamer.utils.run_files import (
+from gossamer.core.checkpoint_folders import complete
+from gossamer.core.run_files import (
     MODEL,
     REPORT,
     SUMMARY,
@@ -39,7 +31,15 @@ from gossamer.utils.run_files import (
     syncer_folder,
     worker_folder,
 )
-from gossamer.utils.urls import scrubbed, without_secrets
+from gossamer.core.urls import scrubbed, without_secrets
+from gossamer.errors import ConfigError, NotOwner
+from gossamer.notices import notify
+from gossamer.runtime.membership import persistence
+from gossamer.runtime.membership.lineage import last_generation, series_of
+from gossamer.runtime.membership.protocol import RollbackReply, RollbackRequest
+from gossamer.runtime.membership.rollback import decide
+from gossamer.runtime.membership.spec import EventRefused, RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
 
 _RESULTS = (MODEL, REPORT, "model.json", "model.safetensors", "workers.safetensors", SUMMARY)
 

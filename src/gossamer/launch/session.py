@@ -17,6 +17,10 @@ from gossamer.cluster.progress_lines import position_of, showing_progress
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.totals import RunClock
+from gossamer.core.checkpoint_folders import complete
+from gossamer.core.run_files import WORKER_GLOB
+from gossamer.core.shell import gossamer_command
+from gossamer.core.signals import signals_call
 from gossamer.deployment import credentials_of
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed, Spoilt
 from gossamer.launch.programs import Program
@@ -24,16 +28,12 @@ from gossamer.launch.resources import Resources
 from gossamer.launch.results import RunResults
 from gossamer.launch.summary import summary_of
 from gossamer.launch.supervisor import DEATH_LINES, StartedProcess, Supervisor, describe_exit
-from gossamer.membership.persistence import take_accounts
-from gossamer.membership.views import note_of
 from gossamer.notices import details_to, notify
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.event_lines import event_line
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
-from gossamer.utils.checkpoint_folders import complete
-from gossamer.utils.run_files import WORKER_GLOB
-from gossamer.utils.shell import gossamer_command
-from gossamer.utils.signals import signals_call
+from gossamer.runtime.membership.persistence import take_accounts
+from gossamer.runtime.membership.views import note_of
 
 LAUNCH_LOG = "log.txt"  # in the run's folder: the details of the launcher and its coordinator
 REFRESH_S = 0.25

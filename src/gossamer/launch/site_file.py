@@ -23,13 +23,13 @@ from gossamer.cluster.net.certs import (
 )
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.tls_diagnosis import ForeignPeer
+from gossamer.core.files import write_atomically
+from gossamer.core.fingerprint import fingerprint
+from gossamer.core.run_files import SITE_FILE_NOTE
 from gossamer.errors import ConfigError, UnknownVersion
 from gossamer.launch.later_runs import run_folder, stamp_in
 from gossamer.recipe.overrides import apply_overrides
 from gossamer.stored.settings import open_options
-from gossamer.utils.files import write_atomically
-from gossamer.utils.fingerprint import fingerprint
-from gossamer.utils.run_files import SITE_FILE_NOTE
 
 COORDINATOR_FILE = "coordinator.json"
 SHARED_FILE = "site.json"

@@ -20,14 +20,14 @@ from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.program_fingerprint import of_command
 from gossamer.cluster.storage.home import Home
+from gossamer.core.fingerprint import fingerprint
+from gossamer.core.units import parse_rate, write_rate
+from gossamer.core.urls import COPIED_TO, below
 from gossamer.errors import ConfigError
 from gossamer.launch.later_runs import run_folder, run_name, stamp_in
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.site_file import STORE_FILE, SiteFile, check_names_no_code
-from gossamer.membership.protocol import PreparedRun, ProgramFingerprint
-from gossamer.utils.fingerprint import fingerprint
-from gossamer.utils.units import parse_rate, write_rate
-from gossamer.utils.urls import COPIED_TO, below
+from gossamer.runtime.membership.protocol import PreparedRun, ProgramFingerprint
 
 # A site's owner decides what it reads, writes and dials, so only its own file says that.
 _FROM_COORDINATOR = (

@@ -38,6 +38,10 @@ from gossamer.cluster.outcome import (
 )
 from gossamer.cluster.program_fingerprint import JOB_IDS, record_outputs, record_program
 from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.core.checkpoint_folders import FolderLock, complete, is_locked
+from gossamer.core.files import write_atomically
+from gossamer.core.run_files import worker_folder
+from gossamer.core.signals import signals_call
 from gossamer.errors import ConfigError, CoordinatorReplaced, Interrupted, ProgramChanged, RunFailed
 from gossamer.launch.finished_run import (
     NEW_RUN_LOOKS,
@@ -66,13 +70,9 @@ from gossamer.launch.supervisor import (
     Supervisor,
     describe_exit,
 )
-from gossamer.membership.protocol import ProgramFingerprint, Status
 from gossamer.notices import details_to, notify
 from gossamer.printing import printable
-from gossamer.utils.checkpoint_folders import FolderLock, complete, is_locked
-from gossamer.utils.files import write_atomically
-from gossamer.utils.run_files import worker_folder
-from gossamer.utils.signals import signals_call
+from gossamer.runtime.membership.protocol import ProgramFingerprint, Status
 
 MAIN = 0
 LOOK_S = 1.0  # between two looks at the coordinator's file, or at a coordinator that restarts

@@ -7,18 +7,18 @@ from typing import Any, NotRequired, get_origin, get_type_hints
 from gossamer.cluster.coordinator.store import is_store
 from gossamer.cluster.storage.results import read_summary
 from gossamer.cluster.storage.totals import RunTotals
+from gossamer.core.files import SCHEMA_VERSION
+from gossamer.core.run_files import DELIVERED, SYNCER_GLOB, WORKER_GLOB
 from gossamer.errors import CheckpointError
 from gossamer.events import Lost, Summary
 from gossamer.launch.site_file import STORE_FILE
-from gossamer.measure.pooled import measure_fields
-from gossamer.membership.protocol import Status
 from gossamer.notices import notify
 from gossamer.report.delivered import replacement_in
 from gossamer.report.followed import stored_history
 from gossamer.report.journals import gathered_runs, journals_in, thinning_reader
 from gossamer.report.records import gathered_record
-from gossamer.utils.files import SCHEMA_VERSION
-from gossamer.utils.run_files import DELIVERED, SYNCER_GLOB, WORKER_GLOB
+from gossamer.runtime.measure.pooled import measure_fields
+from gossamer.runtime.membership.protocol import Status
 
 Figures = dict[str, Any]
 

@@ -26,6 +26,7 @@ from gossamer.cluster.outcome import (
     read_outcome,
     reported_round,
 )
+from gossamer.core.debug_log import is_debug_line
 from gossamer.errors import ConfigError
 from gossamer.events import Died, Started
 from gossamer.launch.programs import Program, SiteProgram
@@ -34,7 +35,6 @@ from gossamer.launch.reaper import REFUSED
 from gossamer.launch.slurm import until_first_failure
 from gossamer.launch.tracebacks import TracebackFilter, final_exception, lasting_exception
 from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
-from gossamer.utils.debug_log import is_debug_line
 
 PAUSES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 30.0)  # before the first, second, ... restart
 HEALTHY_S = 600.0  # a process that has run so long has all restarts again

@@ -8,6 +8,8 @@ Each method is one module with a subclass of `base.Method`; `diloco` is the one 
 
 from typing import Any
 
+from gossamer.comm.mixing.subsets import PAPER_SUBSET
+from gossamer.core.class_loading import load_class
 from gossamer.errors import ConfigError, nearest
 from gossamer.methods.auto_outer import replaced_by
 from gossamer.methods.base import Method
@@ -38,8 +40,6 @@ from gossamer.methods.rivals.slowmo import SlowMo
 from gossamer.methods.rivals.sparseloco import SparseLoCo
 from gossamer.methods.rivals.storm import Storm
 from gossamer.methods.streaming_diloco import StreamingDiLoCo
-from gossamer.mixing.subsets import PAPER_SUBSET
-from gossamer.utils.class_loading import load_class
 
 METHODS: dict[str, type[Method]] = {
     method.name: method

@@ -10,9 +10,9 @@ from typing import Annotated, Any, ClassVar, Literal, Self, TypeGuard
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
+from gossamer.core.settings import Scope
 from gossamer.methods.base import SHARED, Method, outer_learning_rate, outer_momentum
 from gossamer.outer.rule import OuterValues, outer_rule, outer_values_in
-from gossamer.settings import Scope
 
 _FAR = 2.5  # factor between effective rates from which a run is told of the rule's values
 # Settings of a round and its gossip, which `merge_every = "auto"` may overrule.

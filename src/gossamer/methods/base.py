@@ -9,19 +9,19 @@ from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import ConfigDict, Field, model_validator
 
-from gossamer.codec import PLAIN, check_codec, codec_of, is_lossy, is_sparse
-from gossamer.codec.partial import has_partial_form
+from gossamer.comm.codec import PLAIN, check_codec, codec_of, is_lossy, is_sparse
+from gossamer.comm.codec.partial import has_partial_form
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.manifest import Writing
+from gossamer.comm.mixing.anchored_average import Anchored
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.comm.mixing.graphs import MixingGraph, Weights
+from gossamer.comm.mixing.topologies import Topology, mixing_graph
+from gossamer.core.settings import Scope, Settings
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.errors import ConfigError
-from gossamer.mixing.anchored_average import Anchored
-from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.graphs import MixingGraph, Weights
-from gossamer.mixing.topologies import Topology, mixing_graph
 from gossamer.notices import notify_once
-from gossamer.settings import Scope, Settings
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 from gossamer.training.settings import OWN_STEPS, Training, with_own_steps

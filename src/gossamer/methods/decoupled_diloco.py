@@ -94,6 +94,18 @@ import torch
 from pydantic import Field, model_validator
 
 from gossamer.comm.context import Context, MethodState
+from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord
+from gossamer.comm.mixing.fragments import (
+    PAPER_FRAGMENTS,
+    Fragment,
+    Scheme,
+    count_for_size,
+    equal_fragments,
+    fragments_of,
+    most_fragments,
+)
+from gossamer.comm.mixing.schedule import Schedule
+from gossamer.core.settings import Scope
 from gossamer.decoupled.default.learner import DefaultLearner
 from gossamer.decoupled.default.syncer import DefaultSyncer
 from gossamer.decoupled.learner import LearnerState
@@ -112,21 +124,9 @@ from gossamer.decoupled.syncer import SyncerState
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
-from gossamer.mixing.anchored_average import Anchored, MergeRecord
-from gossamer.mixing.fragments import (
-    PAPER_FRAGMENTS,
-    Fragment,
-    Scheme,
-    count_for_size,
-    equal_fragments,
-    fragments_of,
-    most_fragments,
-)
-from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
 from gossamer.outer.rule import OuterValues
 from gossamer.outer.zero_pages import lazy_copy, lazy_zeros_like
-from gossamer.settings import Scope
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
 

@@ -68,6 +68,10 @@ from torch import Tensor
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import average_survivors
 from gossamer.comm.context import Context, MethodState, Round
+from gossamer.comm.mixing.data_weights import shares_among
+from gossamer.comm.mixing.matchings import partner_of, random_matching
+from gossamer.comm.mixing.slice_sizes import all_reduce_vectors
+from gossamer.comm.mixing.subsets import select_subset
 from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.pairs import average_, average_pair, partners_values
 from gossamer.comm.points import average_points
@@ -76,10 +80,6 @@ from gossamer.comm.reuse import reusing_memory
 from gossamer.comm.slice_average import SliceState
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.methods.fitted_gossip import FittedGossip
-from gossamer.mixing.data_weights import shares_among
-from gossamer.mixing.matchings import partner_of, random_matching
-from gossamer.mixing.slice_sizes import all_reduce_vectors
-from gossamer.mixing.subsets import select_subset
 from gossamer.training.layout import ParameterLayout, copy_of, gather, new_like, scatter
 from gossamer.training.replica import Replica
 

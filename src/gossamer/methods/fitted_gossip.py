@@ -7,11 +7,11 @@ from pydantic import Field
 
 from gossamer.comm.context import Context
 from gossamer.comm.link_fit import LinkFit
+from gossamer.comm.mixing.slice_sizes import Exchanges
 from gossamer.comm.slice_average import SliceState
+from gossamer.core.settings import Scope
 from gossamer.decoupled.merging.outer_step import IntervalRule
 from gossamer.methods.auto_outer import OuterMethod
-from gossamer.mixing.slice_sizes import Exchanges
-from gossamer.settings import Scope
 
 
 class FittedGossip(OuterMethod):

@@ -30,7 +30,7 @@ Departures  On graphs whose workers have different numbers of neighbours, which 
             and the learning rate's schedule go by rounds: a worker with fewer steps skips batches.
             Random pairs and rings are drawn among all workers, never from the edges of a given
             graph, which the paper allows. With `train.data_weights` a worker's change counts by its
-            data's share divided by H_i (`mixing.data_weights`).
+            data's share divided by H_i (`comm.mixing.data_weights`).
 
             "by_link" is the paper's rule for a slow link, fewer steps behind it, with measured
             times (`comm.link_steps`). The straggler's peers still wait for their exchange with it.
@@ -69,6 +69,21 @@ from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.link_steps import mix_and_time_link, steps_by_link
+from gossamer.comm.mixing.consensus import (
+    NesterovGossip,
+    check_agreement,
+    consensus_rate,
+    counts_to_check,
+    stable_choice,
+)
+from gossamer.comm.mixing.data_weights import GossipRow, change_weights, weighted_row
+from gossamer.comm.mixing.graphs import MixingGraph
+from gossamer.comm.mixing.topologies import (
+    EdgeList,
+    RandomRing,
+    TopologySetting,
+    topology_field,
+)
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.comm.news import News, steps_by_speed
 from gossamer.comm.reuse import reusing_memory
@@ -84,21 +99,6 @@ from gossamer.methods.base import (
     state_of,
 )
 from gossamer.methods.fitted_gossip import FittedGossip
-from gossamer.mixing.consensus import (
-    NesterovGossip,
-    check_agreement,
-    consensus_rate,
-    counts_to_check,
-    stable_choice,
-)
-from gossamer.mixing.data_weights import GossipRow, change_weights, weighted_row
-from gossamer.mixing.graphs import MixingGraph
-from gossamer.mixing.topologies import (
-    EdgeList,
-    RandomRing,
-    TopologySetting,
-    topology_field,
-)
 from gossamer.outer.nesterov import nesterov_step_towards_
 from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import ParameterLayout, copy_of

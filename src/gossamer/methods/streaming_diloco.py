@@ -50,11 +50,11 @@ from torch import Tensor
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, MethodState
+from gossamer.comm.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
+from gossamer.comm.mixing.schedule import Schedule
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
-from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
-from gossamer.mixing.schedule import Schedule
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.training.layout import ParameterLayout, gather, scatter, subtract_from_
 from gossamer.training.replica import Replica

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from gossamer.core.heartbeat import beat
+from gossamer.core.profiling import profiled
+from gossamer.core.tensors import as_one_call
 from gossamer.outer.fused import fused_add_
-from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of, pieces_in
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.profiling import profiled
-from gossamer.utils.tensors import as_one_call
+from gossamer.training.sharding import elementwise
 
 
 @profiled("outer_step")

@@ -19,6 +19,8 @@ from gossamer.cluster.storage.revised_model import (
     save_revised,
     upload_results,
 )
+from gossamer.core.run_files import PROGRAM_MODEL, UNREVISED_MODEL
+from gossamer.core.tensors import is_finite
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.program.job import save_user_model
@@ -29,8 +31,6 @@ from gossamer.program.schedule.schedule_free import evaluation_weights, schedule
 from gossamer.program.state.held_weights import HeldWeights, Reading, is_shard
 from gossamer.program.state.models import models_by_folder, tensors_to_save
 from gossamer.program.state.module_changes import ModuleChange, ModuleWatch
-from gossamer.utils.run_files import PROGRAM_MODEL, UNREVISED_MODEL
-from gossamer.utils.tensors import is_finite
 
 _KEPT = "the program has chosen its weights with `run.keep_model()`"
 _AVERAGED = "a Schedule-Free optimizer has evaluation weights"

@@ -17,16 +17,9 @@ from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.cluster.process.trainer import BusyKind
 from gossamer.errors import ConfigError
-from gossamer.measure.pooled import Sums
-from gossamer.membership.protocol import (
-    HeldOutLoss,
-)
 from gossamer.methods.base import Method
 from gossamer.methods.data_parallel import DataParallel
 from gossamer.notices import notify
-from gossamer.order.division import Batching, Division
-from gossamer.order.messages import Grant
-from gossamer.order.queue import QueueSettings, StepQueue
 from gossamer.program.after_loop import AfterLoop, is_sharded, stop_watching
 from gossamer.program.alone_results import AloneResults
 from gossamer.program.alone_site import AloneSite
@@ -69,6 +62,13 @@ from gossamer.program.state.zero_engines import (
     optimizer_and_scheduler,
 )
 from gossamer.program.zero.projection import ZeroFunction
+from gossamer.runtime.measure.pooled import Sums
+from gossamer.runtime.membership.protocol import (
+    HeldOutLoss,
+)
+from gossamer.runtime.order.division import Batching, Division
+from gossamer.runtime.order.messages import Grant
+from gossamer.runtime.order.queue import QueueSettings, StepQueue
 
 ROUNDS = 10  # number of points in the loss curves; nothing is exchanged at a round's end
 _STEPS_QUEUED = 64

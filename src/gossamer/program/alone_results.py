@@ -20,11 +20,10 @@ from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.cluster.storage.revised_model import upload_results
 from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.core.checkpoint_folders import remove
+from gossamer.core.run_files import SUMMARY, UNREVISED_MODEL, worker_name
 from gossamer.errors import ConfigError
 from gossamer.events import Boundary, ProcessTotals
-from gossamer.measure.overshoot import overshoot_warning
-from gossamer.measure.pooled import Sums
-from gossamer.membership.protocol import HeldOutLoss
 from gossamer.notices import notify
 from gossamer.program.events import ListenerThread
 from gossamer.program.job import save_user_model
@@ -32,8 +31,9 @@ from gossamer.program.ranks.site import named_parameters
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.models import tensors_to_save
 from gossamer.program.zero.outline import is_partitioned, partitioned_state
-from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.run_files import SUMMARY, UNREVISED_MODEL, worker_name
+from gossamer.runtime.measure.overshoot import overshoot_warning
+from gossamer.runtime.measure.pooled import Sums
+from gossamer.runtime.membership.protocol import HeldOutLoss
 
 ALONE = "alone"  # the summary's method; also the folder, if a distributed run uses worker 0's
 

@@ -10,11 +10,11 @@ import torch.distributed as dist
 from torch import nn
 
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import (
-    SiteData,
-)
 from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.program.ranks.tensor_parallel import data_rank
+from gossamer.runtime.membership.protocol import (
+    SiteData,
+)
 
 
 class AloneSite:

@@ -14,10 +14,18 @@ from gossamer.cluster.program_fingerprint import of_this_process, record_program
 from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.selection import read_label
+from gossamer.core.checkpoint_folders import complete
+from gossamer.core.run_files import worker_folder
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.membership.length import rounds_for
-from gossamer.membership.lineage import is_abandoned
-from gossamer.membership.protocol import (
+from gossamer.methods.base import Method
+from gossamer.outer.rule import outer_values_in
+from gossamer.program.loaders import PreparedLoader
+from gossamer.program.loaders.comparison import sample_or_warn
+from gossamer.program.options import Options, ask_coordinator
+from gossamer.program.ranks.site import Site
+from gossamer.runtime.membership.length import rounds_for
+from gossamer.runtime.membership.lineage import is_abandoned
+from gossamer.runtime.membership.protocol import (
     SERIES_REPORTED,
     DataSample,
     Declaration,
@@ -27,15 +35,7 @@ from gossamer.membership.protocol import (
     Reached,
     Stage,
 )
-from gossamer.methods.base import Method
-from gossamer.order.account import division_from_json
-from gossamer.outer.rule import outer_values_in
-from gossamer.program.loaders import PreparedLoader
-from gossamer.program.loaders.comparison import sample_or_warn
-from gossamer.program.options import Options, ask_coordinator
-from gossamer.program.ranks.site import Site
-from gossamer.utils.checkpoint_folders import complete
-from gossamer.utils.run_files import worker_folder
+from gossamer.runtime.order.account import division_from_json
 
 NO_LENGTH = (
     "this program names no length, and the run has no --rounds; loop over `run.steps(n)` or "

@@ -13,14 +13,14 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.results import read_summary
+from gossamer.core.run_files import worker_folder
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import Status
 from gossamer.program.options import Options, ask_coordinator
 from gossamer.program.ranks.site import Site
 from gossamer.program.state.held_weights import Fingerprint
 from gossamer.program.state.models import Models, as_module
 from gossamer.program.state.parameters import unwrapped
-from gossamer.utils.run_files import worker_folder
+from gossamer.runtime.membership.protocol import Status
 
 _REFUSAL = (
     "gm.join: this process has already finished this run with another model, and joining again "

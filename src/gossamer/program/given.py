@@ -5,9 +5,6 @@ from functools import partial
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import (
-    RunSettings,
-)
 from gossamer.methods.base import Method
 from gossamer.program.engine.closure import PlainSgd, PointParameters
 from gossamer.program.engine.setup import Optimizers, Schedulers, UserProgram
@@ -28,6 +25,9 @@ from gossamer.program.state.parameters import UserParameters, unwrapped
 from gossamer.program.state.state_device import state_place
 from gossamer.program.state.user_state import UserState
 from gossamer.program.state.zero_engines import is_engine
+from gossamer.runtime.membership.protocol import (
+    RunSettings,
+)
 from gossamer.stored.programs import STAYS_LOCAL, exchanges_any_of, lacks_outside
 from gossamer.training.watch import trainable_averages
 

@@ -4,11 +4,11 @@ import operator
 from itertools import takewhile
 from typing import Any
 
-from gossamer.membership.protocol import (
-    HeldOutLoss,
-)
 from gossamer.program.ranks.site import Site
 from gossamer.program.worker_thread import WorkerThread
+from gossamer.runtime.membership.protocol import (
+    HeldOutLoss,
+)
 
 
 class HeldOutCopy:

@@ -27,25 +27,25 @@ from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.workload import program_workload, shared_examples
 from gossamer.cluster.program_model import added_parameters, save_program_model, save_weights
 from gossamer.cluster.storage.loading import OTHER_WEIGHTS
-from gossamer.measure.costs import Tally, Workload
-from gossamer.membership.protocol import OwnData, View
-from gossamer.membership.settings import Interval
-from gossamer.membership.spec import Moments, SharedSettings
+from gossamer.comm.mixing.anchored_average import Anchored
+from gossamer.core.checkpoint_folders import written_atomically
+from gossamer.core.protocols import implements
+from gossamer.core.run_files import TEMPLATE
 from gossamer.methods.base import Method
-from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.program.engine.proxy import EngineProxy
 from gossamer.program.state.models import changed_names, models_by_folder, trained_in
 from gossamer.program.state.parameters import plain_parts, unwrapped
 from gossamer.runtime.data_balance import DatasetSize
+from gossamer.runtime.measure.costs import Tally, Workload
+from gossamer.runtime.membership.protocol import OwnData, View
+from gossamer.runtime.membership.settings import Interval
+from gossamer.runtime.membership.spec import Moments, SharedSettings
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.step_watcher import WholeStep
 from gossamer.training.trial_export import SAVING_ERRORS
-from gossamer.utils.checkpoint_folders import written_atomically
-from gossamer.utils.protocols import implements
-from gossamer.utils.run_files import TEMPLATE
 
 
 def saving_warning(model: nn.Module) -> str | None:

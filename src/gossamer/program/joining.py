@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Any
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
 from gossamer.cluster.storage.home import Home
-from gossamer.membership.settings import Interval, StateOn
-from gossamer.membership.spec import Moments
+from gossamer.core import grpc_environment
+from gossamer.core.debug_log import start_debug_log
+from gossamer.core.loader_signals import shield_loaders
 from gossamer.methods.base import Method
 from gossamer.program.alone import AloneRun
 from gossamer.program.engine.evaluation import Evaluate, check_evaluate
@@ -48,9 +49,8 @@ from gossamer.program.state.parameters import MasterWeights
 from gossamer.program.state.projections import ProjectArgument, checked_project
 from gossamer.program.state.user_state import Stateful
 from gossamer.program.state.zero_engines import group_of
-from gossamer.utils import grpc_environment
-from gossamer.utils.debug_log import start_debug_log
-from gossamer.utils.loader_signals import shield_loaders
+from gossamer.runtime.membership.settings import Interval, StateOn
+from gossamer.runtime.membership.spec import Moments
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Protocol
 
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
-from gossamer.order.queue import StepQueue
 from gossamer.program.loaders import PreparedLoader
 from gossamer.program.loop_exit import ExitHandler
+from gossamer.runtime.order.queue import StepQueue
 
 if TYPE_CHECKING:
     from gossamer.cluster.process.trainer import BusyKind

@@ -22,10 +22,8 @@ from gossamer.cluster.net.certs import own_credentials
 from gossamer.cluster.net.link_options import LinkOptions, known_rate
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import is_supervised
+from gossamer.core.units import parse_duration
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import LONGEST_BUSY_S, Message, RunSettings
-from gossamer.membership.settings import Interval, StateOn, parse_interval
-from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.program.engine.evaluation import Evaluate
@@ -34,8 +32,10 @@ from gossamer.program.events import ListenerThread
 from gossamer.program.ranks.site import Site
 from gossamer.program.state.parameters import MasterWeights
 from gossamer.program.state.projections import ProjectSetting
+from gossamer.runtime.membership.protocol import LONGEST_BUSY_S, Message, RunSettings
+from gossamer.runtime.membership.settings import Interval, StateOn, parse_interval
+from gossamer.runtime.membership.spec import Moments, SharedSettings
 from gossamer.training.settings import Training
-from gossamer.utils.units import parse_duration
 
 NEEDS_ADDRESS = (
     "address: give the coordinator's HOST:PORT, or start this program by `gossamer launch` or "

@@ -6,9 +6,9 @@ The functions count a site's examples, and describe them to the coordinator.
 from collections.abc import Sequence
 
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import OwnData
 from gossamer.methods.base import Method
 from gossamer.program.loaders.streams import length_of
+from gossamer.runtime.membership.protocol import OwnData
 from gossamer.training.data_shares import DataWeights
 
 _SIZE_UNKNOWN = (

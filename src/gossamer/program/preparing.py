@@ -8,14 +8,14 @@ from typing import Any, Protocol
 
 from gossamer.cluster.process.needs import TrainerFiles
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import (
-    SiteData,
-)
 from gossamer.program.loaders import LoaderRun, PreparedLoader, prepared_loader
 from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.program.loop import LoopDriver, Loops
 from gossamer.program.schedule.loop_rates import AddsGroups
 from gossamer.program.schedule.program_schedules import ProgramSchedules
+from gossamer.runtime.membership.protocol import (
+    SiteData,
+)
 from gossamer.training.whole_batch import RecentParts
 
 _READING_PAST_S = 12 * 3600.0  # time allowed for an iterable to skip to the resumed position

@@ -14,18 +14,8 @@ from typing import Any
 from gossamer.cluster.process.position import ENDLESS, DataPlan, Position, reads_by_cursor
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import (
-    DataMarks,
-    DataSample,
-    Declaration,
-    Length,
-    OwnData,
-    SiteData,
-    Stage,
-)
 from gossamer.methods.base import Method
 from gossamer.notices import notify
-from gossamer.order.division import Batching
 from gossamer.program import declaring, own_data
 from gossamer.program.given import GivenProgram
 from gossamer.program.loaders.batch_division import ENOUGH_EXAMPLES, BatchDivision
@@ -44,6 +34,16 @@ from gossamer.program.state.zero_engines import (
     set_accumulation,
 )
 from gossamer.runtime.identity.description import frozen_names
+from gossamer.runtime.membership.protocol import (
+    DataMarks,
+    DataSample,
+    Declaration,
+    Length,
+    OwnData,
+    SiteData,
+    Stage,
+)
+from gossamer.runtime.order.division import Batching
 from gossamer.training.step_plan import StepPlan
 from gossamer.training.whole_batch import RecentParts
 

@@ -10,13 +10,9 @@ from gossamer.cluster.coordinator.reservations import reserve_index
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.selection import read_label
+from gossamer.core.checkpoint_folders import complete
+from gossamer.core.run_files import worker_folder
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.membership.protocol import (
-    Declaration,
-    Declared,
-    Reserved,
-    RunSettings,
-)
 from gossamer.methods.base import Method
 from gossamer.program import declaring
 from gossamer.program.options import (
@@ -26,8 +22,12 @@ from gossamer.program.options import (
     check_takes_programs,
 )
 from gossamer.program.ranks.site import Site
-from gossamer.utils.checkpoint_folders import complete
-from gossamer.utils.run_files import worker_folder
+from gossamer.runtime.membership.protocol import (
+    Declaration,
+    Declared,
+    Reserved,
+    RunSettings,
+)
 
 
 class Reservation:

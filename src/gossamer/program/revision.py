@@ -20,12 +20,12 @@ from gossamer.cluster.storage.pretrained import saved_tensor
 from gossamer.cluster.storage.results import read_summary, unrevised_in
 from gossamer.cluster.storage.revised_model import write_revised
 from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.core.checkpoint_folders import remove
+from gossamer.core.files import write_atomically
+from gossamer.core.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError
 from gossamer.notices import notify
 from gossamer.program.state.held_weights import Placement, Reading
-from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.files import write_atomically
-from gossamer.utils.stored_tensors import StoredTensors
 
 _RANKS_S = 600.0  # for which rank 0 waits for the other ranks' shards
 _QUIET_S = 5.0  # after which it says so

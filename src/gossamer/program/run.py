@@ -15,9 +15,6 @@ from torch import Tensor, nn
 
 from gossamer.cluster.process.logged import checked_values
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import (
-    HeldOutLoss,
-)
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.program.after_loop import AfterLoop
@@ -37,6 +34,9 @@ from gossamer.program.state.models import (
     Models,
 )
 from gossamer.program.state.user_state import Stateful
+from gossamer.runtime.membership.protocol import (
+    HeldOutLoss,
+)
 
 
 def is_read_by_program() -> bool:

@@ -30,15 +30,11 @@ from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.step_timer import StepTimer, TimedTraining
 from gossamer.cluster.process.trainer import BusyKind
 from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.core.forks import forget_loop, note_loop
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.membership.protocol import (
-    HeldOutLoss,
-    MetricSeriesPart,
-)
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.notices import notify
-from gossamer.order.queue import StepQueue
 from gossamer.program import declaring, finished_runs
 from gossamer.program.engine.closure import Closure, ClosureEngine
 from gossamer.program.engine.engine import UserEngine
@@ -89,11 +85,15 @@ from gossamer.program.state.zero_engines import (
 from gossamer.program.step_numbers import StepNumbers
 from gossamer.program.watchdog.watchdog import NetworkThread, RankWatchdog
 from gossamer.program.worker_thread import WorkerThread
+from gossamer.runtime.membership.protocol import (
+    HeldOutLoss,
+    MetricSeriesPart,
+)
 from gossamer.runtime.memory import free_bytes
+from gossamer.runtime.order.queue import StepQueue
+from gossamer.runtime.transfer.best_model import BestHistory
 from gossamer.training.norm_statistics import norm_layers
 from gossamer.training.step_plan import StepPlan
-from gossamer.transfer.best_model import BestHistory
-from gossamer.utils.forks import forget_loop, note_loop
 
 _NEARLY_DONE = 0.95  # of a run's steps; a loop's own count of them may be off by a few
 _of_thread = threading.local()  # `runs`: weak references to the runs that the thread has joined

@@ -13,16 +13,16 @@ from torch import Tensor
 
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
+from gossamer.core.checkpoint_folders import partial_of
+from gossamer.core.run_files import TRAINER_BEST
+from gossamer.core.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError, UnknownVersion
 from gossamer.notices import notify
 from gossamer.program.site_run import SiteRun
+from gossamer.runtime.transfer.best_model import BestHistory, SavedBest
 from gossamer.stored.trainer_best import LABEL_VERSION, open_label
 from gossamer.training.layout import plain_name
 from gossamer.training.model_tensors import exported_tensors
-from gossamer.transfer.best_model import BestHistory, SavedBest
-from gossamer.utils.checkpoint_folders import partial_of
-from gossamer.utils.run_files import TRAINER_BEST
-from gossamer.utils.stored_tensors import StoredTensors
 
 _RECORD = ".record"  # no tensor of a module has this name
 

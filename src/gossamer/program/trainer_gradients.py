@@ -12,11 +12,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gossamer.core.streams import mark_queued, queue_copy
 from gossamer.errors import RunFailed
 from gossamer.program.ranks.site import notify_of_site
 from gossamer.program.site_run import SiteRun
 from gossamer.training.tensor_kinds import gradient_views
-from gossamer.utils.streams import mark_queued, queue_copy
 
 SKIPPED_MAX = 10  # steps in a row; a bad batch is followed by good ones
 

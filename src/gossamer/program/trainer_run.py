@@ -14,8 +14,8 @@ from typing import Any, cast
 from torch import Tensor, nn
 
 from gossamer.cluster.process.needs import TrainerFiles
+from gossamer.core.units import format_count
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import HeldOutLoss
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.program.alone import AloneRun
@@ -27,9 +27,9 @@ from gossamer.program.trainer_best import StoredBest
 from gossamer.program.trainer_data import TrainerData
 from gossamer.program.trainer_gradients import GradientCheck
 from gossamer.program.trainer_site import TrainerSite, is_site
+from gossamer.runtime.membership.protocol import HeldOutLoss
 from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import unusual_kind
-from gossamer.utils.units import format_count
 
 MARK = "gossamer"  # the key of `TrainerRun.mark` in a Trainer's checkpoints
 

@@ -17,9 +17,13 @@ import tomli_w
 from pydantic import BaseModel, BeforeValidator, Field, SerializeAsAny, ValidationError
 
 from gossamer.cluster.settings import ClusterSettings
+from gossamer.core.class_loading import located, reference_to
+from gossamer.core.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX, check_limit, shortened
+from gossamer.core.settings import Scope, Settings, explain
+from gossamer.core.text_files import find_file, parse_toml, read_text
+from gossamer.core.tracking import TrackerName
+from gossamer.core.units import WITH_UNITS, units_needed
 from gossamer.errors import ConfigError, nearest
-from gossamer.measure.settings import Measure
-from gossamer.membership.settings import Interval
 from gossamer.methods import METHODS, PRESETS, Method, find_method
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import training_of
@@ -27,7 +31,8 @@ from gossamer.notices import notify_once
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.outer_settings import without_replaced_outer
 from gossamer.recipe.overrides import apply_overrides, parse_value, split_outside_brackets
-from gossamer.settings import Scope, Settings, explain
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.membership.settings import Interval
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network
@@ -35,12 +40,7 @@ from gossamer.stored.runs import RECIPE_HEADING, open_run
 from gossamer.tasks.registry import find_task
 from gossamer.tasks.settings import ProgramSettings, TaskSettings, TextSettings
 from gossamer.tasks.site_data import locate_task
-from gossamer.tracking import TrackerName
 from gossamer.training.settings import Training, with_own_steps
-from gossamer.utils.class_loading import located, reference_to
-from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX, check_limit, shortened
-from gossamer.utils.text_files import find_file, parse_toml, read_text
-from gossamer.utils.units import WITH_UNITS, units_needed
 
 
 class RunSettings(Settings):

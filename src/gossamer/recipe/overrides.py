@@ -4,9 +4,9 @@ import tomllib
 from collections.abc import Sequence
 from typing import Any
 
+from gossamer.core.limits import NESTING_MAX, check_limit, shortened
+from gossamer.core.text_files import parse_toml
 from gossamer.errors import ConfigError
-from gossamer.utils.limits import NESTING_MAX, check_limit, shortened
-from gossamer.utils.text_files import parse_toml
 
 
 def apply_overrides(values: dict[str, Any], overrides: Sequence[str]) -> dict[str, Any]:

@@ -12,11 +12,11 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
+from gossamer.core.settings import Settings
+from gossamer.core.units import Count, Duration, Rate, write_duration, write_rate
 from gossamer.methods import METHODS, Method
 from gossamer.recipe.loading import Recipe
-from gossamer.settings import Settings
 from gossamer.tasks.registry import TASKS
-from gossamer.utils.units import Count, Duration, Rate, write_duration, write_rate
 
 
 class _Quantity(NamedTuple):

@@ -5,6 +5,7 @@ from typing import Any
 
 import torch
 
+from gossamer.core.protocols import implements
 from gossamer.errors import ConfigError
 from gossamer.methods.base import training_of
 from gossamer.notices import notify_once
@@ -15,7 +16,6 @@ from gossamer.sim.run_state import count_peers
 from gossamer.tasks.site_data import SITE, build_task
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.task import Prepares, Task, examples_of
-from gossamer.utils.protocols import implements
 
 
 @dataclass(frozen=True, slots=True)

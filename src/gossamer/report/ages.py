@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from gossamer.metrics import AGES, EFFECTIVE_STEPS, mean
-from gossamer.utils.units import format_duration
+from gossamer.core.metrics import AGES, EFFECTIVE_STEPS, mean
+from gossamer.core.units import format_duration
 
 _NAMED_MAX = 4
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gossamer.utils.units import format_duration
+from gossamer.core.units import format_duration
 
 Row = Mapping[str, Any]
 Events = Sequence[Mapping[str, Any]]

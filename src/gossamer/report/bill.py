@@ -10,9 +10,9 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from gossamer.measure.costs import Bill, Span
+from gossamer.core.files import write_atomically
 from gossamer.notices import notify
-from gossamer.utils.files import write_atomically
+from gossamer.runtime.measure.costs import Bill, Span
 
 BILL_FILE = "bill.json"
 

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import Any
 
+from gossamer.core.files import to_json
 from gossamer.report.records import Record
-from gossamer.utils.files import to_json
 
 
 def chrome_trace(records: Sequence[Record]) -> str:

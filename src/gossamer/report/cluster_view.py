@@ -9,13 +9,13 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.metrics import GOODPUT_MEANING
+from gossamer.core.metrics import GOODPUT_MEANING
+from gossamer.core.shell import printable
+from gossamer.core.terminal import PlainConsole
+from gossamer.core.units import format_bytes, format_duration
 from gossamer.report.share_table import pooled_line
 from gossamer.report.site_table import trouble_lines
 from gossamer.report.tables import plain_table
-from gossamer.utils.shell import printable
-from gossamer.utils.terminal import PlainConsole
-from gossamer.utils.units import format_bytes, format_duration
 
 Status = Mapping[str, Any]  # the coordinator's status, as JSON
 STYLES = {"running": "green", "joining": "yellow", "waiting": "yellow", "lost": "red"}

@@ -19,6 +19,8 @@ from typing import Any
 
 import torch
 
+from gossamer.core.files import SCHEMA_VERSION, to_json, write_atomically
+from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.recipe.loading import (
@@ -41,8 +43,6 @@ from gossamer.report.run_folder import (
 )
 from gossamer.stored.settings import open_changes, open_method_text
 from gossamer.training.settings import OWN_STEPS, with_own_steps
-from gossamer.utils.files import SCHEMA_VERSION, to_json, write_atomically
-from gossamer.utils.shell import gossamer_command
 
 _NAME_MAX = 200  # of a run's folder; file systems take 255 bytes
 

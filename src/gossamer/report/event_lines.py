@@ -3,11 +3,11 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from gossamer.core.fingerprint import changes_line
+from gossamer.core.units import format_bytes
 from gossamer.events import cause_of_end
 from gossamer.printing import with_machine
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
-from gossamer.utils.fingerprint import changes_line
-from gossamer.utils.units import format_bytes
 
 IN_ORDER = ("drained", "stopped", "finished")
 """Causes of a "lost" event that are no failures."""

@@ -9,7 +9,7 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Column, Table
 from rich.text import Text
 
-from gossamer.utils.shell import printable
+from gossamer.core.shell import printable
 
 _PROSE_MIN = 20  # characters: a column of sentences is not wrapped more narrowly
 _UNLIMITED = 1_000_000

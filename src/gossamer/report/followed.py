@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING
 
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store, check_store_version, is_in_use, is_store
+from gossamer.core.metrics_file import METRICS
+from gossamer.core.run_files import SUMMARY, WORKER_GLOB
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.membership.persistence import stored_status
 from gossamer.notices import notify
 from gossamer.report import bill
 from gossamer.report.history import RunHistory
 from gossamer.report.records import Event, Record, read_records
+from gossamer.runtime.membership.persistence import stored_status
 from gossamer.stored.stores import open_event
-from gossamer.utils.metrics_file import METRICS
-from gossamer.utils.run_files import SUMMARY, WORKER_GLOB
 
 if TYPE_CHECKING:
     from gossamer.cluster.coordinator.client import Client

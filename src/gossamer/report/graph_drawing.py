@@ -3,8 +3,8 @@
 import math
 from io import BytesIO
 
-from gossamer.mixing.graphs import MixingGraph
-from gossamer.utils.shell import needs_extra
+from gossamer.comm.mixing.graphs import MixingGraph
+from gossamer.core.shell import needs_extra
 
 _ROWS, _COLUMNS = 21, 45  # of the text; a character is about twice as high as wide
 DRAWN_MAX = 32  # workers; more are too many for text

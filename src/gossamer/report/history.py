@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.coordinator.history import INCIDENTS, is_abandoned, order_of
-from gossamer.measure.pooled import step_of
+from gossamer.core.command_lines import without_values
+from gossamer.core.shell import printable
 from gossamer.recipe.loading import flat
 from gossamer.report.ages import age_lines
 from gossamer.report.delivered import replacement_in, with_evaluation_of
@@ -26,8 +27,7 @@ from gossamer.report.pair_rates import RateTable, pairs_of_status
 from gossamer.report.records import Event, Record
 from gossamer.report.share_table import recorded_table, share_table, with_pooled
 from gossamer.report.site_table import SITE_HEADINGS, site_rows, trouble_lines
-from gossamer.utils.command_lines import without_values
-from gossamer.utils.shell import printable
+from gossamer.runtime.measure.pooled import step_of
 
 _CURVES = ("boundary", "round", "measure", "disagreement")
 _ONLY_LIVE = ("state", "last merge")  # columns of the sites' table

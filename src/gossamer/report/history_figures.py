@@ -6,14 +6,14 @@ from typing import Any
 
 import numpy as np
 
-from gossamer.measure.pooled import rounds_of
-from gossamer.metrics import METRICS, RECORD_TITLES, logged_names
+from gossamer.core.metrics import METRICS, RECORD_TITLES, logged_names
+from gossamer.core.shell import printable
 from gossamer.report.drawing import Drawing, DrawnAxis, columns_as
 from gossamer.report.figures import Plot
 from gossamer.report.history import RunHistory
 from gossamer.report.plots import INK, Columns, Look, looks
 from gossamer.report.records import Event
-from gossamer.utils.shell import printable
+from gossamer.runtime.measure.pooled import rounds_of
 
 _HELD_OUT = "Held-out loss"
 _OF_RUN = {  # title: the kind of event, and its field

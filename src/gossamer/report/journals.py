@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.storage.fold import Event, RunFold
+from gossamer.core.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB
 from gossamer.events import ENDINGS, INCIDENTS
 from gossamer.report.long_journals import JournalReader
 from gossamer.report.run_folder import read_json_object
 from gossamer.report.timeline import Timeline, set_clocks
 from gossamer.stored.journals import completed_journal
-from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB
 
 _Fed = tuple[float, int | None, Event]  # the coordinator's time, the peer id, the event
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from gossamer.utils.checkpoint_folders import appear
-from gossamer.utils.files import write_atomically
-from gossamer.utils.run_files import MODEL, MODEL_LISTING
+from gossamer.core.checkpoint_folders import appear
+from gossamer.core.files import write_atomically
+from gossamer.core.run_files import MODEL, MODEL_LISTING
 
 
 @contextmanager

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from gossamer.core.units import format_duration
 from gossamer.errors import RunFailed
 from gossamer.report.alone import words_of_target
 from gossamer.report.over_seeds import words_over_seeds
 from gossamer.runtime.guard.divergence import RISE
-from gossamer.utils.units import format_duration
 
 if TYPE_CHECKING:
     from gossamer.report.run_folder import RunFolder

@@ -11,7 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from gossamer.metrics import GOODPUT_MEANING
+from gossamer.core.files import to_json
+from gossamer.core.metrics import GOODPUT_MEANING
+from gossamer.core.shell import needs_extra, printable
+from gossamer.core.units import format_duration
 from gossamer.report.event_lines import event_line
 from gossamer.report.figures import (
     Plot,
@@ -43,9 +46,6 @@ from gossamer.report.swept import swept_settings
 from gossamer.report.tables import remarks, table_cells
 from gossamer.report.time_left import RunStanding
 from gossamer.runtime import data_balance
-from gossamer.utils.files import to_json
-from gossamer.utils.shell import needs_extra, printable
-from gossamer.utils.units import format_duration
 
 _FAULTS_SHOWN = 200
 _MATRIX_MAX = 32  # processes in a table of all their pairs

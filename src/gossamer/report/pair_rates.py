@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 from rich.table import Table
 
+from gossamer.core.units import format_megabits
 from gossamer.report.tables import plain_table
-from gossamer.utils.units import format_megabits
 
 _MATRIX_MAX = 8  # processes whose matrix fits into 80 columns
 _SLOWEST_SHOWN = 8

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
+from gossamer.core.shell import needs_extra
 from gossamer.report.records import Point, Record, by_seeds
 from gossamer.report.tables import TIME_UNITS, Unit, unit_for
-from gossamer.utils.shell import needs_extra
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist

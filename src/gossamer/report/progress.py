@@ -22,11 +22,11 @@ from rich.progress import (
 from rich.table import Column
 from rich.text import Text
 
-from gossamer.measure.pace import Pace
+from gossamer.core.shell import printable
+from gossamer.core.terminal import PlainConsole
+from gossamer.core.units import format_duration
 from gossamer.notices import notify
-from gossamer.utils.shell import printable
-from gossamer.utils.terminal import PlainConsole
-from gossamer.utils.units import format_duration
+from gossamer.runtime.measure.pace import Pace
 
 QUIET_S = 2.0  # shorter work shows no progress
 LINE_EVERY_S = 10.0  # between plain lines where stderr is no terminal

@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gossamer.cluster.storage.fold import RunFold
+from gossamer.core.checkpoint_folders import is_locked
+from gossamer.core.run_files import SUMMARY
+from gossamer.core.shell import printable
 from gossamer.errors import ConfigError
 from gossamer.events import INCIDENTS
-from gossamer.measure.pooled import rounds_of
-from gossamer.measure.verdict import answer_in, lines_in
 from gossamer.recipe.loading import flat
 from gossamer.report.comparison import Comparison, is_comparison, with_targets
 from gossamer.report.delivered import replacement_in, with_evaluation_of
@@ -32,9 +33,8 @@ from gossamer.report.outcomes import row_of, row_so_far, with_equal_time
 from gossamer.report.over_seeds import over_seeds
 from gossamer.report.pair_rates import Pair, pairs_of_events
 from gossamer.report.run_folder import RunFolder, read_json_object
-from gossamer.utils.checkpoint_folders import is_locked
-from gossamer.utils.run_files import SUMMARY
-from gossamer.utils.shell import printable
+from gossamer.runtime.measure.pooled import rounds_of
+from gossamer.runtime.measure.verdict import answer_in, lines_in
 
 Event = Mapping[str, Any]
 

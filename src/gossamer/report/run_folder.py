@@ -27,6 +27,32 @@ from safetensors.torch import load
 from torch import Tensor
 
 from gossamer.cluster.storage.selection import newest_folder, result_in, select_models
+from gossamer.core.checkpoint_folders import (
+    FolderLock,
+    complete,
+    is_empty,
+    newest_whole,
+    sweep,
+    written_atomically,
+)
+from gossamer.core.class_loading import reference_to
+from gossamer.core.files import (
+    HOSTS_JSON,
+    PROGRAM_JSON,
+    SCHEMA_VERSION,
+    digest_of_files,
+    refuse_url,
+    to_json,
+    write_atomically,
+)
+from gossamer.core.metrics_file import METRICS, MetricsFile, check_version
+from gossamer.core.protocols import implements
+from gossamer.core.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, round_of
+from gossamer.core.shell import gossamer_command
+from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.tensor_saving import save_atomically
+from gossamer.core.text_files import read_text
+from gossamer.core.tracking import Tracking
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.recipe.loading import (
     Recipe,
@@ -40,33 +66,7 @@ from gossamer.sim.listener import Listener
 from gossamer.stored.checkpoints import VERSIONS as CHECKPOINT_VERSIONS
 from gossamer.stored.runs import open_digests
 from gossamer.tasks.site_data import task_files
-from gossamer.tracking import Tracking
 from gossamer.training.task import Exports, FineTunes, Task
-from gossamer.utils.checkpoint_folders import (
-    FolderLock,
-    complete,
-    is_empty,
-    newest_whole,
-    sweep,
-    written_atomically,
-)
-from gossamer.utils.class_loading import reference_to
-from gossamer.utils.files import (
-    HOSTS_JSON,
-    PROGRAM_JSON,
-    SCHEMA_VERSION,
-    digest_of_files,
-    refuse_url,
-    to_json,
-    write_atomically,
-)
-from gossamer.utils.metrics_file import METRICS, MetricsFile, check_version
-from gossamer.utils.protocols import implements
-from gossamer.utils.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, round_of
-from gossamer.utils.shell import gossamer_command
-from gossamer.utils.stored_tensors import StoredTensors
-from gossamer.utils.tensor_saving import save_atomically
-from gossamer.utils.text_files import read_text
 
 if TYPE_CHECKING:
     from gossamer.sim.simulate import SimulationResult

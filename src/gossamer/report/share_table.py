@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from gossamer.measure.pooled import missing_note
-from gossamer.measure.site_shares import site_shares, summed_work
+from gossamer.core.shell import printable
 from gossamer.report.pair_rates import RateTable
-from gossamer.utils.shell import printable
+from gossamer.runtime.measure.pooled import missing_note
+from gossamer.runtime.measure.site_shares import site_shares, summed_work
 
 Fields = Mapping[str, Any]
 

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossamer.cluster.progress_lines import trouble_line
+from gossamer.core.units import format_duration
 from gossamer.printing import printable
-from gossamer.utils.units import format_duration
 
 SITE_HEADINGS = ("site", "process", "state", "GPUs", "speed", "last merge")
 _TIMED = ("running", "cut off", "finished")  # in other states the last speed would mislead

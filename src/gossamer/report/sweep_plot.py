@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from io import BytesIO
 
+from gossamer.core.shell import needs_extra
 from gossamer.report.plots import STYLE, Points, add_legend, looks
 from gossamer.report.terminal_plot import draw_lines
-from gossamer.utils.shell import needs_extra
 
 
 @dataclass(frozen=True, slots=True)

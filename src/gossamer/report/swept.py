@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from gossamer.core.shell import printable
 from gossamer.report.records import Record, by_seeds, differing_settings, table_rows
-from gossamer.utils.shell import printable
 
 Row = Mapping[str, Any]
 

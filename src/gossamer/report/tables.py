@@ -8,12 +8,12 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from gossamer.metrics import GOODPUT_MEANING, SLICE_TIMES
+from gossamer.core.metrics import GOODPUT_MEANING, SLICE_TIMES
+from gossamer.core.shell import printable
+from gossamer.core.terminal import PlainConsole
+from gossamer.core.units import format_duration
 from gossamer.report.fitted_table import FittedTable
 from gossamer.report.outcomes import plain_words
-from gossamer.utils.shell import printable
-from gossamer.utils.terminal import PlainConsole
-from gossamer.utils.units import format_duration
 
 Row = Mapping[str, Any]  # a summary, with "label" in a comparison
 

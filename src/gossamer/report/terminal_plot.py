@@ -6,6 +6,7 @@ from collections.abc import Container, Mapping, Sequence
 import numpy as np
 from rich.color import Color, ColorSystem
 
+from gossamer.core.shell import needs_extra
 from gossamer.report.plots import (
     INK,
     OVER_TIME,
@@ -18,7 +19,6 @@ from gossamer.report.plots import (
     targets_of,
 )
 from gossamer.report.tables import unit_for
-from gossamer.utils.shell import needs_extra
 
 _HEIGHT = 20
 _WIDTH_MAX = 100

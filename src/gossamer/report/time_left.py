@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from gossamer.measure.pace import Pace
-from gossamer.utils.units import format_duration
+from gossamer.core.units import format_duration
+from gossamer.runtime.measure.pace import Pace
 
 if TYPE_CHECKING:
     from gossamer.report.history import RunHistory

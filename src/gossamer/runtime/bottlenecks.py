@@ -10,14 +10,14 @@ from statistics import fmean, median, median_low
 from typing import NamedTuple
 
 from gossamer.comm.slow_links import SHARE_MIN
-from gossamer.measure.causes import STRAGGLER
-from gossamer.measure.remedies import Facts, remedy_for
-from gossamer.membership.protocol import ArithmeticTime, ModelSize, RoundSums
+from gossamer.core.cores import THREADS_MAX
+from gossamer.core.units import format_duration, format_megabits
 from gossamer.methods.base import Method
 from gossamer.printing import with_machine
 from gossamer.runtime import remedies
-from gossamer.utils.cores import THREADS_MAX
-from gossamer.utils.units import format_duration, format_megabits
+from gossamer.runtime.measure.causes import STRAGGLER
+from gossamer.runtime.measure.remedies import Facts, remedy_for
+from gossamer.runtime.membership.protocol import ArithmeticTime, ModelSize, RoundSums
 
 PERIODS = 3
 _PERIOD_SHARE = 0.1  # of the rounds so far: in a long run, chance would fill three short periods

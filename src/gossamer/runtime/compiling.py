@@ -7,16 +7,16 @@ from functools import partial
 
 from torch import Tensor
 
-from gossamer.codec.kernels import LARGE_VALUES, load_kernels
-from gossamer.codec.payloads import has_kernels
+from gossamer.comm.codec.kernels import LARGE_VALUES, load_kernels
+from gossamer.comm.codec.payloads import has_kernels
 from gossamer.comm.context import MethodState
+from gossamer.core.shell import install_command
 from gossamer.decoupled.vectors.device_check import decodes_like_host
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.notices import notify, notify_once
-from gossamer.sharding import ShardedTensor, ShardGroup, on_ranks
-from gossamer.sharding.group import uses_device
-from gossamer.utils.shell import install_command
+from gossamer.training.sharding import ShardedTensor, ShardGroup, on_ranks
+from gossamer.training.sharding.group import uses_device
 
 _SILENT_S = 5.0  # loading kernels that were compiled before takes less
 

@@ -26,18 +26,21 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from gossamer.codec import PLAIN
 from gossamer.comm.agreement import digest_of
 from gossamer.comm.checks import ShapeCheck, checksum
+from gossamer.comm.codec import PLAIN
 from gossamer.comm.coding import Encoding
 from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Transfer
 from gossamer.comm.ledger import Ledger
+from gossamer.comm.mixing.costs import MergeWork
 from gossamer.comm.points import prepare_differences
 from gossamer.comm.rules import Rules
 from gossamer.comm.state import beside_parameters, keep_private
 from gossamer.comm.tags import DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
+from gossamer.core.seeding import torch_stream
+from gossamer.core.tensors import is_finite
 from gossamer.decoupled.letters import Letter, Mail
 from gossamer.decoupled.storage.pending_weights import PendingWeights
 from gossamer.decoupled.storage.update_log import UpdateLog
@@ -52,11 +55,6 @@ from gossamer.errors import (
     TimedOut,
     WorkerFaulty,
 )
-from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
-from gossamer.membership.member_log import MemberLog
-from gossamer.membership.protocol import PEERS_SHOWN, Blame
-from gossamer.membership.spec import RunSpec
-from gossamer.mixing.costs import MergeWork
 from gossamer.notices import Notify
 from gossamer.runtime.advice import AGREED_PARTNERS, MethodAdvice
 from gossamer.runtime.guard.judge import Judge
@@ -64,6 +62,10 @@ from gossamer.runtime.guard.updates import UpdateGuard
 from gossamer.runtime.interfaces import Endpoint, PartsTrainer, Recorder, Trainer, TurnTrainer
 from gossamer.runtime.letterbox import LetterKey
 from gossamer.runtime.mailbox import LOOKS, Average, Key
+from gossamer.runtime.membership.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
+from gossamer.runtime.membership.member_log import MemberLog
+from gossamer.runtime.membership.protocol import PEERS_SHOWN, Blame
+from gossamer.runtime.membership.spec import RunSpec
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import to_host
@@ -71,8 +73,6 @@ from gossamer.training.layout import gather
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.turn import Turn
-from gossamer.utils.seeding import torch_stream
-from gossamer.utils.tensors import is_finite
 
 InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
 

@@ -13,9 +13,9 @@ from itertools import pairwise
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
-from gossamer.measure.site_shares import SiteWork, fractions
 from gossamer.methods.base import Method
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.site_shares import SiteWork, fractions
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.training.task import examples_of

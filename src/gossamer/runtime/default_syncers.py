@@ -1,7 +1,7 @@
 """The number of syncers that a prepared run gets if its user has chosen none."""
 
+from gossamer.core.limits import SYNCERS_MAX
 from gossamer.methods.base import Method
-from gossamer.utils.limits import SYNCERS_MAX
 
 SITES_MIN = 3  # with two, each link carries the same bytes wherever the syncers are
 _SEATS_PER_SITE = 2  # a run keeps its number of syncers, so added sites need spare ones

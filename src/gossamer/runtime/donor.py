@@ -14,8 +14,8 @@ from typing import Any
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.tags import Tag
 from gossamer.errors import ConfigError, EncodingError, OutOfSync, RunFailed
-from gossamer.membership.protocol import Entry, View
 from gossamer.notices import notify
+from gossamer.runtime.membership.protocol import Entry, View
 from gossamer.runtime.state_transfer import Donation, donate
 
 Pack = Callable[[MethodState], Awaitable[Donation]]

@@ -18,10 +18,10 @@ import math
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 
+from gossamer.core.units import format_bytes
 from gossamer.decoupled.storage.update_log import KEPT_COPIES, SERVED_COPIES
-from gossamer.membership.checkpoint_plan import older_kept
-from gossamer.membership.settings import CHECKPOINTS_KEPT
-from gossamer.utils.units import format_bytes
+from gossamer.runtime.membership.checkpoint_plan import older_kept
+from gossamer.runtime.membership.settings import CHECKPOINTS_KEPT
 
 CANDIDATES_MAX = 32
 """The evaluated checkpoints that may wait for the choice of the best round, if there is room."""

@@ -10,6 +10,8 @@ from torch import Tensor, nn
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state, state_tensors
+from gossamer.core.cgroups import memory_left_bytes, read_number
+from gossamer.core.units import format_bytes, format_count
 from gossamer.decoupled.default.merge_policy import open_values_max
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
@@ -21,8 +23,6 @@ from gossamer.training.optimizers import InnerOptimizer
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
-from gossamer.utils.cgroups import memory_left_bytes, read_number
-from gossamer.utils.units import format_bytes, format_count
 
 LARGE_BYTES = 1 << 30
 """The size from which a memory plan is shown, and includes an estimate of the activations."""

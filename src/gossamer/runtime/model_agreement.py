@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from gossamer.comm.context import MethodState
 from gossamer.decoupled.learner import LearnerState
 from gossamer.errors import Interrupted
-from gossamer.membership.protocol import View
 from gossamer.methods.base import Method, state_of
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.protocol import View
 from gossamer.runtime.syncer_link import syncers_of
-from gossamer.transfer.final_average import average_replicas
-from gossamer.transfer.final_weights import FinalUpdates
+from gossamer.runtime.transfer.final_average import average_replicas
+from gossamer.runtime.transfer.final_weights import FinalUpdates
 
 
 async def agree_on_model(

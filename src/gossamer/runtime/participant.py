@@ -12,9 +12,9 @@ from typing import Any, ClassVar
 from gossamer.comm.context import MethodState
 from gossamer.errors import Interrupted, NonFiniteError, NoState, OutOfSync
 from gossamer.events import Rejoining
-from gossamer.membership.eviction import check_sound
-from gossamer.membership.member_log import MemberLog
-from gossamer.membership.protocol import Entry, LeaveCause, Mixing, Role, View
+from gossamer.runtime.membership.eviction import check_sound
+from gossamer.runtime.membership.member_log import MemberLog
+from gossamer.runtime.membership.protocol import Entry, LeaveCause, Mixing, Role, View
 from gossamer.runtime.peers import ParticipantTransport, Peers
 from gossamer.runtime.progress import Progress
 

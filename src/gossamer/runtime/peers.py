@@ -5,7 +5,7 @@ from typing import Protocol
 
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError
-from gossamer.membership.protocol import View
+from gossamer.runtime.membership.protocol import View
 from gossamer.runtime.transport import Transport
 
 

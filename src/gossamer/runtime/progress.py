@@ -13,12 +13,18 @@ from typing import Any, Literal
 
 from gossamer.comm.tags import Tag
 from gossamer.comm.transfers import WEIGHTS_WAIT_S, Transfers
-from gossamer.measure.pauses import LoopPauses
-from gossamer.measure.recent_loss import RecentLoss
-from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
-from gossamer.membership.goodput import DISCARDED
-from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums, TransferState, UpdateNorms
-from gossamer.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL
+from gossamer.core.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL
+from gossamer.runtime.measure.pauses import LoopPauses
+from gossamer.runtime.measure.recent_loss import RecentLoss
+from gossamer.runtime.membership.exchanges import FAILED_EXCHANGES, RETRIES
+from gossamer.runtime.membership.goodput import DISCARDED
+from gossamer.runtime.membership.protocol import (
+    PEERS_SHOWN,
+    Blame,
+    RoundSums,
+    TransferState,
+    UpdateNorms,
+)
 
 
 class Activity:
@@ -220,7 +226,7 @@ class Progress(Activity):
         return work()
 
     def useful_s(self) -> float:
-        """Return the training time whose work reaches the model; see `membership.goodput`."""
+        """Return the training time whose work reaches the model; see `runtime.membership.goodput`."""
         return self.train_s() - self.discarded_s() - self.lost_s - self.aside_s
 
     def settle(self) -> None:

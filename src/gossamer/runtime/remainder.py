@@ -29,8 +29,8 @@ from gossamer.decoupled.letters import Mail
 from gossamer.decoupled.messages import Metadata, Remainder, read_all
 from gossamer.methods.base import state_of
 from gossamer.runtime.identity.description import check_model
-from gossamer.sharding import gathered
 from gossamer.training.replica import Replica
+from gossamer.training.sharding import gathered
 
 _WEIGHTS = ("parameters", "state.anchor")
 

@@ -4,12 +4,12 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from gossamer.codec import PLAIN, codec_of
+from gossamer.comm.codec import PLAIN, codec_of
 from gossamer.comm.slow_links import SHARE_MIN
-from gossamer.measure.costs import Setup
-from gossamer.membership.protocol import ModelSize
+from gossamer.core.units import format_bytes
 from gossamer.methods.base import Method
-from gossamer.utils.units import format_bytes
+from gossamer.runtime.measure.costs import Setup
+from gossamer.runtime.membership.protocol import ModelSize
 
 EACH_STEP = frozenset({"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"})
 """The methods that communicate in every step, whatever their H."""
@@ -47,7 +47,7 @@ def merges_fragments(method: Method) -> bool:
 
 
 def setup_of(method: Method, size: ModelSize) -> Setup:
-    """Return what `measure.remedies` needs to know of a run."""
+    """Return what `runtime.measure.remedies` needs to know of a run."""
     return Setup(
         merges_fragments=merges_fragments(method),
         without_waits=_without_waits(method),

@@ -5,7 +5,7 @@ from it.
 
 1. The first worker sends a description of its model, and a digest of each tensor.
 2. Each other worker answers with what it lacks, and the digests of its own blocks of that.
-3. The first worker names the blocks that differ (`gossamer.transfer.pieces`).
+3. The first worker names the blocks that differ (`gossamer.runtime.transfer.pieces`).
 4. The other fetches those, and says when it has them.
 5. The first worker sends the small frozen parameters that differ.
 """
@@ -34,11 +34,8 @@ from gossamer.printing import printable
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import check_model
 from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
-from gossamer.sharding import gathered
-from gossamer.training.layout import gather, length_of
-from gossamer.training.replica import Replica
-from gossamer.transfer.fetch import Fetcher, serve
-from gossamer.transfer.pieces import (
+from gossamer.runtime.transfer.fetch import Fetcher, serve
+from gossamer.runtime.transfer.pieces import (
     PIECE_VALUES,
     WantedPiece,
     blocks_in,
@@ -49,6 +46,9 @@ from gossamer.transfer.pieces import (
     fetch_pieces,
     tensor_pieces,
 )
+from gossamer.training.layout import gather, length_of
+from gossamer.training.replica import Replica
+from gossamer.training.sharding import gathered
 
 KeepFrozen = Callable[[Sequence[str]], Awaitable[None]]
 """Adds the frozen parameters of these names to `Replica.kept`, now and from now on."""

@@ -38,10 +38,10 @@ from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
 from gossamer.comm.transfers import announced
 from gossamer.errors import EncodingError, PayloadCorrupt
-from gossamer.membership.spec import Moments
 from gossamer.runtime.identity.description import check_model
+from gossamer.runtime.membership.spec import Moments
+from gossamer.runtime.transfer.pieces import digest_of
 from gossamer.training.replica import Replica
-from gossamer.transfer.pieces import digest_of
 
 _HEADER = ("tensors", "state", "steps_completed", "learning_rate")
 _AHEAD = 1  # parts that are sent before the previous one has arrived

@@ -24,9 +24,9 @@ from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.decoupled.updates.recovery import GlobalWeights
 from gossamer.errors import PeerLost, TimedOut
-from gossamer.membership.protocol import Entry, View
 from gossamer.methods.base import Method
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.protocol import Entry, View
 from gossamer.runtime.remainder import (
     Loan,
     NewestRemainder,
@@ -35,8 +35,8 @@ from gossamer.runtime.remainder import (
     remainder_of,
     with_remainder,
 )
+from gossamer.runtime.transfer.fetch import REPEAT_S, Fetcher, serve_global, step_at
 from gossamer.training.replica import Replica
-from gossamer.transfer.fetch import REPEAT_S, Fetcher, serve_global, step_at
 
 _SMALL_BYTES = 1 << 20  # a larger remainder is sent by one learner, to be saved or for a joiner
 _LOOK_EVERY_S = 0.5

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from gossamer.comm.checks import check_alike
 from gossamer.comm.context import MethodState
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.comm.tasks import in_background
 from gossamer.comm.transfers import announced
 from gossamer.decoupled.learner import LearnerState
@@ -28,13 +29,12 @@ from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.decoupled.updates.recovery import GlobalWeights, after_update
 from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
-from gossamer.membership.shares import repeated
 from gossamer.methods.base import Method, state_of
-from gossamer.mixing.fragments import Fragment
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.shares import repeated
+from gossamer.runtime.transfer.fetch import REPEAT_S, Fetcher, serve
+from gossamer.runtime.transfer.pieces import WantedPiece, fetch_pieces
 from gossamer.training.layout import ParameterLayout, Slot, cut_slices, gather, length_of, scatter
-from gossamer.transfer.fetch import REPEAT_S, Fetcher, serve
-from gossamer.transfer.pieces import WantedPiece, fetch_pieces
 
 PIECE_VALUES = 1 << 24  # bounds the memory of a transfer; each piece costs a round trip
 _SMALL_PIECES = 16  # of a fragment, so that an answer waits behind about one of its own size

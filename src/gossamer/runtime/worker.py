@@ -10,14 +10,14 @@ from typing import Any, ClassVar
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
 from gossamer.errors import Interrupted, OutOfSync, PayloadCorrupt, PeerLost, RunFailed
-from gossamer.membership.drain import is_drained
-from gossamer.membership.protocol import Entry, Role, View
-from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import Donor, join_tag
 from gossamer.runtime.guard.judge import Judge, is_guarded
 from gossamer.runtime.guard.peers import NormBoard
+from gossamer.runtime.membership.drain import is_drained
+from gossamer.runtime.membership.protocol import Entry, Role, View
+from gossamer.runtime.membership.spec import Moments
 from gossamer.runtime.participant import Participant, Stopped
 from gossamer.runtime.remainder import Loan
 from gossamer.runtime.state_transfer import accept

@@ -1,8 +1,8 @@
 """The workload of a recipe, and the tally of a process, in either runtime."""
 
-from gossamer.measure.costs import Tally, Workload
-from gossamer.membership.protocol import ModelSize
-from gossamer.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL
+from gossamer.core.metrics import EFFECTIVE_STEPS, LINK_SHORTFALL
+from gossamer.runtime.measure.costs import Tally, Workload
+from gossamer.runtime.membership.protocol import ModelSize
 from gossamer.runtime.progress import Progress
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout

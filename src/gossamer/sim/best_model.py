@@ -8,12 +8,12 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
+from gossamer.core.checkpoint_folders import check_version
+from gossamer.core.tensor_saving import save_atomically
 from gossamer.errors import CheckpointError
-from gossamer.membership.protocol import BestRound
+from gossamer.runtime.membership.protocol import BestRound
 from gossamer.training.devices import to_host
 from gossamer.training.engine import Engine
-from gossamer.utils.checkpoint_folders import check_version
-from gossamer.utils.tensor_saving import save_atomically
 
 SCHEMA_VERSION = 1
 

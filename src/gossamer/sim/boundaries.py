@@ -15,13 +15,13 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.comm.context import MethodState
+from gossamer.comm.mixing.anchored_average import Vectors, final_model
+from gossamer.comm.mixing.data_weights import shares_among
 from gossamer.comm.state import state_scalars, state_tensors, with_tensors
-from gossamer.measure.consensus import l2_consensus
-from gossamer.measure.replicas import average, measure_replicas
-from gossamer.membership.protocol import BestRound
-from gossamer.mixing.anchored_average import Vectors, final_model
-from gossamer.mixing.data_weights import shares_among
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.consensus import l2_consensus
+from gossamer.runtime.measure.replicas import average, measure_replicas
+from gossamer.runtime.membership.protocol import BestRound
 from gossamer.sim.best_model import read_best, write_best
 from gossamer.sim.checkpoint import Content, Saved
 from gossamer.sim.ending import Ending

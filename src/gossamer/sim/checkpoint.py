@@ -21,7 +21,7 @@ A checkpoint is dropped where a process ends, returns or is evicted meanwhile; t
 Layout of a checkpoint folder `round-000012`: `worker-003.safetensors` for each worker, such files
 of syncers, letters and measurements, and `state.json` with everything else. It is written under a
 temporary name and renamed when complete. `state.json` has a checksum of each file and of itself
-(`utils.checkpoint_folders`).
+(`core.checkpoint_folders`).
 """
 
 import dataclasses
@@ -49,18 +49,7 @@ from gossamer.comm.state import (
     with_tensors,
 )
 from gossamer.comm.tags import Tag
-from gossamer.errors import CheckpointError, ConfigError
-from gossamer.events import Checkpoint
-from gossamer.membership import persistence as stored
-from gossamer.runtime.identity.description import check_model
-from gossamer.sim.network.flow import Flow
-from gossamer.sim.network.messages import flow_from_json, flow_to_json, of_earlier_round
-from gossamer.sim.run_state import Absence, Lifetime, RunState
-from gossamer.stored.checkpoints import VERSION, VERSIONS, is_unsealed, tell_of_rules
-from gossamer.stored.simulations import open_simulation, open_tensors
-from gossamer.stored.states import open_state
-from gossamer.training.devices import to_host
-from gossamer.utils.checkpoint_folders import (
+from gossamer.core.checkpoint_folders import (
     STATE,
     appear,
     check_versions,
@@ -70,9 +59,20 @@ from gossamer.utils.checkpoint_folders import (
     remove,
     seal,
 )
-from gossamer.utils.fingerprint import first_difference
-from gossamer.utils.run_files import round_name
-from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.core.fingerprint import first_difference
+from gossamer.core.run_files import round_name
+from gossamer.core.stored_tensors import StoredTensors
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.events import Checkpoint
+from gossamer.runtime.identity.description import check_model
+from gossamer.runtime.membership import persistence as stored
+from gossamer.sim.network.flow import Flow
+from gossamer.sim.network.messages import flow_from_json, flow_to_json, of_earlier_round
+from gossamer.sim.run_state import Absence, Lifetime, RunState
+from gossamer.stored.checkpoints import VERSION, VERSIONS, is_unsealed, tell_of_rules
+from gossamer.stored.simulations import open_simulation, open_tensors
+from gossamer.stored.states import open_state
+from gossamer.training.devices import to_host
 
 KEPT = 2  # newest checkpoints that stay on disk
 
@@ -300,7 +300,7 @@ class Saved:
 
     round_index: int
     time_ns: int
-    members: dict[str, Any]  # see `gossamer.membership.persistence`
+    members: dict[str, Any]  # see `gossamer.runtime.membership.persistence`
     next_look: tuple[int, bool] | None  # see `RunState`
     processes: dict[int, SavedProcess]
     finished: list[int]

@@ -19,9 +19,9 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from pathlib import PurePath
 from typing import Any, cast
 
+from gossamer.core.private import set_private
 from gossamer.errors import Deadlock, SimulationError
 from gossamer.sim.scheduled import NS_PER_S, ScheduledCall, Sleep, to_ns
-from gossamer.utils.private import set_private
 
 __all__ = ["NS_PER_S", "VirtualLoop", "end_of_instant", "sleep_until_ns", "to_ns"]
 

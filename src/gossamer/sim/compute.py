@@ -13,13 +13,13 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
+from gossamer.core.cores import THREADS_MAX
+from gossamer.core.seeding import stream
+from gossamer.core.settings import Scope, Settings
+from gossamer.core.units import Count, Duration, Rate
 from gossamer.errors import ConfigError, check
-from gossamer.settings import Scope, Settings
 from gossamer.sim.clock import to_ns
 from gossamer.sim.faults.schedule import FaultPlan
-from gossamer.utils.cores import THREADS_MAX
-from gossamer.utils.seeding import stream
-from gossamer.utils.units import Count, Duration, Rate
 
 PayloadDtype = Literal["fp64", "fp32", "bf16", "fp16", "int8", "int4", "ternary"]
 

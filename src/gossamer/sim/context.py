@@ -8,9 +8,9 @@ from functools import partial
 from gossamer.comm.context import MethodState, Outgoing
 from gossamer.comm.transfers import Observer
 from gossamer.decoupled.storage.update_log import UpdateLog
-from gossamer.membership.member_log import MemberLog
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.member_log import MemberLog
 from gossamer.runtime.patience import Patience
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import to_ns

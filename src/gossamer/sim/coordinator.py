@@ -1,6 +1,6 @@
 """The coordinator of a simulated run, and the messages to and from it.
 
-It decides as the cluster's does, since both host `membership.state_machine.Membership`. Messages
+It decides as the cluster's does, since both host `runtime.membership.state_machine.Membership`. Messages
 take the latency of the network and none of its bandwidth. A process that is frozen or cut off sends
 and receives nothing meanwhile; after the keepalive its connection is lost, and it is pinged.
 
@@ -17,13 +17,13 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from gossamer.errors import OutOfSync
-from gossamer.membership import persistence as stored
-from gossamer.membership.drain import drain
-from gossamer.membership.protocol import Report, View, WatchRequest
-from gossamer.membership.records import SPOILT, next_expiry
-from gossamer.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, Ping
-from gossamer.membership.state_machine import Membership
-from gossamer.membership.views import view_of
+from gossamer.runtime.membership import persistence as stored
+from gossamer.runtime.membership.drain import drain
+from gossamer.runtime.membership.protocol import Report, View, WatchRequest
+from gossamer.runtime.membership.records import SPOILT, next_expiry
+from gossamer.runtime.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, Ping
+from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.views import view_of
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import to_ns
 from gossamer.sim.ending import Ending

@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 
-from gossamer.measure.costs import RunCosts, SiteCosts, Tally
+from gossamer.runtime.measure.costs import RunCosts, SiteCosts, Tally
 from gossamer.runtime.remedies import setup_of
 from gossamer.runtime.workload import recipe_workload, tally_of
 from gossamer.sim.run_state import RunState

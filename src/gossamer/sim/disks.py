@@ -23,11 +23,11 @@ from gossamer.comm.state import (
     with_tensors,
 )
 from gossamer.decoupled.storage.update_log import LogMemory
-from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES, rounds_between
-from gossamer.membership.lineage import series_of
-from gossamer.membership.protocol import Saving, Series
-from gossamer.membership.records import Offer
-from gossamer.membership.settings import CHECKPOINTS_KEPT
+from gossamer.runtime.membership.checkpoint_plan import SMALL_MODEL_BYTES, rounds_between
+from gossamer.runtime.membership.lineage import series_of
+from gossamer.runtime.membership.protocol import Saving, Series
+from gossamer.runtime.membership.records import Offer
+from gossamer.runtime.membership.settings import CHECKPOINTS_KEPT
 from gossamer.sim.disk_clock import CHECKPOINT_BYTES, READ_BYTES, DiskClock
 from gossamer.sim.update_store import SimUpdateStore
 from gossamer.training.devices import host_copy

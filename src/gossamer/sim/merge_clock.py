@@ -2,16 +2,16 @@
 
 from functools import partial
 
+from gossamer.comm.mixing.costs import MergeWork, SiteWork, syncer_threads
+from gossamer.core.cores import THREADS_MAX
 from gossamer.decoupled.codec_costs import costs_with
-from gossamer.mixing.costs import MergeWork, SiteWork, syncer_threads
 from gossamer.sim.clock import sleep_until_ns, to_ns
 from gossamer.sim.disk_clock import READ_BYTES
 from gossamer.sim.run_state import RunState
-from gossamer.utils.cores import THREADS_MAX
 
 
 class MergeClock:
-    """Lets the time of `gossamer.mixing.costs` pass, for the model that the run is timed as."""
+    """Lets the time of `gossamer.comm.mixing.costs` pass, for the model that the run is timed as."""
 
     def __init__(self, run: RunState, peer_id: int) -> None:
         self._run = run

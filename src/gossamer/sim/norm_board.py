@@ -3,8 +3,8 @@
 import asyncio
 from contextlib import suppress
 
-from gossamer.membership.protocol import UpdateNorms
 from gossamer.runtime.guard.peers import PeerNorms
+from gossamer.runtime.membership.protocol import UpdateNorms
 from gossamer.sim.run_state import RunState
 
 

@@ -1,4 +1,4 @@
-"""The owners of a simulated run's fragments, by the rule of `gossamer.membership.shares`.
+"""The owners of a simulated run's fragments, by the rule of `gossamer.runtime.membership.shares`.
 
 A real coordinator measures the links, and takes seconds to notice a crash. Here both are known.
 """
@@ -6,8 +6,8 @@ A real coordinator measures the links, and takes seconds to notice a crash. Here
 from collections.abc import Container
 from itertools import permutations
 
-from gossamer.membership.records import workers_of
-from gossamer.membership.shares import (
+from gossamer.runtime.membership.records import workers_of
+from gossamer.runtime.membership.shares import (
     SLOW_BELOW,
     Candidate,
     reassigned,

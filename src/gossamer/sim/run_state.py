@@ -13,27 +13,31 @@ from torch import Tensor
 
 from gossamer.comm.context import MethodState, Outgoing
 from gossamer.comm.ledger import Ledger
+from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.comm.segments import TABLE
 from gossamer.comm.state import progress_of, put_back, tensors_by_name
+from gossamer.core.checks import prefixed
+from gossamer.core.limits import WORKERS_MAX, check_limit
+from gossamer.core.seeding import derive_seed
 from gossamer.decoupled.letters import NOTHING
 from gossamer.decoupled.messages import Metadata, Remainder
-from gossamer.measure.settings import Measure
-from gossamer.measure.site_shares import SiteWork
-from gossamer.membership import persistence as stored
-from gossamer.membership.protocol import ArithmeticTime, ModelSize, SiteTime
-from gossamer.membership.records import LEFT_IN_ORDER
-from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
-from gossamer.membership.spec import Moments, RunSpec, SharedSettings
-from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
-from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.bottlenecks import BottleneckWatch
 from gossamer.runtime.compiling import prepare_kernels
 from gossamer.runtime.data_balance import CODE, BalanceWatch
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.measure.site_shares import SiteWork
+from gossamer.runtime.membership import persistence as stored
+from gossamer.runtime.membership.protocol import ArithmeticTime, ModelSize, SiteTime
+from gossamer.runtime.membership.records import LEFT_IN_ORDER
+from gossamer.runtime.membership.settings import FIRST_STEP_S, FoundingSettings
+from gossamer.runtime.membership.spec import Moments, RunSpec, SharedSettings
+from gossamer.runtime.membership.state_machine import Membership
 from gossamer.runtime.progress import Progress
+from gossamer.runtime.transfer.final_average import BUFFERS
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
 from gossamer.sim.compute import BYTES_PER_VALUE, ComputeModel, Timing
 from gossamer.sim.disk_clock import DiskClock
@@ -48,10 +52,6 @@ from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.trace import Trace
 from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout
-from gossamer.transfer.final_average import BUFFERS
-from gossamer.utils.checks import prefixed
-from gossamer.utils.limits import WORKERS_MAX, check_limit
-from gossamer.utils.seeding import derive_seed
 
 
 @dataclass
@@ -158,7 +158,7 @@ class RunState:
     Args:
         header: the run's settings as JSON.
         start_ns: the clock, of a run that is resumed.
-        members: the saved membership of such a run, see `gossamer.membership.persistence`.
+        members: the saved membership of such a run, see `gossamer.runtime.membership.persistence`.
         next_look: when the coordinator next checks for expired leases, in ns, and whether
             the run has to continue until then; None: no lease can run out.
         history: its events so far.
@@ -495,7 +495,7 @@ class RunState:
                 stats.go_back(round_index)
 
     def goodput(self, until_s: float) -> float | None:
-        """Return the goodput up to a time; see `gossamer.membership.goodput`."""
+        """Return the goodput up to a time; see `gossamer.runtime.membership.goodput`."""
         if not all(stats.has_goodput for stats in self.stats):
             return None
         time_s = sum(self.site_times(until_s).values())

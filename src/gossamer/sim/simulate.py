@@ -14,19 +14,28 @@ from typing import TYPE_CHECKING, Any, Literal
 from torch import Tensor
 
 from gossamer.comm.ledger import Ledger
+from gossamer.comm.mixing.anchored_average import final_model
+from gossamer.comm.mixing.data_weights import shares_among
+from gossamer.core.dataframes import frame, rounds_of
+from gossamer.core.gc_tuning import light_collector
+from gossamer.core.protocols import implements
+from gossamer.core.seeding import derive_seed
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.events import Start
-from gossamer.measure.overshoot import overshoot_warning
-from gossamer.measure.replicas import averaged_state, is_measured_first, measure_replicas, sha256_of
-from gossamer.measure.settings import Measure
-from gossamer.measure.verdict import verdict_of
-from gossamer.membership.settings import CHECKPOINTS_KEPT, FoundingSettings
 from gossamer.methods.auto_outer import outer_note, resolve_outer
 from gossamer.methods.base import Method, training_of
-from gossamer.mixing.anchored_average import final_model
-from gossamer.mixing.data_weights import shares_among
 from gossamer.outer.rule import outer_values_in
 from gossamer.runtime.identity.description import describe_task
+from gossamer.runtime.measure.overshoot import overshoot_warning
+from gossamer.runtime.measure.replicas import (
+    averaged_state,
+    is_measured_first,
+    measure_replicas,
+    sha256_of,
+)
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.measure.verdict import verdict_of
+from gossamer.runtime.membership.settings import CHECKPOINTS_KEPT, FoundingSettings
 from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
 from gossamer.sim.best_model import read_best
 from gossamer.sim.checkpoint import load_checkpoint, saved_method
@@ -44,10 +53,6 @@ from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
 from gossamer.training.trial_export import check_export
-from gossamer.utils.dataframes import frame, rounds_of
-from gossamer.utils.gc_tuning import light_collector
-from gossamer.utils.protocols import implements
-from gossamer.utils.seeding import derive_seed
 
 if TYPE_CHECKING:
     from pandas import DataFrame

@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from gossamer.core.gc_tuning import light_collector
 from gossamer.errors import GossamerError
 from gossamer.sim.listener import StopFlag
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.batched import JointPass
-from gossamer.utils.gc_tuning import light_collector
 
 
 def simulate_together(runs: Sequence[Mapping[str, Any]]) -> list[SimulationResult | GossamerError]:

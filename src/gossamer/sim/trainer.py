@@ -5,13 +5,13 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from gossamer.core.seeding import torch_stream
 from gossamer.errors import NonFiniteError
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import sleep_until_ns
 from gossamer.sim.run_state import RunState
 from gossamer.training.batched import BatchedEngine
 from gossamer.training.replica import Replica, TrainReport
-from gossamer.utils.seeding import torch_stream
 
 FORWARD_SHARE = 1 / 3  # of an inner step: a backward pass costs about two forward ones
 

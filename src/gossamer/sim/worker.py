@@ -9,10 +9,15 @@ from torch import Tensor
 from gossamer.comm.context import MethodState
 from gossamer.comm.slice_average import global_weights_of
 from gossamer.comm.state import check_state, settle
+from gossamer.core.seeding import derive_seed
 from gossamer.decoupled.learner import LearnerState
 from gossamer.errors import OutOfSync
-from gossamer.measure.site_shares import SiteWork
-from gossamer.membership.protocol import (
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.data_balance import DatasetSize, activity_with_work
+from gossamer.runtime.donor import Donor
+from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
+from gossamer.runtime.measure.site_shares import SiteWork
+from gossamer.runtime.membership.protocol import (
     Entry,
     JoinRequest,
     LeaveCause,
@@ -22,13 +27,9 @@ from gossamer.membership.protocol import (
     View,
     WatchRequest,
 )
-from gossamer.membership.records import Offer
-from gossamer.membership.resuming import cause_of_rejoining
-from gossamer.membership.views import view_of
-from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.data_balance import DatasetSize, activity_with_work
-from gossamer.runtime.donor import Donor
-from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
+from gossamer.runtime.membership.records import Offer
+from gossamer.runtime.membership.resuming import cause_of_rejoining
+from gossamer.runtime.membership.views import view_of
 from gossamer.runtime.model_agreement import agree_on_model
 from gossamer.runtime.peers import Peers
 from gossamer.runtime.state_transfer import Donation, pack
@@ -46,7 +47,6 @@ from gossamer.sim.norm_board import SimNormBoard
 from gossamer.sim.run_state import RunState
 from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import Replica
-from gossamer.utils.seeding import derive_seed
 
 
 class SimWorker(Worker):

@@ -7,6 +7,7 @@ round or with a crash, after which a new process may replace it.
 import asyncio
 from typing import Any
 
+from gossamer.comm.mixing.anchored_average import ANCHOR, RECORD, Anchored, MergeRecord
 from gossamer.comm.state import below, put_back
 from gossamer.errors import (
     Deadlock,
@@ -16,8 +17,7 @@ from gossamer.errors import (
     UpdatesRejected,
     WorkerFaulty,
 )
-from gossamer.membership.views import note_of
-from gossamer.mixing.anchored_average import ANCHOR, RECORD, Anchored, MergeRecord
+from gossamer.runtime.membership.views import note_of
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.checkpoint import Saved
 from gossamer.sim.clock import sleep_until_ns, to_ns

@@ -12,6 +12,8 @@ from numpy.typing import NDArray
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 from torch import Tensor, nn
 
+from gossamer.core.checks import prefixed
+from gossamer.core.text_files import find_file
 from gossamer.errors import ConfigError, close_name, nearest
 from gossamer.notices import notify
 from gossamer.tasks.data.answers import ExampleEncoder
@@ -46,8 +48,6 @@ from gossamer.tasks.text import shipped_text
 from gossamer.training.generate import Writer
 from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Task
-from gossamer.utils.checks import prefixed
-from gossamer.utils.text_files import find_file
 
 SHIPPED = "shakespeare"
 _HUB_FILES = ("*.json", "*.safetensors", "*.jinja", "*.txt", "*.model")  # nothing that is pickled

@@ -14,11 +14,11 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.checks import check_not_negative, check_positive
+from gossamer.core.seeding import torch_stream
 from gossamer.errors import ConfigError
 from gossamer.tasks.toy import Vector
 from gossamer.training.devices import to_host
-from gossamer.utils.checks import check_not_negative, check_positive
-from gossamer.utils.seeding import torch_stream
 
 BLOCK_STEPS = 64  # steps of a worker whose noise is drawn at a time
 

@@ -6,12 +6,12 @@ from typing import Literal
 import torch
 from pydantic import Field
 
+from gossamer.core.checks import prefixed
 from gossamer.tasks.convex import HardConvex
 from gossamer.tasks.finite_sums import LeastSquares, LogisticRegression
 from gossamer.tasks.settings import TaskSettings
 from gossamer.training.settings import Training, refuse_sequence_length
 from gossamer.training.task import Task
-from gossamer.utils.checks import prefixed
 
 _DTYPES = {"fp32": torch.float32, "fp64": torch.float64}
 

@@ -10,10 +10,10 @@ from abc import abstractmethod
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.checks import check_not_negative, check_positive
+from gossamer.core.seeding import torch_stream
 from gossamer.errors import ConfigError
 from gossamer.tasks.convex import BLOCK_STEPS, Blocks, Convex, power_law
-from gossamer.utils.checks import check_not_negative, check_positive
-from gossamer.utils.seeding import torch_stream
 
 _NEWTON_STEPS_MAX = 200
 

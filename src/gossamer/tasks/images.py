@@ -20,6 +20,8 @@ from pydantic import Field, model_validator
 from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset
 
+from gossamer.core.checks import check_positive, prefixed
+from gossamer.core.text_files import find_file
 from gossamer.errors import ConfigError
 from gossamer.tasks.data.image_files import (
     NAMED_IMAGES,
@@ -32,8 +34,6 @@ from gossamer.tasks.models.vision import ConvNet, Norm, ResNet, build_model
 from gossamer.tasks.settings import TaskSettings
 from gossamer.training.settings import Training, refuse_sequence_length
 from gossamer.training.task import Task
-from gossamer.utils.checks import check_positive, prefixed
-from gossamer.utils.text_files import find_file
 
 Split = Literal["iid", "dirichlet"]
 

@@ -1,5 +1,6 @@
 """The kinds of task that a recipe can have, by the name that its `[task]` gives."""
 
+from gossamer.core.class_loading import load_class
 from gossamer.errors import ConfigError, nearest
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.tasks.convex_settings import (
@@ -9,7 +10,6 @@ from gossamer.tasks.convex_settings import (
 )
 from gossamer.tasks.images import ImageSettings
 from gossamer.tasks.settings import ProgramSettings, TaskSettings, TextSettings
-from gossamer.utils.class_loading import load_class
 
 TASKS: dict[str, type[TaskSettings]] = {
     "text": TextSettings,

@@ -6,14 +6,14 @@ from typing import ClassVar, Literal, Self
 
 from pydantic import Field
 
+from gossamer.core.checks import prefixed
+from gossamer.core.settings import Settings
+from gossamer.core.signatures import signature_of
+from gossamer.core.text_files import find_file
 from gossamer.errors import ConfigError
-from gossamer.settings import Settings
 from gossamer.tasks.text import TextTask
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
-from gossamer.utils.checks import prefixed
-from gossamer.utils.signatures import signature_of
-from gossamer.utils.text_files import find_file
 
 SHIPPED_TEXTS = ("shakespeare",)
 SIZES = {"batch_size": 1, "sequence_length": 2}

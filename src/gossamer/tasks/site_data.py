@@ -12,11 +12,11 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, cast
 
+from gossamer.core.seeding import derive_seed
 from gossamer.errors import ConfigError
 from gossamer.tasks.settings import TaskSettings
 from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Task
-from gossamer.utils.seeding import derive_seed
 
 SITE = "{site}"
 # These need held-out data that all sites have in common.

@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import nn
 
+from gossamer.core.text_files import decode
 from gossamer.errors import ConfigError, nearest
 from gossamer.notices import notify
 from gossamer.tasks.data.documents import DEFAULT_COLUMN
@@ -16,7 +17,6 @@ from gossamer.tasks.data.sequences import SequenceTask
 from gossamer.tasks.data.streams import open_text, with_newlines
 from gossamer.tasks.models.llama import SHAPES, Llama, LlamaShape
 from gossamer.training.generate import Writer
-from gossamer.utils.text_files import decode
 
 _CHECKED_BYTES = 1 << 20  # enough to tell a text from other files
 

@@ -3,9 +3,9 @@
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.checks import check_not_negative, check_positive
+from gossamer.core.seeding import torch_stream
 from gossamer.errors import ConfigError
-from gossamer.utils.checks import check_not_negative, check_positive
-from gossamer.utils.seeding import torch_stream
 
 
 class Vector(nn.Module):

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from functools import partial, wraps
 from typing import Any
 
-from gossamer.utils.private import get_private
+from gossamer.core.private import get_private
 
 Around = Callable[["partial[Any]"], Any]
 """Runs in place of a function. It gets the call, which it may make, also with other keywords."""

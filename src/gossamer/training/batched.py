@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
+from gossamer.core.tensors import norm_of
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.training.engine import Engine
 from gossamer.training.rendezvous import Rendezvous
@@ -24,7 +25,6 @@ from gossamer.training.settings import Training
 from gossamer.training.stacked_model import Rows, StackedModel, cannot_batch
 from gossamer.training.stacked_moments import StackedMoments, refuse_unbatched
 from gossamer.training.task import Task
-from gossamer.utils.tensors import norm_of
 
 _TOLERANCE = 1e-3  # of the first gradients, relative; wrong ones are off by far more
 _CREDIT = 4  # discarded results after which a worker's steps are done alone

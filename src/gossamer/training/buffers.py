@@ -6,11 +6,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.tensors import is_finite
 from gossamer.errors import ConfigError
 from gossamer.training.dtensors import distributed, gathered
 from gossamer.training.layout import part_of, plain_name
 from gossamer.training.tensor_kinds import unusual_kind
-from gossamer.utils.tensors import is_finite
 
 _ADVICE = (
     "a buffer that workers agree on keeps its shape and type (others: `persistent=False`); if the "

@@ -16,10 +16,10 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 import torch
 from torch import Tensor
 
+from gossamer.core.pinned import pin_in_place
+from gossamer.core.streams import finish_queued, new_stream, on_stream
 from gossamer.training.devices import spare_bytes
 from gossamer.training.layout import views_of
-from gossamer.utils.pinned import pin_in_place
-from gossamer.utils.streams import finish_queued, new_stream, on_stream
 
 OF_RANK = "room"
 """The key of a rank's `DeviceRoom` in `ShardGroup.kept`."""

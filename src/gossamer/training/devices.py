@@ -18,17 +18,17 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.errors import ConfigError
-from gossamer.training.batches import each_tensor
-from gossamer.utils.forks import private
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.streams import (
+from gossamer.core.forks import private
+from gossamer.core.heartbeat import beat
+from gossamer.core.streams import (
     finish_queued,
     ignore_graph_captures,
     new_stream,
     on_stream,
     queue_copy,
 )
+from gossamer.errors import ConfigError
+from gossamer.training.batches import each_tensor
 
 AUTO = "auto"
 _HOST = torch.device("cpu")

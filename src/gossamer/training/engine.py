@@ -22,6 +22,10 @@ from weakref import WeakSet
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.eager import uncompiled
+from gossamer.core.protocols import implements
+from gossamer.core.seeding import derive_seed
+from gossamer.core.tensors import norm_of
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.training.batches import cut, cut_to, moved, part_of, shrunk
 from gossamer.training.buffers import BufferLayout
@@ -63,10 +67,6 @@ from gossamer.training.task import (
     examples_of,
     prediction_loss,
 )
-from gossamer.utils.eager import uncompiled
-from gossamer.utils.protocols import implements
-from gossamer.utils.seeding import derive_seed
-from gossamer.utils.tensors import norm_of
 
 SAMPLE_LENGTH = 64  # bytes or tokens of a text that is written during a run
 

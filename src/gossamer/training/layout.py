@@ -14,12 +14,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.heartbeat import beat
+from gossamer.core.host_memory import returned_memory
+from gossamer.core.tensors import as_one_call
 from gossamer.errors import ConfigError, nearest
-from gossamer.sharding import ShardedTensor, copy_all
+from gossamer.training.sharding import ShardedTensor, copy_all
 from gossamer.training.tensor_kinds import unusual_kind
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.host_memory import returned_memory
-from gossamer.utils.tensors import as_one_call
 
 # A few blocks fit a core's cache. Smaller ones would pass the GIL around more often, and from 1 MiB
 # on a block's new memory would be fresh pages (`return_freed_memory`).

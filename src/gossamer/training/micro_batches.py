@@ -10,12 +10,12 @@ from contextlib import suppress
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.protocols import implements
 from gossamer.errors import ConfigError
 from gossamer.training.batches import cut, cut_to, length_of, moved
 from gossamer.training.devices import to_host
 from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Predicts, Splits, Task, prediction_loss
-from gossamer.utils.protocols import implements
 
 PARTS_APART = 0.02  # of the loss: rounding in bf16
 

@@ -5,9 +5,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from gossamer.core.class_loading import load_class
+from gossamer.core.signatures import signature_of
 from gossamer.errors import ConfigError, nearest
-from gossamer.utils.class_loading import load_class
-from gossamer.utils.signatures import signature_of
 
 NAMED = ("adamw", "muon", "sgd")
 

@@ -4,8 +4,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossamer.core.seeding import torch_stream
 from gossamer.errors import ConfigError
-from gossamer.utils.seeding import torch_stream
 
 POSITIONS_MAX = 256
 """Positions that are compared where memory and bytes must not grow with the probe batch."""

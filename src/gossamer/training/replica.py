@@ -56,7 +56,7 @@ class Replica:
         share_of_run: position in the schedule, from 0 to 1, where all learners share the run's
             tokens; None: it goes by `steps_completed`.
         rounds_passed: the rounds whose data all sites together have trained, if an asynchronous
-            method's rounds go by a program's data order (`gossamer.order`); else None.
+            method's rounds go by a program's data order (`gossamer.runtime.order`); else None.
         cut_round: the index of such a round that ends after the current step, as the worker leaves.
         paused_round: likewise, of one that goes on after a checkpoint.
         on_settled: called between steps with a count of a learner's steps since its method began,

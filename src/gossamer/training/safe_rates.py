@@ -11,11 +11,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from gossamer.core.heartbeat import beat
+from gossamer.core.tensors import as_one_call
 from gossamer.training.layout import embeddings_of
 from gossamer.training.tensor_kinds import dense_parts
 from gossamer.training.weight_points import is_ordinary
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.tensors import as_one_call
 
 _SAFE_SHARE = 0.005  # of a typical weight
 _ADAPTER_GAIN_MAX = 10.0  # a model bears longer steps where few of its weights take them

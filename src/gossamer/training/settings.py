@@ -6,13 +6,13 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
+from gossamer.core.limits import BATCH_SIZE_MAX, WORKERS_MAX
+from gossamer.core.settings import Scope, Settings
+from gossamer.core.units import Count
 from gossamer.errors import ConfigError
-from gossamer.settings import Scope, Settings
 from gossamer.training.data_shares import NO_NEWCOMERS, DataWeights, checked_weights
 from gossamer.training.devices import AUTO, check_device
 from gossamer.training.optimizer_classes import check_optimizer, is_own
-from gossamer.utils.limits import BATCH_SIZE_MAX, WORKERS_MAX
-from gossamer.utils.units import Count
 
 # Settings that only some choices of another setting read.
 _READ_BY = {

@@ -20,9 +20,9 @@ from typing import Any, Protocol, runtime_checkable
 
 from torch import Tensor, nn
 
+from gossamer.core.protocols import implements
 from gossamer.errors import ConfigError
 from gossamer.training.generate import Writer
-from gossamer.utils.protocols import implements
 
 Batch = Any  # whatever the task's own loss understands
 

@@ -13,11 +13,11 @@ from typing import Protocol, runtime_checkable
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
+from gossamer.core.protocols import implements
 from gossamer.errors import ConfigError
 from gossamer.training.devices import host_copy
 from gossamer.training.engine import Engine
 from gossamer.training.task import Exports
-from gossamer.utils.protocols import implements
 
 WHOLE_BYTES_MAX = 16 << 20
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)

@@ -15,10 +15,10 @@ import torch
 from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 
-from gossamer.sharding.crc import crc32
+from gossamer.core.tensors import raw_bytes
 from gossamer.training.layout import part_of, plain_name
+from gossamer.training.sharding.crc import crc32
 from gossamer.training.tensor_kinds import dense_parts
-from gossamer.utils.tensors import raw_bytes
 
 _CRC_BYTES_MAX = 1 << 20
 

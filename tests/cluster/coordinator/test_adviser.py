@@ -6,7 +6,7 @@ import pytest
 
 import gossamer as gm
 from gossamer.cluster.coordinator import adviser
-from gossamer.membership.protocol import ArithmeticTime, ModelSize, Report, RoundSums
+from gossamer.runtime.membership.protocol import ArithmeticTime, ModelSize, Report, RoundSums
 from gossamer.runtime.remedies import Load, for_merges
 
 GIVEN = gm.DecoupledDiLoCo(inner_steps=25, merge_every="auto")

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from gossamer.cluster.coordinator.client import SERVICE, Client, JoinRefused
 from gossamer.errors import ConfigError, OutOfSync, RunFailed
-from gossamer.membership import protocol
-from gossamer.membership.protocol import (
+from gossamer.runtime.membership import protocol
+from gossamer.runtime.membership.protocol import (
     KINDS,
     MAX_MESSAGE_BYTES,
     Accepted,

@@ -25,8 +25,9 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync, RunFailed
-from gossamer.membership.persistence import begun
-from gossamer.membership.protocol import (
+from gossamer.methods import GASLoC
+from gossamer.runtime.membership.persistence import begun
+from gossamer.runtime.membership.protocol import (
     PROTOCOL,
     Message,
     ModelSize,
@@ -38,10 +39,9 @@ from gossamer.membership.protocol import (
     decode,
     encode,
 )
-from gossamer.membership.records import Offer
-from gossamer.membership.spec import RunSpec, SharedSettings
-from gossamer.membership.views import view_of
-from gossamer.methods import GASLoC
+from gossamer.runtime.membership.records import Offer
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
+from gossamer.runtime.membership.views import view_of
 from gossamer.training.engine import Engine
 from harnesses.coordinators import RECIPE, ManualClock, Worker, running, settings
 from harnesses.programs import make_job, warm_up

@@ -7,10 +7,10 @@ import pytest
 
 from gossamer.cluster.coordinator.declarations import Declarations, difference
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.membership.persistence import begun
-from gossamer.membership.protocol import DataSample, Declaration, Length, SiteData, Stage
-from gossamer.membership.spec import EventRefused
-from gossamer.membership.state_machine import Membership
+from gossamer.runtime.membership.persistence import begun
+from gossamer.runtime.membership.protocol import DataSample, Declaration, Length, SiteData, Stage
+from gossamer.runtime.membership.spec import EventRefused
+from gossamer.runtime.membership.state_machine import Membership
 
 
 class Desk:

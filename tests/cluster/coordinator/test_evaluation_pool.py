@@ -1,7 +1,7 @@
 """Each of the programs' evaluations is pooled, however the sites' steps and speeds differ."""
 
 from gossamer.cluster.coordinator.evaluation_pool import EvaluationPool
-from gossamer.membership.protocol import SiteEvaluation
+from gossamer.runtime.membership.protocol import SiteEvaluation
 
 
 def losses(pool, worker, step, loss, *, training=(0, 1), finished=()):

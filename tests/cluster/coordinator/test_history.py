@@ -13,21 +13,21 @@ from typing import Any
 
 import pytest
 
-from gossamer import tracking
 from gossamer.cluster.coordinator import outbox
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store, forget_state
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.core import tracking
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import EventBatch, MalformedMessage, decode, encode
 from gossamer.report.cluster_view import held_out_line, newest_events
 from gossamer.report.followed import FollowedRun, read_runs, stored_history
 from gossamer.report.history import RunHistory
 from gossamer.report.history_figures import history_plots
 from gossamer.report.page import Page
 from gossamer.report.records import BLOCKED, HIDDEN, TRAINING
+from gossamer.runtime.membership.protocol import EventBatch, MalformedMessage, decode, encode
 from harnesses.coordinators import RECIPE, Worker, running
 from harnesses.drawings import check_drawings
 from harnesses.programs import make_job, warm_up

@@ -3,7 +3,7 @@
 import pytest
 
 from gossamer.cluster.coordinator.learning_rates import RateComparison
-from gossamer.membership.protocol import UsedRate
+from gossamer.runtime.membership.protocol import UsedRate
 
 
 @pytest.mark.parametrize(

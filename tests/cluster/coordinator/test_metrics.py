@@ -16,8 +16,8 @@ from gossamer.cli import run
 from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net import certs
-from gossamer.membership.lineage import series_of
-from gossamer.membership.sent_events import SENT
+from gossamer.runtime.membership.lineage import series_of
+from gossamer.runtime.membership.sent_events import SENT
 from harnesses.coordinators import ManualClock, Worker, running
 from harnesses.ports import reserve_address
 from harnesses.prometheus import RULES, get, prometheus

@@ -8,19 +8,19 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from gossamer.cli.status import _headline
 from gossamer.cluster.coordinator import history
 from gossamer.cluster.coordinator.forecasts import TimeLeft
 from gossamer.cluster.coordinator.metrics_server import _Collector
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.progress_lines import position_of
-from gossamer.commands.status import _headline
-from gossamer.measure.costs import Tally, Workload
-from gossamer.membership.protocol import Effort, TransferState
-from gossamer.membership.records import MemberRecord
+from gossamer.core.units import format_duration
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.followed import FollowedRun, read_runs
 from gossamer.report.time_left import RoundTimer
-from gossamer.utils.units import format_duration
+from gossamer.runtime.measure.costs import Tally, Workload
+from gossamer.runtime.membership.protocol import Effort, TransferState
+from gossamer.runtime.membership.records import MemberRecord
 from harnesses.coordinators import ManualClock, Worker, running
 from harnesses.notices import Notices
 

@@ -15,9 +15,9 @@ import gossamer as gm
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.storage.fold import RunFold
-from gossamer.measure.pooled import pool
 from gossamer.program.engine.evaluation import sums_of
 from gossamer.report.history import RunHistory
+from gossamer.runtime.measure.pooled import pool
 
 
 @pytest.mark.parametrize(

@@ -15,9 +15,9 @@ import gossamer as gm
 from gossamer import cli
 from gossamer.cluster.coordinator.history import CODES_MAX
 from gossamer.cluster.coordinator.metrics_server import serving_metrics
-from gossamer.membership.protocol import MAX_MESSAGE_BYTES, encode
+from gossamer.core.metrics_file import MetricsFile
 from gossamer.notices import notify
-from gossamer.utils.metrics_file import MetricsFile
+from gossamer.runtime.membership.protocol import MAX_MESSAGE_BYTES, encode
 from harnesses.coordinators import running
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.notices import Notices

@@ -6,9 +6,9 @@ import socket
 import pytest
 
 from gossamer.cluster.coordinator.reservations import Reservations, reserve_index
-from gossamer.membership.protocol import ReserveRequest
-from gossamer.membership.records import MemberRecord
-from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
+from gossamer.runtime.membership.protocol import ReserveRequest
+from gossamer.runtime.membership.records import MemberRecord
+from gossamer.runtime.membership.spec import EventRefused, RunSpec, SharedSettings
 
 
 class Clock:

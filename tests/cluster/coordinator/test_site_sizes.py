@@ -13,10 +13,10 @@ from gossamer.cluster.changes import check_changes
 from gossamer.cluster.coordinator.site_sizes import SiteSizes
 from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import JoinRequest, OwnData
-from gossamer.membership.spec import EventRefused
-from gossamer.membership.state_machine import Membership
 from gossamer.program.own_data import described, examples_in
+from gossamer.runtime.membership.protocol import JoinRequest, OwnData
+from gossamer.runtime.membership.spec import EventRefused
+from gossamer.runtime.membership.state_machine import Membership
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
 

@@ -6,11 +6,11 @@ import pytest
 
 from gossamer.cluster.coordinator.forecasts import TimeForecast
 from gossamer.cluster.coordinator.trial_figures import TrialFigures
-from gossamer.measure.costs import RunCosts, SiteCosts, Tally, Workload
-from gossamer.measure.pace import Pace
-from gossamer.measure.trial import TRIAL_VARIABLE, Trial
-from gossamer.membership.goodput import Accounts
-from gossamer.membership.protocol import Effort, ModelSize
+from gossamer.runtime.measure.costs import RunCosts, SiteCosts, Tally, Workload
+from gossamer.runtime.measure.pace import Pace
+from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial
+from gossamer.runtime.membership.goodput import Accounts
+from gossamer.runtime.membership.protocol import Effort, ModelSize
 from harnesses.notices import Notices
 
 STEPS, SITES, START_S = 1200, 3, 60

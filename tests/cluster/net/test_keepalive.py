@@ -14,7 +14,7 @@ from gossamer.cluster.net.keepalive import GROWN_MAX_S, Keepalive, growing_timeo
 from gossamer.cluster.net.marked_sockets import MarkedSocket, can_read_sockets, marked_sockets
 from gossamer.cluster.net.silence import SilenceRule, _Connection
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.membership.spec import Ping
+from gossamer.runtime.membership.spec import Ping
 from gossamer.sim.clock import VirtualLoop
 
 KEEPALIVE_S = 3.5

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from gossamer.cli import probe
 from gossamer.cluster.net.certs import Credentials, issue
 from gossamer.cluster.probe import Probe, transfers
 from gossamer.cluster.probe.findings import Finding
@@ -15,9 +16,8 @@ from gossamer.cluster.probe.schedule import schedule_of
 from gossamer.cluster.probe.transfers import LIMITS, measure_path
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.growth import PathState
-from gossamer.commands import probe
 from gossamer.errors import ConfigError
-from gossamer.plan.links import network_of
+from gossamer.lab.plan.links import network_of
 from harnesses.relays import Proxy, closed_address, http_proxy
 from harnesses.transports import connected
 

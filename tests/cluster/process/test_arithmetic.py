@@ -18,11 +18,11 @@ from gossamer.cluster.process import base
 from gossamer.cluster.process.trainer import print_stacks
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.comm.context import Context, MethodState
-from gossamer.membership.spec import SharedSettings
+from gossamer.core.host_memory import return_unused_memory, returned_memory
 from gossamer.methods import LocalSGD
+from gossamer.runtime.membership.spec import SharedSettings
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
-from gossamer.utils.host_memory import return_unused_memory, returned_memory
 from harnesses.coordinators import running
 from harnesses.processes import SHORT_DEADLINE_S
 

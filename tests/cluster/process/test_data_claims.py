@@ -6,11 +6,11 @@ from contextlib import closing
 from types import SimpleNamespace
 
 from gossamer.cluster.process.data_claims import DataClaims
-from gossamer.order.account import Account
-from gossamer.order.division import Batching, Division
-from gossamer.order.ledger import DataLedger, Sites
-from gossamer.order.messages import Claim, DataRequest
-from gossamer.order.ranges import Ranges
+from gossamer.runtime.order.account import Account
+from gossamer.runtime.order.division import Batching, Division
+from gossamer.runtime.order.ledger import DataLedger, Sites
+from gossamer.runtime.order.messages import Claim, DataRequest
+from gossamer.runtime.order.ranges import Ranges
 from gossamer.sim.clock import VirtualLoop
 
 

@@ -18,10 +18,10 @@ from gossamer.cluster.process.disk_keeper import DiskKeeper, NeedsTurn
 from gossamer.cluster.storage.checkpoint import Snapshot, SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.disk_room import DiskRoom, bytes_in
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
+from gossamer.core.run_files import RESERVED
 from gossamer.errors import ConfigError, DiskFull
-from gossamer.membership.lineage import Retention
 from gossamer.runtime.host_budget import SMALL_FILES_BYTES, Needs
-from gossamer.utils.run_files import RESERVED
+from gossamer.runtime.membership.lineage import Retention
 
 UNIT = 100_000  # bytes; the small files of a test take a fraction of one
 RUN = "1" * 32

@@ -16,11 +16,11 @@ from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.export import save_model
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage import tensor_file
-from gossamer.membership.protocol import Report
-from gossamer.membership.spec import RunSpec
-from gossamer.membership.state_machine import Membership
+from gossamer.core import checkpoint_folders, heartbeat, pieces
 from gossamer.program.ranks.site import Site
-from gossamer.utils import checkpoint_folders, heartbeat, pieces
+from gossamer.runtime.membership.protocol import Report
+from gossamer.runtime.membership.spec import RunSpec
+from gossamer.runtime.membership.state_machine import Membership
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.polling import wait_until
 
@@ -109,7 +109,7 @@ def test_work_that_advances_may_outlast_the_patience(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: str
 ) -> None:
     """Each of six pieces of a copy from the model, to it, or to the disk takes 6 s."""
-    monkeypatch.setattr("gossamer.membership.records.OWN_WORK_PATIENCE_S", 20.0)
+    monkeypatch.setattr("gossamer.runtime.membership.records.OWN_WORK_PATIENCE_S", 20.0)
     workers, slowed = TwoWorkers(tmp_path, monkeypatch), list[None]()
     owner, name = (pieces, "raw_bytes") if slow == "save" else (Site, slow)
     original = getattr(owner, name)
@@ -130,7 +130,7 @@ def test_work_that_advances_may_outlast_the_patience(
 def test_a_disk_that_hangs_is_waited_for_and_then_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.membership.records.OWN_WORK_PATIENCE_S", 60.0)
+    monkeypatch.setattr("gossamer.runtime.membership.records.OWN_WORK_PATIENCE_S", 60.0)
     workers, raw_bytes = TwoWorkers(tmp_path, monkeypatch), pieces.raw_bytes
 
     def hanging(tensor: Tensor) -> Tensor:

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import torch
 
+from gossamer.cli.rollback import rollback
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
-from gossamer.commands.rollback import rollback
-from gossamer.membership.protocol import LEAD_ROUNDS
+from gossamer.runtime.membership.protocol import LEAD_ROUNDS
 from gossamer.runtime.state_transfer import digest
 from gossamer.sim.simulate import simulate
 from harnesses.processes import Cluster, Process

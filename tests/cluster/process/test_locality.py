@@ -6,7 +6,7 @@ from gossamer.cluster.process.locality import is_unlimited, link_share
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.decoupled.letters import NOTHING
-from gossamer.membership.protocol import Peer, View
+from gossamer.runtime.membership.protocol import Peer, View
 
 SYNCER = 2
 

@@ -12,11 +12,11 @@ from torch import nn
 
 import gossamer as gm
 from gossamer.cluster.storage.selection import read_label, select_models
+from gossamer.core.checkpoint_folders import complete, read_sealed
+from gossamer.lab.replay.conductor import Replay
+from gossamer.lab.replay.tapes import read_tapes
 from gossamer.launch.rollback import roll_back
-from gossamer.membership.protocol import RollbackRequest
-from gossamer.replay.conductor import Replay
-from gossamer.replay.tapes import read_tapes
-from gossamer.utils.checkpoint_folders import complete, read_sealed
+from gossamer.runtime.membership.protocol import RollbackRequest
 from harnesses.command_line import Outcome, gossamer
 from harnesses.joining import coordinator
 from harnesses.processes import Cluster

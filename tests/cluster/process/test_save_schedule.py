@@ -14,10 +14,10 @@ from torch import nn
 import gossamer as gm
 from gossamer.cluster.process import save_schedule, saving, shutdown
 from gossamer.cluster.process.save_schedule import SaveSchedule
+from gossamer.core.checkpoint_folders import complete
 from gossamer.errors import Interrupted
-from gossamer.membership.protocol import CheckpointPlan
 from gossamer.program.state import parameters
-from gossamer.utils.checkpoint_folders import complete
+from gossamer.runtime.membership.protocol import CheckpointPlan
 from harnesses.joining import PATIENCE_S, coordinator
 
 METHOD = gm.LocalSGD(inner_steps=1)

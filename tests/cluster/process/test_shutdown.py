@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from gossamer.cluster.process.shutdown import Shutdown
-from gossamer.utils.units import format_duration
+from gossamer.core.units import format_duration
 from harnesses.notices import Notices
 
 ROUNDS, ROUND_S, INNER_STEPS = 10, 600, 100

@@ -9,9 +9,9 @@ import torch
 from gossamer.cluster.process.syncer_model import blank_replica, room_for_fragments
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.decoupled.letters import LOST
+from gossamer.lab.replay.conductor import Replay
+from gossamer.lab.replay.tapes import read_tapes
 from gossamer.methods import build_method
-from gossamer.replay.conductor import Replay
-from gossamer.replay.tapes import read_tapes
 from gossamer.training.layout import ParameterLayout
 from harnesses.processes import Cluster, Process
 from harnesses.scavenging_runs import drain, goes_on, newest

@@ -1,7 +1,7 @@
 """A process says whom it waits for."""
 
 from gossamer.cluster.process.wait_log import WaitLog
-from gossamer.membership.protocol import Peer
+from gossamer.runtime.membership.protocol import Peer
 
 SLOW = [Peer(worker=1, role="worker", address="10.0.0.1:1", incarnation=1, phase="running")]
 

@@ -32,17 +32,17 @@ from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.results import write_final, write_summary
 from gossamer.cluster.storage.tape import TAPE
 from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.core.checkpoint_folders import LOCK
+from gossamer.core.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.membership.protocol import CheckpointPlan
 from gossamer.methods import build_method
 from gossamer.methods.base import MethodState
 from gossamer.report.run_folder import RunFolder
+from gossamer.runtime.membership.protocol import CheckpointPlan
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
-from gossamer.utils.checkpoint_folders import LOCK
-from gossamer.utils.stored_tensors import StoredTensors
 from harnesses.notices import Notices
 from harnesses.processes import Cluster
 

@@ -9,8 +9,8 @@ from safetensors.torch import save_file
 
 from gossamer.cluster.storage import pretrained
 from gossamer.cluster.storage.pretrained import saved_places, saved_tensor
+from gossamer.core.run_files import EMA_WEIGHTS
 from gossamer.errors import CheckpointError
-from gossamer.utils.run_files import EMA_WEIGHTS
 
 
 @pytest.mark.parametrize("part", ["", "generator"])

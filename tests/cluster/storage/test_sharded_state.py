@@ -24,18 +24,18 @@ from gossamer.cluster.storage.results import read_final, write_final
 from gossamer.cluster.storage.tensor_file import CLOSES, TemporaryTensors
 from gossamer.comm.manifest import Item, Writing, parts_of, round_as_sent_
 from gossamer.comm.state import check_state, state_tensors
+from gossamer.core.heartbeat import beat, listening
+from gossamer.core.run_files import FINAL
 from gossamer.errors import ConfigError, EncodingError
 from gossamer.methods.diloco import DiLoCoState
 from gossamer.runtime.state_transfer import digest
-from gossamer.sharding import Placement, ShardedTensor, ShardGroup, gathered, placed
-from gossamer.sharding import group as group_module
-from gossamer.sharding.crc import crc32
-from gossamer.sharding.tensor import _own_bytes
+from gossamer.runtime.transfer.pieces import digests_of
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
-from gossamer.transfer.pieces import digests_of
-from gossamer.utils.heartbeat import beat, listening
-from gossamer.utils.run_files import FINAL
+from gossamer.training.sharding import Placement, ShardedTensor, ShardGroup, gathered, placed
+from gossamer.training.sharding import group as group_module
+from gossamer.training.sharding.crc import crc32
+from gossamer.training.sharding.tensor import _own_bytes
 from harnesses.shard_groups import shard_groups, sharded
 
 SHAPES = {"embedding": (51, 50), "bias": (2,), "head": (7, 401)}

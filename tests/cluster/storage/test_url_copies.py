@@ -23,12 +23,12 @@ from gossamer.cluster.storage.mirror import BucketMirror
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.comm import transfers
+from gossamer.core.checkpoint_folders import complete, partial_of, read_sealed, seal
+from gossamer.core.files import refuse_url
+from gossamer.core.units import format_bytes
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
-from gossamer.membership.lineage import Retention
 from gossamer.notices import notify
-from gossamer.utils.checkpoint_folders import complete, partial_of, read_sealed, seal
-from gossamer.utils.files import refuse_url
-from gossamer.utils.units import format_bytes
+from gossamer.runtime.membership.lineage import Retention
 from harnesses.checkpoints import save as save_rounds
 from harnesses.joining import coordinator
 from harnesses.notices import Notices

@@ -29,8 +29,8 @@ from gossamer.cluster.transport.stream import WAITS
 from gossamer.cluster.transport.wire import Header, Reason, Reply
 from gossamer.comm import traffic
 from gossamer.comm.context import Tag
+from gossamer.core.tensors import raw_bytes
 from gossamer.errors import ConfigError, LinkFailed, TimedOut
-from gossamer.utils.tensors import raw_bytes
 from harnesses.conformance.harness import PATIENCE_S, numbers
 from harnesses.transports import RUN, connected, run
 

@@ -15,9 +15,9 @@ from gossamer.comm.context import Round, Tag
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import LinkFailed, OutOfSync, PeerLost
-from gossamer.membership.member_log import MemberLog
-from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.member_log import MemberLog
+from gossamer.runtime.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.progress import Progress
 from gossamer.training.settings import Training
 from harnesses.conformance.harness import numbers, same_bits

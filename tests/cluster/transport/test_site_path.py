@@ -25,7 +25,14 @@ from gossamer.cluster.transport.pusher import Pusher
 from gossamer.cluster.transport.site_path import SitePath
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError, ConfigError, LinkFailed, PayloadNotFinite, RunFailed
-from gossamer.sharding import Placement, ShardedTensor, ShardGroup, gathered, on_ranks, placed
+from gossamer.training.sharding import (
+    Placement,
+    ShardedTensor,
+    ShardGroup,
+    gathered,
+    on_ranks,
+    placed,
+)
 from harnesses.conformance.harness import numbers, same_bits
 from harnesses.notices import Notices
 from harnesses.polling import until

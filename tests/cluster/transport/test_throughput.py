@@ -14,7 +14,7 @@ from gossamer.cluster.transport.pacing import Meter
 from gossamer.cluster.transport.wire import EAGER_BYTES, chunk_of
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
-from gossamer.utils.throughput import Throughput
+from gossamer.core.throughput import Throughput
 from harnesses.transports import connected
 
 PATIENCE_S = 30.0

@@ -14,9 +14,9 @@ from gossamer.cluster.transport import wire
 from gossamer.cluster.transport.wire import DTYPES, Header, Reason, Refused, Reply
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD
+from gossamer.core.tensors import raw_bytes
 from gossamer.errors import LinkFailed
 from gossamer.printing import printable
-from gossamer.utils.tensors import raw_bytes
 from harnesses.conformance.harness import payloads, same_bits
 
 HEADER = Header(

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.tags import Tag
+from gossamer.core.tensors import raw_bytes
 from gossamer.decoupled.letters import Mail
 from gossamer.errors import CommError
 from gossamer.runtime.transport import Transport
-from gossamer.utils.tensors import raw_bytes
 
 PATIENCE_S = 60.0
 """Time limit for what takes a moment unless the machine is very busy."""

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from gossamer.measure.settings import Measure
-from gossamer.membership.missing_sites import Attendance
-from gossamer.membership.records import MemberRecord
 from gossamer.methods import DecoupledDiLoCo, DiLoCo, Method
+from gossamer.runtime.measure.settings import Measure
+from gossamer.runtime.membership.missing_sites import Attendance
+from gossamer.runtime.membership.records import MemberRecord
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults
 from gossamer.sim.listener import Listener

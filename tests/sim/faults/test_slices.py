@@ -6,8 +6,8 @@ import pytest
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.measure.settings import Measure
 from gossamer.methods import DataParallel, DiLoCo, Method
+from gossamer.runtime.measure.settings import Measure
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.chaos import YEAR_S, Chaos, Stops
 from gossamer.sim.faults.settings import Faults

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 import gossamer.sim.network.links as network_module
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL
+from gossamer.core.units import parse_rate
 from gossamer.errors import (
     CommError,
     ConfigError,
@@ -29,7 +30,6 @@ from gossamer.sim.network.sharing import (
     _max_min_rates_vectorised,
     max_min_rates,
 )
-from gossamer.utils.units import parse_rate
 
 MB = 1_000_000
 TAG = Tag("test", 0)

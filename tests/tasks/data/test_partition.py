@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gossamer.core.seeding import stream
 from gossamer.errors import ConfigError
 from gossamer.tasks.data.partition import (
     _log_gamma_variate,
@@ -14,7 +15,6 @@ from gossamer.tasks.data.partition import (
     split_dirichlet,
     split_iid,
 )
-from gossamer.utils.seeding import stream
 
 
 @given(count=st.integers(1, 500), workers=st.integers(1, 20), seed=st.integers(0, 2**62))

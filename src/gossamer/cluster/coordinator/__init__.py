@@ -1,6 +1,6 @@
 """The coordinator as a gRPC service, and the client through which processes call it.
 
-The decisions are made in `gossamer.membership`; no training data pass through here. `hosted_run`
+The decisions are made in `gossamer.runtime.membership`; no training data pass through here. `hosted_run`
 holds that state machine, `store` keeps its state in SQLite, and `clock` gives it the time. `server`
 starts and ends the process. `service` passes each request to one of the files `*_requests`, and
 `client` is the other end. `callers` and `gate` check certificates, `admission` requests to join,

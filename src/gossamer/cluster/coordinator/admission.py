@@ -13,9 +13,12 @@ from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.settings import USER_TASK
 from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store, newest_record
+from gossamer.core.fingerprint import fingerprint, first_difference
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.membership.lineage import last_generation
-from gossamer.membership.protocol import (
+from gossamer.methods.base import Method
+from gossamer.notices import notify
+from gossamer.runtime.membership.lineage import last_generation
+from gossamer.runtime.membership.protocol import (
     JoinRequest,
     MalformedMessage,
     Message,
@@ -24,12 +27,9 @@ from gossamer.membership.protocol import (
     Rollback,
     decode,
 )
-from gossamer.membership.records import workers_of
-from gossamer.membership.spec import EventRefused, RunSpec
-from gossamer.membership.state_machine import Membership
-from gossamer.methods.base import Method
-from gossamer.notices import notify
-from gossamer.utils.fingerprint import fingerprint, first_difference
+from gossamer.runtime.membership.records import workers_of
+from gossamer.runtime.membership.spec import EventRefused, RunSpec
+from gossamer.runtime.membership.state_machine import Membership
 
 
 def read[M: Message](data: bytes, kind: type[M]) -> M:

@@ -6,14 +6,21 @@ from gossamer.cluster.coordinator.forecasts import EpochForecast, Outlook, TimeF
 from gossamer.cluster.coordinator.history import Row
 from gossamer.cluster.coordinator.learning_rates import RateComparison
 from gossamer.cluster.coordinator.same_batches import SameBatches
-from gossamer.measure.costs import RunCosts
-from gossamer.measure.site_shares import SiteWork
-from gossamer.membership.protocol import Agreement, EarlyLosses, ModelSize, Report, RoundSums, View
-from gossamer.membership.records import MemberRecord, workers_of
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.runtime.bottlenecks import BottleneckWatch, Rates
 from gossamer.runtime.data_balance import BalanceWatch
+from gossamer.runtime.measure.costs import RunCosts
+from gossamer.runtime.measure.site_shares import SiteWork
+from gossamer.runtime.membership.protocol import (
+    Agreement,
+    EarlyLosses,
+    ModelSize,
+    Report,
+    RoundSums,
+    View,
+)
+from gossamer.runtime.membership.records import MemberRecord, workers_of
 from gossamer.runtime.remedies import traffic_line
 
 PERIOD_LEAST_S = 2.0

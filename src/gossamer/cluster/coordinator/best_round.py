@@ -10,11 +10,11 @@ from collections.abc import Sequence
 
 from gossamer.cluster.coordinator.history import History, Row, order_of
 from gossamer.cluster.coordinator.store import Store
-from gossamer.measure.overshoot import comparable_losses
-from gossamer.membership.lineage import is_abandoned
-from gossamer.membership.protocol import BestRound, BestVerdict
-from gossamer.membership.records import MemberRecord, workers_of
-from gossamer.membership.state_machine import Membership
+from gossamer.runtime.measure.overshoot import comparable_losses
+from gossamer.runtime.membership.lineage import is_abandoned
+from gossamer.runtime.membership.protocol import BestRound, BestVerdict
+from gossamer.runtime.membership.records import MemberRecord, workers_of
+from gossamer.runtime.membership.state_machine import Membership
 
 
 def evaluations(store: Store, run: Membership, first: int = 0, last: float = math.inf) -> list[Row]:

@@ -25,13 +25,13 @@ from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.state_copies import copies_folder
 from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.core.checkpoint_folders import STATE
+from gossamer.core.files import write_atomically
+from gossamer.core.run_files import ROUND_PREFIX, WORKER_PREFIX, round_of
 from gossamer.errors import CheckpointError, ConfigError, NotOwner, RunFailed
-from gossamer.membership.lineage import Labels
 from gossamer.notices import notify
+from gossamer.runtime.membership.lineage import Labels
 from gossamer.stored.stores import open_store
-from gossamer.utils.checkpoint_folders import STATE
-from gossamer.utils.files import write_atomically
-from gossamer.utils.run_files import ROUND_PREFIX, WORKER_PREFIX, round_of
 
 EVERY_S = 1.0
 PATIENCE_S = 20.0  # for a bucket that does not answer, where a user waits

@@ -34,6 +34,7 @@ from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.silence import stop_watching
 from gossamer.cluster.net.tls_diagnosis import tls_fault
 from gossamer.cluster.outcome import report_other_run
+from gossamer.core.fingerprint import canonical, fingerprint
 from gossamer.errors import (
     ConfigError,
     Interrupted,
@@ -43,7 +44,9 @@ from gossamer.errors import (
     RunFailed,
     TooLate,
 )
-from gossamer.membership.protocol import (
+from gossamer.notices import notify
+from gossamer.printing import printable
+from gossamer.runtime.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
     Announcement,
@@ -102,7 +105,7 @@ from gossamer.membership.protocol import (
     decode,
     encode,
 )
-from gossamer.membership.spec import (
+from gossamer.runtime.membership.spec import (
     KEEPALIVE_S,
     PROGRAM_CHANGED,
     RESTARTING,
@@ -110,11 +113,8 @@ from gossamer.membership.spec import (
     SUPERSEDED,
     UNDECIDED,
 )
-from gossamer.membership.troubles import SILENT_S
-from gossamer.notices import notify
-from gossamer.order.messages import Answer, Claim
-from gossamer.printing import printable
-from gossamer.utils.fingerprint import canonical, fingerprint
+from gossamer.runtime.membership.troubles import SILENT_S
+from gossamer.runtime.order.messages import Answer, Claim
 
 SERVICE = "gossamer.Coordinator"
 FORGOTTEN = "forgotten"  # code of a refusal: the coordinator asks for the run by `Restore`

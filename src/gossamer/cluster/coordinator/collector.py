@@ -31,15 +31,8 @@ from gossamer.cluster.storage.mirror import SiteMirror, lack_of_room
 from gossamer.cluster.storage.model_files import FileRequest
 from gossamer.cluster.storage.revised_model import adopt_revised
 from gossamer.cluster.storage.selection import Selection, Which
-from gossamer.errors import CheckpointError, ConfigError
-from gossamer.membership.protocol import MAX_MESSAGE_BYTES, Counter, Message, Text
-from gossamer.membership.records import LEFT_IN_ORDER
-from gossamer.membership.spec import KEEPALIVE_S, EventRefused
-from gossamer.membership.state_machine import Membership
-from gossamer.notices import notify
-from gossamer.printing import printable
-from gossamer.utils.checkpoint_folders import remove, written_atomically
-from gossamer.utils.run_files import (
+from gossamer.core.checkpoint_folders import remove, written_atomically
+from gossamer.core.run_files import (
     BEST,
     DELIVERED,
     DELIVERED_RECIPE,
@@ -47,6 +40,13 @@ from gossamer.utils.run_files import (
     REVISED,
     worker_name,
 )
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.notices import notify
+from gossamer.printing import printable
+from gossamer.runtime.membership.protocol import MAX_MESSAGE_BYTES, Counter, Message, Text
+from gossamer.runtime.membership.records import LEFT_IN_ORDER
+from gossamer.runtime.membership.spec import KEEPALIVE_S, EventRefused
+from gossamer.runtime.membership.state_machine import Membership
 
 MODELS = "gossamer.Models"
 HELLO = b"h"

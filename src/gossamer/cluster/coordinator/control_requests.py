@@ -18,8 +18,8 @@ from gossamer.cluster.settings import inner_steps_in
 from gossamer.cluster.storage.abandoned import beside_store, write_rollbacks
 from gossamer.errors import NotOwner
 from gossamer.events import Leaving
-from gossamer.membership.drain import drain
-from gossamer.membership.protocol import (
+from gossamer.runtime.membership.drain import drain
+from gossamer.runtime.membership.protocol import (
     Dismissed,
     DismissRequest,
     HistoryPage,
@@ -29,8 +29,8 @@ from gossamer.membership.protocol import (
     Status,
     StatusRequest,
 )
-from gossamer.membership.rollback import decide, end_wait
-from gossamer.membership.spec import EventRefused
+from gossamer.runtime.membership.rollback import decide, end_wait
+from gossamer.runtime.membership.spec import EventRefused
 
 
 class ControlRequests:

@@ -6,11 +6,11 @@ from typing import Any
 
 import torch
 
-from gossamer.measure.consensus import l2_consensus
-from gossamer.measure.divergence import js_distance
-from gossamer.membership.protocol import Sketch
-from gossamer.membership.records import workers_of
-from gossamer.membership.state_machine import Membership
+from gossamer.comm.divergence import js_distance
+from gossamer.runtime.measure.consensus import l2_consensus
+from gossamer.runtime.membership.protocol import Sketch
+from gossamer.runtime.membership.records import workers_of
+from gossamer.runtime.membership.state_machine import Membership
 
 SITES_MAX = 8  # that are compared: the work grows with their square
 ROUNDS_MAX = 8  # that wait for a slower site

@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from gossamer.measure.pooled import pool
-from gossamer.membership.protocol import HeldOutLoss, SiteEvaluation
+from gossamer.runtime.measure.pooled import pool
+from gossamer.runtime.membership.protocol import HeldOutLoss, SiteEvaluation
 
 _KEPT = 64  # of a site's evaluations that wait for other sites', and of its unread results
 _AWAITED_ROUNDS = 2  # for a site's first evaluation, as its program may have none

@@ -8,18 +8,18 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
 
+from gossamer.core.ranges import Range, format_durations, format_factors, format_span
+from gossamer.core.units import format_duration
 from gossamer.decoupled.merging.sizes import fitting_size
-from gossamer.measure.alone import AloneForecast, TimeAlone, whole_batch_share
-from gossamer.measure.causes import main_cause
-from gossamer.measure.costs import RunCosts, Tally, Workload
-from gossamer.measure.epoch_factor import FIT, KINDS, MergePattern, why_unknown
-from gossamer.measure.pace import Pace
-from gossamer.membership.protocol import Effort, TransferState
-from gossamer.membership.records import MemberRecord, workers_of
 from gossamer.methods.base import Method
 from gossamer.notices import notify
-from gossamer.utils.ranges import Range, format_durations, format_factors, format_span
-from gossamer.utils.units import format_duration
+from gossamer.runtime.measure.alone import AloneForecast, TimeAlone, whole_batch_share
+from gossamer.runtime.measure.causes import main_cause
+from gossamer.runtime.measure.costs import RunCosts, Tally, Workload
+from gossamer.runtime.measure.epoch_factor import FIT, KINDS, MergePattern, why_unknown
+from gossamer.runtime.measure.pace import Pace
+from gossamer.runtime.membership.protocol import Effort, TransferState
+from gossamer.runtime.membership.records import MemberRecord, workers_of
 
 _FIRST_STEPS = 3  # after each change of the sites; they are slow, and left out of the pace
 _TOLD_AFTER_S = 5.0  # of training at full pace; a shorter run needs no forecast

@@ -7,7 +7,7 @@ from typing import Any
 from gossamer.cluster.net.certs import Credentials, Identity
 from gossamer.cluster.net.expiry import ExpiryNotes, expired
 from gossamer.cluster.net.revocations import REVOKED, newer_editions, read_editions, why_revoked
-from gossamer.membership.spec import EventRefused
+from gossamer.runtime.membership.spec import EventRefused
 
 
 class Gate:

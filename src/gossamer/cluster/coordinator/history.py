@@ -21,9 +21,13 @@ from typing import Any
 
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.storage.fold import RunFold
+from gossamer.core.files import to_json
+from gossamer.core.metrics import METRICS
+from gossamer.core.thinning import thinned
 from gossamer.errors import CheckpointError
 from gossamer.events import INCIDENTS as TRAINING_INCIDENTS
-from gossamer.measure.pooled import (
+from gossamer.notices import NoticeRecord
+from gossamer.runtime.measure.pooled import (
     by_step,
     measure_fields,
     place_of,
@@ -31,8 +35,8 @@ from gossamer.measure.pooled import (
     rounds_of,
     step_of,
 )
-from gossamer.measure.site_shares import SiteWork
-from gossamer.membership.protocol import (
+from gossamer.runtime.measure.site_shares import SiteWork
+from gossamer.runtime.membership.protocol import (
     MAX_MESSAGE_BYTES,
     PEERS_SHOWN,
     EventBatch,
@@ -40,10 +44,6 @@ from gossamer.membership.protocol import (
     HistoryPage,
     Status,
 )
-from gossamer.metrics import METRICS
-from gossamer.notices import NoticeRecord
-from gossamer.utils.files import to_json
-from gossamer.utils.thinning import thinned
 
 Row = dict[str, Any]
 
@@ -100,7 +100,7 @@ class History:
     # -------------------------------------------------------------------------------------- reading
 
     def latest(self) -> dict[int, Row]:
-        """Return each site's newest round, with the fields in `membership.sent_events`."""
+        """Return each site's newest round, with the fields in `runtime.membership.sent_events`."""
         return {worker: row for (kind, worker), row in self._newest.items() if kind == "boundary"}
 
     def latest_held_out(self) -> Row | None:

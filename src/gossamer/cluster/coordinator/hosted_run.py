@@ -46,22 +46,22 @@ from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.owner import Claim
+from gossamer.core.files import is_launched_folder
+from gossamer.core.urls import without_secrets
 from gossamer.errors import CheckpointError, ConfigError, NoState
-from gossamer.membership import persistence as stored
-from gossamer.membership.futile_wait import FutileWait
-from gossamer.membership.protocol import (
+from gossamer.notices import Channel, NoticeRecord
+from gossamer.runtime.guard.alarms import GUARD_EVENTS
+from gossamer.runtime.membership import persistence as stored
+from gossamer.runtime.membership.futile_wait import FutileWait
+from gossamer.runtime.membership.protocol import (
     Trouble,
     View,
     encode,
 )
-from gossamer.membership.spec import EventRefused, Ping
-from gossamer.membership.state_machine import Membership
-from gossamer.membership.troubles import TroubleWatch
-from gossamer.membership.views import Notes, costs_so_far, note_of, view_of
-from gossamer.notices import Channel, NoticeRecord
-from gossamer.runtime.guard.alarms import GUARD_EVENTS
-from gossamer.utils.files import is_launched_folder
-from gossamer.utils.urls import without_secrets
+from gossamer.runtime.membership.spec import EventRefused, Ping
+from gossamer.runtime.membership.state_machine import Membership
+from gossamer.runtime.membership.troubles import TroubleWatch
+from gossamer.runtime.membership.views import Notes, costs_so_far, note_of, view_of
 
 KEPT_EVENTS = 10  # in the status
 REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts

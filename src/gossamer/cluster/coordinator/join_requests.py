@@ -26,8 +26,9 @@ from gossamer.cluster.net.revocations import newer_editions
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.relay.protocol import Server
 from gossamer.events import Restored
-from gossamer.membership import persistence as stored
-from gossamer.membership.protocol import (
+from gossamer.notices import notify
+from gossamer.runtime.membership import persistence as stored
+from gossamer.runtime.membership.protocol import (
     Accepted,
     Announcement,
     JoinReply,
@@ -39,8 +40,7 @@ from gossamer.membership.protocol import (
     RestoreRequest,
     Roster,
 )
-from gossamer.membership.spec import EventRefused
-from gossamer.notices import notify
+from gossamer.runtime.membership.spec import EventRefused
 
 _MALFORMED = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
 

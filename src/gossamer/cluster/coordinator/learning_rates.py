@@ -5,7 +5,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from gossamer.membership.protocol import RATES_APART, UsedRate
+from gossamer.runtime.membership.protocol import RATES_APART, UsedRate
 
 _KEPT = 1024  # points; a site that is further behind is not compared
 _RECENT = 64  # points of each site

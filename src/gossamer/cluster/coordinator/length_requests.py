@@ -6,16 +6,16 @@ from gossamer.cluster.coordinator.callers import Callers
 from gossamer.cluster.coordinator.hosted_run import HostedRun
 from gossamer.cluster.coordinator.run_settings import settings_to_share
 from gossamer.cluster.outcome import RESTARTS
-from gossamer.membership.protocol import (
+from gossamer.methods.auto_outer import outer_note
+from gossamer.notices import notify
+from gossamer.runtime.membership.protocol import (
     Declaration,
     Declared,
     RunSettings,
     SettingsRequest,
     Stage,
 )
-from gossamer.membership.spec import RESTARTING, EventRefused
-from gossamer.methods.auto_outer import outer_note
-from gossamer.notices import notify
+from gossamer.runtime.membership.spec import RESTARTING, EventRefused
 
 
 class LengthRequests:

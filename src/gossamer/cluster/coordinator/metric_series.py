@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Collection
 from statistics import fmean
 
-from gossamer.membership.protocol import METRICS_MAX, MetricSeriesPart, SiteMetrics
-from gossamer.membership.state_machine import Membership
+from gossamer.runtime.membership.protocol import METRICS_MAX, MetricSeriesPart, SiteMetrics
+from gossamer.runtime.membership.state_machine import Membership
 
 _KEPT = 1 << 16  # values, for sites that are behind
 # A mean without some site's data may be a best value that no later one reaches. So a site's first

@@ -10,11 +10,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from gossamer.cluster.coordinator.history import INCIDENTS, History, Row
 from gossamer.cluster.net.certs import peer_name
-from gossamer.measure.loss_trend import loss_trend
-from gossamer.membership.eviction import cut_from
-from gossamer.membership.lineage import possible_rounds
-from gossamer.membership.state_machine import Membership
-from gossamer.metrics import AGES, METRICS
+from gossamer.core.metrics import AGES, METRICS
+from gossamer.runtime.measure.loss_trend import loss_trend
+from gossamer.runtime.membership.eviction import cut_from
+from gossamer.runtime.membership.lineage import possible_rounds
+from gossamer.runtime.membership.state_machine import Membership
 
 _ROUNDS_READ, _ROUNDS_TIMED = 1000, 10
 

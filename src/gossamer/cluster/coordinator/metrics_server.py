@@ -10,9 +10,9 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Protocol
 
 from gossamer.cluster.net.addresses import join_address, split_address
+from gossamer.core.shell import needs_extra
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
-from gossamer.utils.shell import needs_extra
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
     from gossamer.cluster.coordinator.history import History
-    from gossamer.membership.state_machine import Membership
+    from gossamer.runtime.membership.state_machine import Membership
 
 _LAST_SCRAPE_S = 65.0  # Prometheus scrapes once a minute by default
 _ANSWER_S, _POLL_S = 30.0, 0.2

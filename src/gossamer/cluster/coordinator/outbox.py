@@ -9,11 +9,16 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
-from gossamer.membership.protocol import EVENTS_SENT, MAX_MESSAGE_BYTES, PEERS_SHOWN, SentEvent
-from gossamer.membership.sent_events import SENT
-from gossamer.metrics import site_metrics
+from gossamer.core.files import to_json
+from gossamer.core.metrics import site_metrics
 from gossamer.notices import notify
-from gossamer.utils.files import to_json
+from gossamer.runtime.membership.protocol import (
+    EVENTS_SENT,
+    MAX_MESSAGE_BYTES,
+    PEERS_SHOWN,
+    SentEvent,
+)
+from gossamer.runtime.membership.sent_events import SENT
 
 EVENTS_KEPT = 10_000  # while the coordinator is away; then the oldest go
 

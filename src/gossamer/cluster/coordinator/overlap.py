@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from itertools import combinations
 from typing import NamedTuple
 
-from gossamer.membership.protocol import MARK_DIGITS, DataMarks, Declaration
-from gossamer.membership.spec import EventRefused
+from gossamer.runtime.membership.protocol import MARK_DIGITS, DataMarks, Declaration
+from gossamer.runtime.membership.spec import EventRefused
 
 _SHARE_OF_COPIES = 1 / 3  # two random splits have as much in common as each keeps for training
 _MATCHES_LEAST = 16  # that equal datasets must be expected to have, for a measurement by samples

@@ -6,9 +6,9 @@ theirs all the time, and a new coordinator gives none until they have had the ti
 
 from dataclasses import dataclass
 
-from gossamer.membership.protocol import Place, PlaceRequest
-from gossamer.membership.spec import EventRefused
-from gossamer.membership.state_machine import Membership
+from gossamer.runtime.membership.protocol import Place, PlaceRequest
+from gossamer.runtime.membership.spec import EventRefused
+from gossamer.runtime.membership.state_machine import Membership
 
 RENEW_S = 0.5
 LEASE_S = 5.0

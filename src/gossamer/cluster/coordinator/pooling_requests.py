@@ -11,7 +11,7 @@ from gossamer.cluster.coordinator.hosted_run import HostedRun
 from gossamer.cluster.coordinator.metric_series import RunMetricSeries
 from gossamer.cluster.coordinator.scheduler_metrics import SchedulerMetrics
 from gossamer.cluster.storage.state_copies import StateCopies
-from gossamer.membership.protocol import (
+from gossamer.runtime.membership.protocol import (
     Accepted,
     DataAnswer,
     DataClaim,
@@ -26,7 +26,7 @@ from gossamer.membership.protocol import (
     StateContent,
     StateCopy,
 )
-from gossamer.order.ledger import DataLedger, Sites
+from gossamer.runtime.order.ledger import DataLedger, Sites
 
 
 class PoolingRequests:

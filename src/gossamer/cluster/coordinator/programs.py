@@ -15,10 +15,10 @@ from gossamer.cluster.program_fingerprint import (
     is_code,
     is_code_or_settings,
 )
-from gossamer.membership.protocol import Declaration, ProgramFingerprint, Stage
-from gossamer.membership.spec import PROGRAM_CHANGED, EventRefused
 from gossamer.notices import notify
 from gossamer.printing import with_machine
+from gossamer.runtime.membership.protocol import Declaration, ProgramFingerprint, Stage
+from gossamer.runtime.membership.spec import PROGRAM_CHANGED, EventRefused
 
 _SITES_KEPT = 32  # the store is written at each change of the run
 

@@ -11,10 +11,10 @@ from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
 from gossamer.cluster.relay.protocol import RELAYS_MAX, MemberPort, Server
 from gossamer.cluster.relay.server import RelayService
-from gossamer.membership.protocol import Roster
-from gossamer.membership.records import MemberRecord
-from gossamer.membership.spec import EventRefused, Ping, RunSpec
 from gossamer.notices import notify
+from gossamer.runtime.membership.protocol import Roster
+from gossamer.runtime.membership.records import MemberRecord
+from gossamer.runtime.membership.spec import EventRefused, Ping, RunSpec
 
 
 class Relaying:

@@ -9,10 +9,11 @@ from gossamer.cluster.coordinator.hosted_run import HostedRun
 from gossamer.cluster.progress_lines import (
     TROUBLES_SHOWN,
 )
-from gossamer.measure.overshoot import overshoot_warning
-from gossamer.membership import early_end
-from gossamer.membership.checkpoint_plan import interval_line
-from gossamer.membership.protocol import (
+from gossamer.notices import notify
+from gossamer.runtime.measure.overshoot import overshoot_warning
+from gossamer.runtime.membership import early_end
+from gossamer.runtime.membership.checkpoint_plan import interval_line
+from gossamer.runtime.membership.protocol import (
     Accepted,
     EventBatch,
     LeaveRequest,
@@ -20,8 +21,7 @@ from gossamer.membership.protocol import (
     Report,
     View,
 )
-from gossamer.membership.spec import EventRefused
-from gossamer.notices import notify
+from gossamer.runtime.membership.spec import EventRefused
 
 
 class ReportRequests:

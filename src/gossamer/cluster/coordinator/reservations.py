@@ -17,10 +17,10 @@ from gossamer.cluster.net.addresses import (
 )
 from gossamer.cluster.net.sockets import listen_at
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import Reserved, ReserveRequest
-from gossamer.membership.records import MemberRecord, free_peer_id
-from gossamer.membership.spec import EventRefused, RunSpec
 from gossamer.notices import notify
+from gossamer.runtime.membership.protocol import Reserved, ReserveRequest
+from gossamer.runtime.membership.records import MemberRecord, free_peer_id
+from gossamer.runtime.membership.spec import EventRefused, RunSpec
 
 RESERVED_S = 3600.0  # long enough to prepare data
 PORT_PATIENCE_S = 15.0  # data loaders end, and leave the port, 5 s after their process was killed

@@ -4,8 +4,8 @@ For a rollback or a change of settings all processes end as at a stop, the coord
 their supervisors start them again. A user's stop or drain holds, whether it comes before or after.
 """
 
-from gossamer.membership.protocol import DismissRequest, PreparedRun
-from gossamer.membership.state_machine import Membership
+from gossamer.runtime.membership.protocol import DismissRequest, PreparedRun
+from gossamer.runtime.membership.state_machine import Membership
 
 
 class Restart:

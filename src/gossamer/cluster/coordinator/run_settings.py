@@ -9,10 +9,10 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import RunSettings
 from gossamer.methods import METHODS
 from gossamer.methods.base import Method
 from gossamer.runtime.default_syncers import may_spread, with_spares, with_spread_syncers
+from gossamer.runtime.membership.protocol import RunSettings
 
 
 def settings_to_share(settings: CoordinatorSettings) -> RunSettings:

@@ -7,14 +7,14 @@ from itertools import accumulate
 from typing import Any
 
 from gossamer.cluster.coordinator.hosted_run import KEPT_EVENTS, HostedRun
-from gossamer.measure.site_shares import site_shares, summed_work
-from gossamer.membership.protocol import (
+from gossamer.runtime.measure.site_shares import site_shares, summed_work
+from gossamer.runtime.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Event,
     HeldOutLoss,
     Status,
 )
-from gossamer.membership.views import status_of
+from gossamer.runtime.membership.views import status_of
 
 
 def run_status(run: HostedRun) -> Status:

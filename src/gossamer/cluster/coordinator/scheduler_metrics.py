@@ -7,9 +7,9 @@ value for that step, or a site has waited too long. Later sites get the same mea
 from dataclasses import dataclass, field
 from statistics import fmean
 
-from gossamer.membership.protocol import MeanMetric, SchedulerMetric
-from gossamer.membership.records import MemberRecord
-from gossamer.membership.state_machine import Membership
+from gossamer.runtime.membership.protocol import MeanMetric, SchedulerMetric
+from gossamer.runtime.membership.records import MemberRecord
+from gossamer.runtime.membership.state_machine import Membership
 
 _KEPT = 64  # calls of schedulers; a site that is further behind uses its own value
 

@@ -37,7 +37,7 @@ from gossamer.cluster.progress_lines import (
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import NotOwner
-from gossamer.membership.protocol import (
+from gossamer.runtime.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Status,
     Trouble,

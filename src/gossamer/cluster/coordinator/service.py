@@ -21,7 +21,7 @@ from gossamer.cluster.coordinator.length_requests import LengthRequests
 from gossamer.cluster.coordinator.pooling_requests import PoolingRequests
 from gossamer.cluster.coordinator.report_requests import ReportRequests
 from gossamer.errors import CheckpointError
-from gossamer.membership.protocol import (
+from gossamer.runtime.membership.protocol import (
     Announcement,
     DataClaim,
     Declaration,
@@ -48,7 +48,7 @@ from gossamer.membership.protocol import (
     WatchRequest,
     encode,
 )
-from gossamer.membership.spec import EventRefused
+from gossamer.runtime.membership.spec import EventRefused
 
 _log = logging.getLogger(__name__)
 

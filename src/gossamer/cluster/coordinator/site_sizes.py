@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.membership.protocol import JoinRequest, OwnData
-from gossamer.membership.spec import EventRefused
-from gossamer.membership.state_machine import Membership
 from gossamer.notices import notify
+from gossamer.runtime.membership.protocol import JoinRequest, OwnData
+from gossamer.runtime.membership.spec import EventRefused
+from gossamer.runtime.membership.state_machine import Membership
 from gossamer.training.data_shares import NO_NEWCOMERS, Shares, shares_of
 
 

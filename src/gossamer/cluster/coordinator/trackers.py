@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossamer.cluster.settings import CoordinatorSettings
-from gossamer.measure.pooled import step_of
-from gossamer.metrics import flattened, site_metrics
-from gossamer.tracking import Tracking
+from gossamer.core.metrics import flattened, site_metrics
+from gossamer.core.tracking import Tracking
+from gossamer.runtime.measure.pooled import step_of
 
 
 class TrackerFeed:

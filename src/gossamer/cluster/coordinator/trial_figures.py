@@ -7,12 +7,12 @@ import os
 from pathlib import Path
 
 from gossamer.cluster.coordinator.forecasts import Outlook, why_incomparable
-from gossamer.measure.alone import TimeAlone, time_alone
-from gossamer.measure.costs import RunCosts
-from gossamer.measure.trial import TRIAL_VARIABLE, Trial
-from gossamer.membership.protocol import ModelSize
-from gossamer.membership.records import MemberRecord
-from gossamer.utils.files import write_atomically
+from gossamer.core.files import write_atomically
+from gossamer.runtime.measure.alone import TimeAlone, time_alone
+from gossamer.runtime.measure.costs import RunCosts
+from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial
+from gossamer.runtime.membership.protocol import ModelSize
+from gossamer.runtime.membership.records import MemberRecord
 
 _OWN_DATA = "each site has data of its own"
 

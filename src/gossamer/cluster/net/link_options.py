@@ -4,8 +4,8 @@ import math
 from dataclasses import dataclass, field, fields
 from typing import Any
 
+from gossamer.core.units import parse_rate
 from gossamer.errors import ConfigError
-from gossamer.utils.units import parse_rate
 
 
 @dataclass(frozen=True, kw_only=True)

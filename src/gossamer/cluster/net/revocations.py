@@ -14,10 +14,10 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict
 
+from gossamer.core.files import write_atomically
+from gossamer.core.text_files import read_text
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import Counter, Short
-from gossamer.utils.files import write_atomically
-from gossamer.utils.text_files import read_text
+from gossamer.runtime.membership.protocol import Counter, Short
 
 REVOKED_FILE = "revoked.json"
 REVOKED = "revoked"  # the code of the refusal, and the cause of the loss

@@ -38,8 +38,8 @@ from gossamer.cluster.relay.server import RelayService
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL
+from gossamer.core.limits import PROBED_SITES_MAX
 from gossamer.errors import CommError, ConfigError, RunFailed
-from gossamer.utils.limits import PROBED_SITES_MAX
 
 WORKERS_MAX = PROBED_SITES_MAX
 PATIENCE_S = 600.0  # for sites to come, and for worker 0 to be there

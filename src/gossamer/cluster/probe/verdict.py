@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 from gossamer.cluster.probe.findings import Finding, TcpEvidence
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX, SHORT_S
-from gossamer.utils.units import format_megabits
+from gossamer.core.units import format_megabits
 
 Cause = Literal["window", "loss"]
 

@@ -65,6 +65,9 @@ from gossamer.comm.rules import Rules
 from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
 from gossamer.comm.transfers import Observer
+from gossamer.core.cores import use_share_of_cores
+from gossamer.core.gc_tuning import light_collector
+from gossamer.core.run_files import folders_here, worker_folder
 from gossamer.errors import (
     ConfigError,
     DiskFull,
@@ -76,22 +79,21 @@ from gossamer.errors import (
     without_data,
 )
 from gossamer.events import Lost, ProcessTotals
-from gossamer.membership.protocol import Effort, Entry, ProgressReport, Status, View
-from gossamer.membership.records import Offer
-from gossamer.membership.resuming import cause_of_rejoining
-from gossamer.membership.settings import FIRST_STEP_S
-from gossamer.membership.spec import NEWCOMERS_MAX
-from gossamer.membership.views import Notes
 from gossamer.methods.auto_outer import is_auto
 from gossamer.notices import FLUSH_EVERY_S, Channel, NoticeRecord, notify
 from gossamer.outer.rule import OuterValues
 from gossamer.runtime.compiling import prepare_kernels
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import describe_task, start_digest
+from gossamer.runtime.membership.protocol import Effort, Entry, ProgressReport, Status, View
+from gossamer.runtime.membership.records import Offer
+from gossamer.runtime.membership.resuming import cause_of_rejoining
+from gossamer.runtime.membership.settings import FIRST_STEP_S
+from gossamer.runtime.membership.spec import NEWCOMERS_MAX
+from gossamer.runtime.membership.views import Notes
 from gossamer.runtime.participant import Participant
 from gossamer.runtime.peers import Peers
 from gossamer.runtime.workload import tally_of
-from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import (
     current_device,
     device_thread,
@@ -101,9 +103,7 @@ from gossamer.training.devices import (
 )
 from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
-from gossamer.utils.cores import use_share_of_cores
-from gossamer.utils.gc_tuning import light_collector
-from gossamer.utils.run_files import folders_here, worker_folder
+from gossamer.training.sharding import ShardedTensor
 
 Events = Callable[[str, dict[str, Any]], None]
 _log = logging.getLogger(__name__)

@@ -24,9 +24,9 @@ from torch.nn.modules import module as torch_modules
 from gossamer.cluster.process.core_use import unhindered_clock
 from gossamer.cluster.process.global_generators import preserved_generators
 from gossamer.cluster.process.scratch import PLAIN_VALUES, NoTrial, WriteGuard, scratch_state
+from gossamer.core.private import get_private
+from gossamer.core.streams import finish_queued, mark_time, seconds_between
 from gossamer.training.batches import each_leaf, each_tensor, mapped
-from gossamer.utils.private import get_private
-from gossamer.utils.streams import finish_queued, mark_time, seconds_between
 
 _MEMORY_MARGIN = 1.5  # for the backward pass's own tensors, and for fragmentation
 _NO_ROOM = "the program's batch may not fit into the free memory"

@@ -37,17 +37,17 @@ from gossamer.cluster.storage.checkpoint import (
 )
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS
 from gossamer.comm.context import MethodState
-from gossamer.membership.checkpoint_plan import INTERVAL_LEAST_S, SAVING_SHARE
-from gossamer.membership.drain import LONG_ROUND_S
-from gossamer.membership.lineage import ALL_SITES, INTERIM, whole_round
-from gossamer.membership.protocol import (
+from gossamer.comm.mixing.anchored_average import Anchored
+from gossamer.notices import notify, notify_once
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.checkpoint_plan import INTERVAL_LEAST_S, SAVING_SHARE
+from gossamer.runtime.membership.drain import LONG_ROUND_S
+from gossamer.runtime.membership.lineage import ALL_SITES, INTERIM, whole_round
+from gossamer.runtime.membership.protocol import (
     CheckpointPlan,
     Rollback,
     View,
 )
-from gossamer.mixing.anchored_average import Anchored
-from gossamer.notices import notify, notify_once
-from gossamer.runtime.context import WorkerContext
 from gossamer.training.replica import Replica
 
 _UNMERGED_MAX = 2  # rounds of a site's steps that merged weights may lack, to be evaluated

@@ -2,7 +2,7 @@
 
 `DataClaims` sends the site's *claims* (reports of which data positions it holds and has trained,
 with requests for more) from the network thread. If no grant comes in time, the site picks its next
-positions locally; see `gossamer.order`.
+positions locally; see `gossamer.runtime.order`.
 """
 
 import asyncio
@@ -14,12 +14,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from gossamer.cluster.coordinator.client import Client
-from gossamer.membership.protocol import View
-from gossamer.order.account import Account
-from gossamer.order.messages import Answer, DataRequest, Grant
-from gossamer.order.queue import SLACK_LEAST
-from gossamer.order.ranges import Ranges
-from gossamer.order.stream_places import StreamGrant, StreamRequest
+from gossamer.runtime.membership.protocol import View
+from gossamer.runtime.order.account import Account
+from gossamer.runtime.order.messages import Answer, DataRequest, Grant
+from gossamer.runtime.order.queue import SLACK_LEAST
+from gossamer.runtime.order.ranges import Ranges
+from gossamer.runtime.order.stream_places import StreamGrant, StreamRequest
 
 REPEAT_S = 1.0  # between claims, from which a restarted coordinator rebuilds its ledger
 PATIENCE_S = 5.0  # the wait for the other sites' claims, where training can go on without them

@@ -10,15 +10,15 @@ from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.run_end import finished_workers
 from gossamer.comm.context import MethodState
 from gossamer.comm.tasks import in_background
-from gossamer.membership.protocol import (
-    Entry,
-    View,
-)
-from gossamer.membership.records import Offer
-from gossamer.membership.resuming import REOPENS, Reopening
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.protocol import (
+    Entry,
+    View,
+)
+from gossamer.runtime.membership.records import Offer
+from gossamer.runtime.membership.resuming import REOPENS, Reopening
 from gossamer.training.replica import Replica
 
 

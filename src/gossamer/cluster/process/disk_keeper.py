@@ -29,14 +29,14 @@ from gossamer.cluster.storage.checkpoint import (
 from gossamer.cluster.storage.disk_room import DiskRoom
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.cluster.storage.update_files import UpdateFiles
+from gossamer.core.run_files import UPDATE_LOG
+from gossamer.core.units import format_bytes
 from gossamer.errors import CheckpointError, DiskFull, GossamerError
-from gossamer.membership.lineage import whole_round
-from gossamer.membership.protocol import View
-from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.notices import notify
 from gossamer.runtime.host_budget import SMALL_FILES_BYTES, Budget, checkpoints_wanted
-from gossamer.utils.run_files import UPDATE_LOG
-from gossamer.utils.units import format_bytes
+from gossamer.runtime.membership.lineage import whole_round
+from gossamer.runtime.membership.protocol import View
+from gossamer.runtime.membership.settings import CHECKPOINTS_KEPT
 
 _WRITE_ERRORS = (OSError, RuntimeError, SafetensorError)  # as each library says it
 

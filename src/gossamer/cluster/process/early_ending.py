@@ -2,7 +2,7 @@
 
 All workers then have to end after the same round. This module is the worker's side: it sends the
 request, and pauses between rounds until the coordinator has chosen the last round; see
-`gossamer.membership.early_end`.
+`gossamer.runtime.membership.early_end`.
 """
 
 import asyncio
@@ -15,9 +15,9 @@ from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.events import cause_of_end
-from gossamer.membership.protocol import View
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.protocol import View
 
 _POLL_S = 0.05
 

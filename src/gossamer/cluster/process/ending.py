@@ -46,16 +46,8 @@ from gossamer.cluster.storage.results import (
 )
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import shared_tensors
-from gossamer.membership.protocol import Entry
-from gossamer.notices import notify
-from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.guard.history import UpdateHistory
-from gossamer.runtime.model_agreement import agree_on_model
-from gossamer.runtime.state_transfer import digest
-from gossamer.training.replica import Replica
-from gossamer.transfer.best_model import Bases, SavedBest
-from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.run_files import (
+from gossamer.core.checkpoint_folders import remove
+from gossamer.core.run_files import (
     CHANGED_BY_HOOKS,
     FINAL,
     PROGRAM_MODEL,
@@ -63,6 +55,14 @@ from gossamer.utils.run_files import (
     UNREVISED_MODEL,
     round_name,
 )
+from gossamer.notices import notify
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.guard.history import UpdateHistory
+from gossamer.runtime.membership.protocol import Entry
+from gossamer.runtime.model_agreement import agree_on_model
+from gossamer.runtime.state_transfer import digest
+from gossamer.runtime.transfer.best_model import Bases, SavedBest
+from gossamer.training.replica import Replica
 
 _WRITING = "writing its results"
 

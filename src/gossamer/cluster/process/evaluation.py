@@ -17,15 +17,15 @@ from torch import Tensor
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import StepEngine
 from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.core.metrics import NAMES_MAX, is_name
+from gossamer.core.tensors import is_finite
 from gossamer.events import HeldOut
-from gossamer.measure.pooled import Sums
-from gossamer.measure.sketches import POSITIONS, sketch_parameters, sketch_predictions
-from gossamer.membership.protocol import HeldOutLoss
-from gossamer.metrics import NAMES_MAX, is_name
 from gossamer.notices import notify
+from gossamer.runtime.measure.pooled import Sums
+from gossamer.runtime.measure.sketches import POSITIONS, sketch_parameters, sketch_predictions
+from gossamer.runtime.membership.protocol import HeldOutLoss
 from gossamer.training.engine import Engine
 from gossamer.training.replica import EARLY_STEPS, Replica
-from gossamer.utils.tensors import is_finite
 
 EVALUATION_S = 3600.0  # how long peers wait for an evaluation; `Run.busy` can extend it
 DELIVERY_S = 1.0  # how long training waits while an evaluation is sent to the coordinator

@@ -14,11 +14,11 @@ from gossamer.cluster.process.user_learners import DoneLearners
 from gossamer.comm.tasks import in_background
 from gossamer.decoupled.messages import HasBounds, HasConcluded, Message, read, send
 from gossamer.errors import OutOfSync
-from gossamer.measure.pooled import workers_named
 from gossamer.notices import notify
 from gossamer.printing import tensors_named
 from gossamer.runtime.context import WorkerContext
-from gossamer.transfer.best_model import (
+from gossamer.runtime.measure.pooled import workers_named
+from gossamer.runtime.transfer.best_model import (
     Bases,
     Best,
     BestHistory,
@@ -28,8 +28,8 @@ from gossamer.transfer.best_model import (
     share_first,
     share_mean,
 )
-from gossamer.transfer.fetch import REPEAT_S
-from gossamer.transfer.held_zeros import Masks, lost_zeros, restore_zeros
+from gossamer.runtime.transfer.fetch import REPEAT_S
+from gossamer.runtime.transfer.held_zeros import Masks, lost_zeros, restore_zeros
 
 
 class FinalExchanges:

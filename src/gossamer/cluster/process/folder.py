@@ -22,7 +22,7 @@ from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.cluster.storage.update_files import UpdateFiles
-from gossamer.membership.protocol import (
+from gossamer.runtime.membership.protocol import (
     Entry,
     View,
 )

@@ -16,10 +16,10 @@ from pathlib import Path
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.disk_room import DiskRoom
 from gossamer.cluster.storage.remote import UrlCopy
+from gossamer.core.host_memory import return_unused_memory
 from gossamer.errors import GossamerError
 from gossamer.notices import notify
-from gossamer.sharding import ShardedTensor
-from gossamer.utils.host_memory import return_unused_memory
+from gossamer.training.sharding import ShardedTensor
 
 LACKS_LAST = "a longer run would go on from an earlier state"
 """The consequence of a last checkpoint that has failed."""

@@ -13,10 +13,10 @@ from typing import Any
 
 from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.decoupled.token_budget import ROUND_UNITS
-from gossamer.membership.lineage import INTERIM
-from gossamer.membership.records import Offer
 from gossamer.methods.base import Method
-from gossamer.order.account import undone_in
+from gossamer.runtime.membership.lineage import INTERIM
+from gossamer.runtime.membership.records import Offer
+from gossamer.runtime.order.account import undone_in
 from gossamer.training.settings import Training
 
 

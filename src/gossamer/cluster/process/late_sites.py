@@ -29,6 +29,10 @@ from gossamer.cluster.storage.selection import read_label
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import kept_from, set_progress
 from gossamer.comm.tasks import in_background
+from gossamer.core.checkpoint_folders import STATE
+from gossamer.core.run_files import FINAL, SUMMARY, round_name, worker_name
+from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.units import format_bytes
 from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.messages import (
     HasFinalModel,
@@ -38,22 +42,18 @@ from gossamer.decoupled.messages import (
 )
 from gossamer.decoupled.updates.recovery import GlobalWeights
 from gossamer.errors import CheckpointError, PeerLost, TimedOut
-from gossamer.measure.pooled import workers_named
-from gossamer.membership.protocol import View
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import check_model
+from gossamer.runtime.measure.pooled import workers_named
+from gossamer.runtime.membership.protocol import View
 from gossamer.runtime.remainder import remainder_of, with_remainder
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import pieces_of
+from gossamer.runtime.transfer.fetch import REPEAT_S, Fetcher, serve, serve_global
+from gossamer.runtime.transfer.pieces import WantedPiece, fetch_pieces
 from gossamer.training.layout import gather
 from gossamer.training.replica import Replica
-from gossamer.transfer.fetch import REPEAT_S, Fetcher, serve, serve_global
-from gossamer.transfer.pieces import WantedPiece, fetch_pieces
-from gossamer.utils.checkpoint_folders import STATE
-from gossamer.utils.run_files import FINAL, SUMMARY, round_name, worker_name
-from gossamer.utils.stored_tensors import StoredTensors
-from gossamer.utils.units import format_bytes
 
 _SMALL_SHARE = 1 / 4  # of the model's bytes: five dense merges
 _WAIT_S = 30.0  # of the finished sites, for one that lacks more

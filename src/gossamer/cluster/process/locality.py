@@ -7,7 +7,7 @@ weights is free, as a real run has a learner beside its syncer.
 
 from gossamer.comm.context import Outgoing
 from gossamer.decoupled.messages import LoggedUpdates, RestoredWeights, Weights
-from gossamer.membership.protocol import View
+from gossamer.runtime.membership.protocol import View
 
 _COPIES = Weights.kind, RestoredWeights.kind, LoggedUpdates.kind
 

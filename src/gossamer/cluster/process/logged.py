@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossamer.core.metrics import NAME_BYTES_MAX, NAMES_MAX, is_name
 from gossamer.errors import ConfigError
-from gossamer.metrics import NAME_BYTES_MAX, NAMES_MAX, is_name
 from gossamer.notices import notify
 
 _NAME_RULE = f"printable text of 1 to {NAME_BYTES_MAX} bytes"

@@ -15,12 +15,12 @@ from gossamer.cluster.process.ending import ends_with_average
 from gossamer.cluster.process.evaluation import AtStep, Evaluator
 from gossamer.cluster.process.member import Member
 from gossamer.comm.context import MethodState
-from gossamer.measure.pooled import Sums
-from gossamer.membership.protocol import (
+from gossamer.comm.mixing.anchored_average import Anchored
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.measure.pooled import Sums
+from gossamer.runtime.membership.protocol import (
     Entry,
 )
-from gossamer.mixing.anchored_average import Anchored
-from gossamer.runtime.context import WorkerContext
 
 
 class Measurements:

@@ -13,7 +13,7 @@ from gossamer.cluster.process.saving import InThread
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.errors import OutOfSync
-from gossamer.membership.protocol import SiteTime, View
+from gossamer.runtime.membership.protocol import SiteTime, View
 from gossamer.training.replica import Replica
 
 

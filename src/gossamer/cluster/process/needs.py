@@ -7,8 +7,8 @@ from gossamer.cluster.job import Work
 from gossamer.decoupled.storage.update_log import MEMORY_SHARE
 from gossamer.runtime.host_budget import RECORDS_BYTES, SMALL_FILES_BYTES, Needs, log_bytes
 from gossamer.runtime.memory import moments_per_value, worker_state_bytes
-from gossamer.sharding import ShardedTensor
 from gossamer.training.replica import Replica
+from gossamer.training.sharding import ShardedTensor
 
 
 class TrainerFiles(NamedTuple):

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.membership.protocol import UpdateNorms
 from gossamer.runtime.guard.peers import PeerNorms
+from gossamer.runtime.membership.protocol import UpdateNorms
 
 _PAUSE_S = 0.1  # between two requests
 

@@ -6,10 +6,10 @@ from gossamer.cluster.process.last_checkpoint import finish_last_checkpoints
 from gossamer.cluster.process.last_round import reopening_offer
 from gossamer.cluster.process.run_end import Results
 from gossamer.cluster.storage.checkpoint import Snapshot
-from gossamer.membership.protocol import (
+from gossamer.runtime.membership.protocol import (
     Status,
 )
-from gossamer.membership.records import Offer
+from gossamer.runtime.membership.records import Offer
 
 
 class CheckpointOffers:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from gossamer.cluster.job import Work
 from gossamer.cluster.storage.folder_settings import settings_in
-from gossamer.membership.protocol import Status
 from gossamer.methods.auto_outer import is_auto, outer_note, resolve_outer
 from gossamer.notices import notify
 from gossamer.outer.rule import OuterValues, outer_values_in
+from gossamer.runtime.membership.protocol import Status
 
 
 def with_outer_of_run(job: Work, status: Status) -> Work:

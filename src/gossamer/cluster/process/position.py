@@ -2,7 +2,7 @@
 
 `Position` links the two threads involved. The network thread of rank 0 keeps the site's account of
 the data and talks to the coordinator. The loop's thread, on every rank, keeps the queue of next
-steps; see `gossamer.order`. A *turn* is a series of steps for which the method hands the model to
+steps; see `gossamer.runtime.order`. A *turn* is a series of steps for which the method hands the model to
 the loop.
 """
 
@@ -16,16 +16,16 @@ from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.cluster.process.stream_claims import Broadcast, Gather, StreamClaims
 from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.errors import ConfigError
-from gossamer.membership.length import ends_at_multiples
 from gossamer.notices import notify
-from gossamer.order.account import Account, division_from_json, stored_order
-from gossamer.order.cursor import Cursor, cursors_in, has_cursors
-from gossamer.order.division import Batching
-from gossamer.order.messages import Claim, DataRequest, Grant
-from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
-from gossamer.order.ranges import NONE, Ranges, Spans
-from gossamer.order.shares import share
-from gossamer.order.stream_places import STREAM, StreamRequest, first_place
+from gossamer.runtime.membership.length import ends_at_multiples
+from gossamer.runtime.order.account import Account, division_from_json, stored_order
+from gossamer.runtime.order.cursor import Cursor, cursors_in, has_cursors
+from gossamer.runtime.order.division import Batching
+from gossamer.runtime.order.messages import Claim, DataRequest, Grant
+from gossamer.runtime.order.queue import AsynchronousQueue, QueueSettings, StepQueue
+from gossamer.runtime.order.ranges import NONE, Ranges, Spans
+from gossamer.runtime.order.shares import share
+from gossamer.runtime.order.stream_places import STREAM, StreamRequest, first_place
 from gossamer.stored.programs import open_order
 from gossamer.training.replica import Replica
 

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 from gossamer.cluster.process.needs import ProgramSizes
 from gossamer.cluster.process.position import Position
-from gossamer.membership.protocol import UsedRate
 from gossamer.notices import Channel
+from gossamer.runtime.membership.protocol import UsedRate
+from gossamer.runtime.transfer.best_model import BestHistory
+from gossamer.runtime.transfer.held_zeros import Masks
 from gossamer.training.step_watcher import WholeStep
-from gossamer.transfer.best_model import BestHistory
-from gossamer.transfer.held_zeros import Masks
 
 
 class ProgramHooks(NamedTuple):

@@ -11,16 +11,16 @@ from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.shutdown import Shutdown
 from gossamer.cluster.progress_lines import ProgressPoint
 from gossamer.cluster.storage.journal import Journal
-from gossamer.measure.costs import Workload
-from gossamer.membership.protocol import (
+from gossamer.core.metrics import EFFECTIVE_STEPS
+from gossamer.notices import notify
+from gossamer.runtime.measure.costs import Workload
+from gossamer.runtime.membership.protocol import (
     PEERS_SHOWN,
     Busy,
     Effort,
     ProgressReport,
     UsedRate,
 )
-from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.notices import notify
 from gossamer.runtime.remedies import setup_of
 from gossamer.runtime.workload import model_size
 

@@ -21,12 +21,12 @@ from gossamer.cluster.storage.checkpoint import Checkpoints, WorkerCheckpoints
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import abandon_results
 from gossamer.cluster.storage.user_state import has_objects
-from gossamer.membership.lineage import Retention, last_generation, series_of
-from gossamer.membership.protocol import BestVerdict, Rollback, Series, View
+from gossamer.core.checkpoint_folders import newest_whole
 from gossamer.notices import notify
 from gossamer.runtime.host_budget import CANDIDATES_MAX
+from gossamer.runtime.membership.lineage import Retention, last_generation, series_of
+from gossamer.runtime.membership.protocol import BestVerdict, Rollback, Series, View
 from gossamer.stored.checkpoints import VERSIONS
-from gossamer.utils.checkpoint_folders import newest_whole
 
 
 class Keeper:

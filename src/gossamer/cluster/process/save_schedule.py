@@ -1,6 +1,6 @@
 """Workers can resume together only from a round that all of them have saved.
 
-So the coordinator plans the rounds to save (`membership.checkpoint_plan`), from the round and save
+So the coordinator plans the rounds to save (`runtime.membership.checkpoint_plan`), from the round and save
 times that workers report. This module is the worker's side: it follows the plan, and reports those
 times.
 """
@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from statistics import median_low
 from typing import Any
 
-from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES
-from gossamer.membership.protocol import CheckpointPlan, Saving, View
-from gossamer.membership.settings import AUTO, Interval
 from gossamer.notices import notify_once
+from gossamer.runtime.membership.checkpoint_plan import SMALL_MODEL_BYTES
+from gossamer.runtime.membership.protocol import CheckpointPlan, Saving, View
+from gossamer.runtime.membership.settings import AUTO, Interval
 
 _LABEL = "saving"  # the key in a checkpoint's metadata
 _ROUNDS_TIMED = 15

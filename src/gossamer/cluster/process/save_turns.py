@@ -13,7 +13,7 @@ from contextlib import suppress
 from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.run_end import finished_workers
-from gossamer.membership.protocol import WorkerStatus
+from gossamer.runtime.membership.protocol import WorkerStatus
 
 _INTERVALS_KEPT = 4  # then the other sites' disks, or the coordinator, have failed
 _ASK_S = 3.0

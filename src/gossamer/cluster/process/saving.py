@@ -26,9 +26,9 @@ from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.comm.tasks import uninterrupted
+from gossamer.core.units import format_bytes
 from gossamer.errors import GossamerError
 from gossamer.notices import Level, notify
-from gossamer.utils.units import format_bytes
 
 NOTICEABLE_S = 1.0  # shorter waits for the disk, in all, are not worth a warning
 HOLDING_SHARE = 0.01  # of the time, at most, for copies that only SIGTERM needs

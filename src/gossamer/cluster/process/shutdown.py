@@ -18,12 +18,12 @@ from pathlib import Path
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.core.signals import GRACE_VARIABLE, grace_period_s
+from gossamer.core.units import format_duration
 from gossamer.decoupled.messages import Stopping, send
-from gossamer.membership.drain import LONG_ROUND_S
 from gossamer.notices import Channel, notify
+from gossamer.runtime.membership.drain import LONG_ROUND_S
 from gossamer.training.replica import Replica
-from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
-from gossamer.utils.units import format_duration
 
 LEARNER_GRACE_S = 10.0  # beyond two rounds, where a signal sets no limit
 MERGE_SHARE = 0.6  # of the grace period, after which no last merge is awaited

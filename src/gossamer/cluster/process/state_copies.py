@@ -17,8 +17,8 @@ from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.net.sealing import opened, sealed
 from gossamer.cluster.storage.state_copies import StateCopies
 from gossamer.cluster.storage.user_state import RankStates, is_small, small_copy
-from gossamer.membership.protocol import View
 from gossamer.notices import notify
+from gossamer.runtime.membership.protocol import View
 
 
 class CopyStore(Protocol):

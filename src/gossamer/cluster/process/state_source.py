@@ -26,18 +26,18 @@ from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
+from gossamer.core.checkpoint_folders import Damaged, remove
+from gossamer.core.run_files import EMA_STEPS, round_name, worker_name
 from gossamer.errors import ConfigError, OutOfSync, PeerLost
-from gossamer.membership.protocol import Entry
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.membership.protocol import Entry
 from gossamer.runtime.remainder import Loan
 from gossamer.runtime.state_transfer import Donation, Keep, in_memory, pack
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import serving_syncers
+from gossamer.runtime.transfer.fetch import Fetcher
 from gossamer.training.replica import Replica
-from gossamer.transfer.fetch import Fetcher
-from gossamer.utils.checkpoint_folders import Damaged, remove
-from gossamer.utils.run_files import EMA_STEPS, round_name, worker_name
 
 _LOADING = "loading a checkpoint"
 _READING = "reading its own checkpoints"

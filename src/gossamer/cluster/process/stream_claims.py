@@ -10,8 +10,8 @@ from itertools import starmap
 from typing import Any
 
 from gossamer.cluster.process.data_claims import DataClaims
-from gossamer.order.ranges import NONE, Ranges
-from gossamer.order.stream_places import (
+from gossamer.runtime.order.ranges import NONE, Ranges
+from gossamer.runtime.order.stream_places import (
     SLOT,
     RankReport,
     ReaderRequest,

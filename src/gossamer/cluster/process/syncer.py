@@ -55,15 +55,17 @@ from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
 from gossamer.comm.tasks import in_background, uninterrupted
+from gossamer.core.cgroups import usable_cores
+from gossamer.core.checkpoint_folders import Damaged
+from gossamer.core.cores import granted_cores, use_share_of_cores
+from gossamer.core.run_files import syncer_folder
+from gossamer.core.signals import grace_period_s
 from gossamer.decoupled.messages import Metadata, RoundPassed, Stopping, read, read_all
 from gossamer.decoupled.storage.pending_weights import PendingWeights
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
 from gossamer.events import Back, Merged, ProcessTotals
-from gossamer.membership.protocol import ProgressReport, Status
-from gossamer.membership.records import Offer
-from gossamer.membership.shares import repeated
 from gossamer.methods.base import state_of
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
@@ -74,6 +76,9 @@ from gossamer.runtime.identity.description import (
     describe_task,
     start_digest,
 )
+from gossamer.runtime.membership.protocol import ProgressReport, Status
+from gossamer.runtime.membership.records import Offer
+from gossamer.runtime.membership.shares import repeated
 from gossamer.runtime.memory import free_host_bytes
 from gossamer.runtime.remainder import NewestRemainder
 from gossamer.runtime.state_transfer import digest
@@ -81,11 +86,6 @@ from gossamer.runtime.syncer_link import serve_learners
 from gossamer.runtime.syncer_start import SyncerStart
 from gossamer.training.layout import ParameterLayout, length_of
 from gossamer.training.replica import Replica
-from gossamer.utils.cgroups import usable_cores
-from gossamer.utils.checkpoint_folders import Damaged
-from gossamer.utils.cores import granted_cores, use_share_of_cores
-from gossamer.utils.run_files import syncer_folder
-from gossamer.utils.signals import grace_period_s
 
 EVENT_EVERY_S = 1.0  # the shortest time between two events with its totals
 _NOTICE_S = 1.5  # the time for learners that got the same signal to say so, on idle links
@@ -506,7 +506,7 @@ class SyncerProcess(Process):
         self.progress.expect("exchange")
         if self._newest_view().checkpoints.every:
             self._expect_checkpoints()
-        self.progress.rounds_completed = 1  # see `gossamer.membership.records.MemberRecord`
+        self.progress.rounds_completed = 1  # see `gossamer.runtime.membership.records.MemberRecord`
         return state
 
     def _load(self, blank: MethodState) -> MethodState:

@@ -10,8 +10,9 @@ from typing import NoReturn
 import torch
 from torch import Tensor, nn
 
-from gossamer.codec.payloads import block_codec_of, precise_codec
+from gossamer.comm.codec.payloads import block_codec_of, precise_codec
 from gossamer.comm.state import state_tensors
+from gossamer.core.units import format_bytes, format_count
 from gossamer.decoupled.storage.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.methods import WITHOUT_SYNCER
@@ -19,7 +20,6 @@ from gossamer.methods.base import Method
 from gossamer.runtime.memory import PROCESS_BYTES, syncer_peak_bytes
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
-from gossamer.utils.units import format_bytes, format_count
 
 _UNKNOWN = ParameterLayout((Slot("unknown", (1,), 0, torch.float32, decay=False),))
 

@@ -15,8 +15,8 @@ from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.cluster.storage.host_copies import HostCopies
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.comm.context import MethodState
+from gossamer.core.units import format_bytes
 from gossamer.notices import notify
-from gossamer.utils.units import format_bytes
 
 Rounds = Mapping[int, list[int]]  # see `SyncerRounds.take_due`
 

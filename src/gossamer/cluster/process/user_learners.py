@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.decoupled.messages import Done, read, send
-from gossamer.membership.protocol import Status, View
+from gossamer.runtime.membership.protocol import Status, View
 
 
 class DoneLearners:

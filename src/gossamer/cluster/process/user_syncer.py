@@ -20,10 +20,10 @@ from gossamer.cluster.process.syncer_model import NoModel, replica_of
 from gossamer.cluster.process.user_learners import DoneLearners
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import MethodState
-from gossamer.membership.spec import Moments, SharedSettings
+from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.methods.base import Method
-from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import notify
+from gossamer.runtime.membership.spec import Moments, SharedSettings
 from gossamer.runtime.memory import free_host_bytes
 from gossamer.runtime.syncer_start import postponed_weights
 from gossamer.training.replica import Replica

@@ -5,8 +5,8 @@
 
 from collections.abc import Hashable, Sequence
 
-from gossamer.membership.protocol import Busy, Peer
 from gossamer.printing import with_machine
+from gossamer.runtime.membership.protocol import Busy, Peer
 
 
 class WaitLog:

@@ -68,10 +68,18 @@ from gossamer.cluster.storage.home import Home
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
 from gossamer.comm.tasks import in_background
+from gossamer.core.fingerprint import changes_line
+from gossamer.core.run_files import worker_name
 from gossamer.decoupled.messages import RoundPassed
 from gossamer.errors import CheckpointError, Interrupted, OutOfSync, TooLate
 from gossamer.events import Boundary, Joined, SettingsChanged
-from gossamer.membership.protocol import (
+from gossamer.notices import NoticeRecord, notify
+from gossamer.runtime.advice import MethodAdvice
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.data_balance import activity_with_work
+from gossamer.runtime.donor import Donor
+from gossamer.runtime.guard.judge import is_guarded
+from gossamer.runtime.membership.protocol import (
     Busy,
     Effort,
     Entry,
@@ -80,21 +88,13 @@ from gossamer.membership.protocol import (
     Status,
     View,
 )
-from gossamer.membership.records import Offer
-from gossamer.notices import NoticeRecord, notify
-from gossamer.runtime.advice import MethodAdvice
-from gossamer.runtime.context import WorkerContext
-from gossamer.runtime.data_balance import activity_with_work
-from gossamer.runtime.donor import Donor
-from gossamer.runtime.guard.judge import is_guarded
+from gossamer.runtime.membership.records import Offer
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.shared_start import share_start
 from gossamer.runtime.state_transfer import Donation
 from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.runtime.worker import Worker
-from gossamer.utils.fingerprint import changes_line
-from gossamer.utils.run_files import worker_name
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports

@@ -9,12 +9,12 @@ import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from gossamer.core.checkpoint_folders import check_version
+from gossamer.core.files import write_atomically
+from gossamer.core.run_files import FINAL, SUMMARY, SYNCER_GLOB, UNREVISED_MODEL, WORKER_GLOB
 from gossamer.errors import CheckpointError
-from gossamer.membership.lineage import last_generation
-from gossamer.membership.protocol import Rollback
-from gossamer.utils.checkpoint_folders import check_version
-from gossamer.utils.files import write_atomically
-from gossamer.utils.run_files import FINAL, SUMMARY, SYNCER_GLOB, UNREVISED_MODEL, WORKER_GLOB
+from gossamer.runtime.membership.lineage import last_generation
+from gossamer.runtime.membership.protocol import Rollback
 
 ROLLBACKS = "rollbacks.json"
 # The summary is last, as it has the generation of the others.

@@ -23,10 +23,10 @@ from gossamer.cluster.storage.selection import (
     read_label,
     worker_folders_of,
 )
+from gossamer.core.checkpoint_folders import written_atomically
+from gossamer.core.run_files import BEST
 from gossamer.errors import GossamerError
-from gossamer.membership.protocol import BestRound
-from gossamer.utils.checkpoint_folders import written_atomically
-from gossamer.utils.run_files import BEST
+from gossamer.runtime.membership.protocol import BestRound
 
 
 def lacks_best(newest: Selection, best: BestRound) -> bool:

@@ -2,11 +2,11 @@
 
 from pathlib import Path
 
+from gossamer.core.checkpoint_folders import check_version, partial_of
+from gossamer.core.run_files import BEST_RECORD, WORKER_GLOB
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import BestRound, BestVerdict, Message
 from gossamer.notices import notify
-from gossamer.utils.checkpoint_folders import check_version, partial_of
-from gossamer.utils.run_files import BEST_RECORD, WORKER_GLOB
+from gossamer.runtime.membership.protocol import BestRound, BestVerdict, Message
 
 SCHEMA_VERSION = 1
 NO_BEST = (

@@ -13,9 +13,9 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.cluster.storage.tensor_file import file_checksum
-from gossamer.sharding.crc import crc32
-from gossamer.utils.checkpoint_folders import Damaged, check_file, file_checksums
-from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.core.checkpoint_folders import Damaged, check_file, file_checksums
+from gossamer.core.stored_tensors import StoredTensors
+from gossamer.training.sharding.crc import crc32
 
 TENSOR_CHECKSUMS = "tensor_checksums"  # in `state.json`: by file, and by the tensor's name
 

@@ -13,7 +13,7 @@ A syncer of a large model has a file for each fragment. It writes those that wer
 the others over by hard links; its two checkpoints share no file. One of several syncers that divide
 the fragments saves only its own, and takes only those from a checkpoint of the whole model.
 
-`state.json` has a checksum of each file and of itself (`utils.checkpoint_folders`). A small
+`state.json` has a checksum of each file and of itself (`core.checkpoint_folders`). A small
 checkpoint is verified before it is offered. A large one also has a checksum of each tensor, and
 only what is loaded is verified (`checked_tensors`). One that turns out to be damaged is left out
 from then on. A large one stores no copies of the parameters, such as DiLoCo's anchor.
@@ -46,6 +46,7 @@ from gossamer.cluster.storage.tensor_file import (
 )
 from gossamer.cluster.storage.user_state import USER_FILE, RankStates, user_tensors
 from gossamer.comm.context import MethodState
+from gossamer.comm.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
 from gossamer.comm.state import (
     below,
     ema_names,
@@ -58,28 +59,7 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
-from gossamer.decoupled.storage.share import SyncerShare
-from gossamer.decoupled.updates.downlink import KEPT_ERROR
-from gossamer.errors import CheckpointError, ConfigError, OutOfSync
-from gossamer.membership.lineage import Retention, is_abandoned, last_generation
-from gossamer.membership.protocol import Rollback
-from gossamer.membership.records import Offer
-from gossamer.membership.settings import CHECKPOINTS_KEPT
-from gossamer.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
-from gossamer.notices import notify
-from gossamer.runtime.identity.description import check_model
-from gossamer.sharding import ShardedTensor
-from gossamer.stored.checkpoints import (
-    VERSION,
-    VERSIONS,
-    has_other_cut,
-    is_converted,
-    tell_of_rules,
-)
-from gossamer.stored.states import open_state
-from gossamer.training.layout import gather, length_of
-from gossamer.training.replica import Replica
-from gossamer.utils.checkpoint_folders import (
+from gossamer.core.checkpoint_folders import (
     Damaged,
     FolderLock,
     check_file,
@@ -93,15 +73,37 @@ from gossamer.utils.checkpoint_folders import (
     sweep,
     written_atomically,
 )
-from gossamer.utils.profiling import profiled
-from gossamer.utils.run_files import ROUND_PREFIX
-from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.core.profiling import profiled
+from gossamer.core.run_files import ROUND_PREFIX
+from gossamer.core.stored_tensors import StoredTensors
+from gossamer.decoupled.storage.share import SyncerShare
+from gossamer.decoupled.updates.downlink import KEPT_ERROR
+from gossamer.errors import CheckpointError, ConfigError, OutOfSync
+from gossamer.notices import notify
+from gossamer.runtime.identity.description import check_model
+from gossamer.runtime.membership.lineage import Retention, is_abandoned, last_generation
+from gossamer.runtime.membership.protocol import Rollback
+from gossamer.runtime.membership.records import Offer
+from gossamer.runtime.membership.settings import CHECKPOINTS_KEPT
+from gossamer.stored.checkpoints import (
+    VERSION,
+    VERSIONS,
+    has_other_cut,
+    is_converted,
+    tell_of_rules,
+)
+from gossamer.stored.states import open_state
+from gossamer.training.layout import gather, length_of
+from gossamer.training.replica import Replica
+from gossamer.training.sharding import ShardedTensor
 
 Write = Callable[[Path, Mapping[str, Tensor]], Checksums]
 
 SMALL_BYTES = 4 << 20  # verifying so much costs less than joining again with an older checkpoint
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
-ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.anchored_average`
+ANCHORED = (
+    "anchored"  # in `state.json`: it has the tensors of `gossamer.comm.mixing.anchored_average`
+)
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
 EVALUATES_ANCHOR = "evaluates_anchor"  # in `state.json`: see `Checkpointer.evaluates_anchor`
 OF_PARAMETERS = "equal_to_parameters"  # in `state.json`: the tensors that are left out for that

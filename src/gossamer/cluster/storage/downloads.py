@@ -7,9 +7,9 @@ from pathlib import Path
 
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.comm.transfers import announced_by_thread
+from gossamer.core.heartbeat import beat
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
-from gossamer.utils.heartbeat import beat
 
 WARN_EVERY_S = 30.0  # between warnings while a process waits for a URL
 

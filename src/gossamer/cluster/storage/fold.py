@@ -14,9 +14,15 @@ from operator import itemgetter
 from typing import Any
 
 from gossamer.cluster.storage.totals import RunTotals
+from gossamer.core.metrics import over_sites, site_metrics
 from gossamer.events import ENDINGS
-from gossamer.measure.pooled import by_step, measure_fields, place_of, pool_events, rounds_of
-from gossamer.metrics import over_sites, site_metrics
+from gossamer.runtime.measure.pooled import (
+    by_step,
+    measure_fields,
+    place_of,
+    pool_events,
+    rounds_of,
+)
 
 Event = dict[str, Any]
 Fields = Mapping[str, Any]

@@ -12,17 +12,17 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from gossamer.core.forks import private
+from gossamer.core.heartbeat import beat
+from gossamer.core.host_memory import return_unused_memory
+from gossamer.core.profiling import profiled
+from gossamer.core.streams import finish_queued, new_stream, on_stream
+from gossamer.core.tensors import as_one_call
 from gossamer.runtime.host_budget import copies_fit
 from gossamer.runtime.memory import free_host_bytes
-from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, on_ranks
 from gossamer.training.devices import copy_across, spare_bytes
 from gossamer.training.layout import new_like
-from gossamer.utils.forks import private
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.host_memory import return_unused_memory
-from gossamer.utils.profiling import profiled
-from gossamer.utils.streams import finish_queued, new_stream, on_stream
-from gossamer.utils.tensors import as_one_call
+from gossamer.training.sharding import LocalShard, ShardedTensor, ShardGroup, call, on_ranks
 
 _STAGING_SHARE = 1 / 3  # of a device's spare memory; later steps may need more than earlier ones
 

@@ -7,12 +7,12 @@ from typing import Any
 
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.totals import RunClock
+from gossamer.core.metrics_file import MetricsFile
 from gossamer.errors import CheckpointError, UnknownVersion
 from gossamer.events import ENDINGS, INCIDENTS, NOTICES
-from gossamer.membership.goodput import DISCARDED
-from gossamer.membership.protocol import SiteTime
 from gossamer.notices import notify
-from gossamer.utils.metrics_file import MetricsFile
+from gossamer.runtime.membership.goodput import DISCARDED
+from gossamer.runtime.membership.protocol import SiteTime
 
 _EARLY_MAX = 1000  # events kept from before the process has a state
 _HAS_STATE = ("joined", "boundary", "back", "merged", "end")

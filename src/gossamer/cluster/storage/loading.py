@@ -11,8 +11,8 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, StringConstraints, ValidationError
 
+from gossamer.core.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
 from gossamer.printing import tensors_named
-from gossamer.utils.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
 
 RECORD = "loading.json"
 WEIGHTS = "model.safetensors"

@@ -30,12 +30,12 @@ from gossamer.cluster.storage.selection import (
     select_models,
 )
 from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.core.checkpoint_folders import STATE, complete, read_sealed, remove, seal
+from gossamer.core.run_files import PROGRAM_MODEL, TEMPLATE, WORKER_GLOB, folders_here, worker_name
+from gossamer.core.units import format_bytes
 from gossamer.errors import CheckpointError
 from gossamer.notices import channel_initializer, notify
-from gossamer.transfer.files import FileFetcher, Piece, WantedFile
-from gossamer.utils.checkpoint_folders import STATE, complete, read_sealed, remove, seal
-from gossamer.utils.run_files import PROGRAM_MODEL, TEMPLATE, WORKER_GLOB, folders_here, worker_name
-from gossamer.utils.units import format_bytes
+from gossamer.runtime.transfer.files import FileFetcher, Piece, WantedFile
 
 Ask = Callable[[FileRequest], Coroutine[Any, Any, bytes]]  # raises `CheckpointError`
 

@@ -17,10 +17,10 @@ from typing import Any, BinaryIO, Literal
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.checkpoint import EVALUATES_ANCHOR, SHARED_MODEL, WorkerCheckpoints
-from gossamer.membership.protocol import Counter, Index, Message, Short
-from gossamer.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
-from gossamer.utils.checkpoint_folders import STATE, complete
-from gossamer.utils.run_files import BEST_RECORD, ROUND_PREFIX, TEMPLATE
+from gossamer.comm.mixing.anchored_average import ANCHOR, RECORD, MergeRecord
+from gossamer.core.checkpoint_folders import STATE, complete
+from gossamer.core.run_files import BEST_RECORD, ROUND_PREFIX, TEMPLATE
+from gossamer.runtime.membership.protocol import Counter, Index, Message, Short
 
 BLOCK_BYTES = 1 << 19
 _PIECES_MAX = 1 << 13  # of a file, so that their checksums fit into one message
@@ -44,7 +44,7 @@ class FileRequest(Message):
 
 
 def piece_bytes(file_bytes: int) -> int:
-    """Return the size of a file's pieces for `transfer.files`, which are whole blocks."""
+    """Return the size of a file's pieces for `runtime.transfer.files`, which are whole blocks."""
     return BLOCK_BYTES * max(1, -(-file_bytes // (BLOCK_BYTES * _PIECES_MAX)))
 
 

@@ -14,11 +14,11 @@ from torch import Tensor
 
 from gossamer.cluster.storage.pretrained import saved_places
 from gossamer.cluster.storage.value_samples import has_values
+from gossamer.core.heartbeat import beat
+from gossamer.core.stored_tensors import StoredTensors
+from gossamer.core.tensors import as_one_call
 from gossamer.errors import CheckpointError
 from gossamer.training.replica import Replica
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.stored_tensors import StoredTensors
-from gossamer.utils.tensors import as_one_call
 
 Place = Sequence[str]
 """The path of a file within a model's folder, and the name of a tensor in that file."""

@@ -11,8 +11,8 @@ from pydantic import BaseModel, ValidationError
 
 from gossamer.cluster.net.certs import Credentials
 from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.core.checkpoint_folders import check_version
 from gossamer.errors import CheckpointError, CoordinatorReplaced, NotOwner
-from gossamer.utils.checkpoint_folders import check_version
 
 SCHEMA_VERSION = 1
 OWNER = "owner.json"

@@ -15,9 +15,9 @@ import torch
 from gossamer.cluster.storage.loading import OTHER_WEIGHTS, WEIGHTS, Loading
 from gossamer.cluster.storage.read_back import tensor_files
 from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.core.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
+from gossamer.core.stored_tensors import StoredTensors
 from gossamer.errors import CheckpointError
-from gossamer.utils.run_files import EMA_WEIGHTS, OUTSIDE_MODEL
-from gossamer.utils.stored_tensors import StoredTensors
 
 _HAS_WEIGHTS = re.compile(r"\.(safetensors|bin|pth?)\b")
 # PEFT saves a parameter without the name of its adapter. This is for folders without a `Loading`.

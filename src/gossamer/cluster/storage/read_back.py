@@ -15,8 +15,8 @@ from torch import Tensor
 
 from gossamer.cluster.storage.value_samples import has_values, split_into
 from gossamer.comm.checks import checksum
-from gossamer.sharding import gathered
-from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.core.stored_tensors import StoredTensors
+from gossamer.training.sharding import gathered
 
 
 class ReadBack(NamedTuple):

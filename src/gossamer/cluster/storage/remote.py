@@ -2,7 +2,7 @@
 
 Checkpoints and results are copied in the background, `state.json` last. A process whose folder has
 no checkpoint, or only older ones, fetches the newest complete one before it joins. Only `url_store`
-calls `fsspec`; `utils.urls` hides the secrets of a URL.
+calls `fsspec`; `core.urls` hides the secrets of a URL.
 """
 
 import asyncio
@@ -24,13 +24,7 @@ from gossamer.cluster.storage.downloads import WARN_EVERY_S, Downloads
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.errors import CheckpointError, ConfigError
-from gossamer.membership.checkpoint_plan import UPLOAD_SHARE
-from gossamer.membership.lineage import Retention, is_abandoned, last_generation
-from gossamer.membership.protocol import Rollback
-from gossamer.notices import channel_initializer, notify
-from gossamer.stored.checkpoints import VERSIONS
-from gossamer.utils.checkpoint_folders import (
+from gossamer.core.checkpoint_folders import (
     STATE,
     appear,
     check_version,
@@ -40,8 +34,14 @@ from gossamer.utils.checkpoint_folders import (
     remove,
     seal,
 )
-from gossamer.utils.metrics_file import METRICS
-from gossamer.utils.run_files import BEST_RECORD, SUMMARY, TRAINER_BEST
+from gossamer.core.metrics_file import METRICS
+from gossamer.core.run_files import BEST_RECORD, SUMMARY, TRAINER_BEST
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.notices import channel_initializer, notify
+from gossamer.runtime.membership.checkpoint_plan import UPLOAD_SHARE
+from gossamer.runtime.membership.lineage import Retention, is_abandoned, last_generation
+from gossamer.runtime.membership.protocol import Rollback
+from gossamer.stored.checkpoints import VERSIONS
 
 LAST_PAUSES_S = (2.0, 10.0)  # before further attempts at the last copy, which has the results
 

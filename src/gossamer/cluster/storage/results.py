@@ -13,17 +13,17 @@ from gossamer.cluster.storage.abandoned import RESULTS, move_aside
 from gossamer.cluster.storage.model_index import ModelIndex, read_place
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.tensor_file import read_into, write_tensors
+from gossamer.comm.mixing.anchored_average import ANCHOR, Anchored
 from gossamer.comm.state import kept_from, kept_of, tensors_by_name
+from gossamer.core.checkpoint_folders import remove
+from gossamer.core.files import to_json, write_atomically
+from gossamer.core.run_files import FINAL, PROGRAM_MODEL, REVISED, SUMMARY, UNREVISED_MODEL
+from gossamer.core.stored_tensors import StoredTensors, read_values
 from gossamer.errors import CheckpointError
-from gossamer.membership.lineage import last_generation
-from gossamer.membership.protocol import Rollback
-from gossamer.mixing.anchored_average import ANCHOR, Anchored
+from gossamer.runtime.membership.lineage import last_generation
+from gossamer.runtime.membership.protocol import Rollback
 from gossamer.training.layout import Slot
 from gossamer.training.replica import Replica
-from gossamer.utils.checkpoint_folders import remove
-from gossamer.utils.files import to_json, write_atomically
-from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, REVISED, SUMMARY, UNREVISED_MODEL
-from gossamer.utils.stored_tensors import StoredTensors, read_values
 
 _INDEX = "model_index"  # in `final.safetensors`, if the program's model has some of its tensors
 

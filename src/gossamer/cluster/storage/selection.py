@@ -22,16 +22,9 @@ from gossamer.cluster.storage.abandoned import newest_record, records_in, record
 from gossamer.cluster.storage.best_record import best_in
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, WorkerCheckpoints
 from gossamer.cluster.storage.results import read_summary
-from gossamer.errors import CheckpointError, ConfigError
-from gossamer.membership.lineage import is_abandoned
-from gossamer.membership.protocol import BestRound, Rollback
-from gossamer.membership.records import MemberRecord, rounds_to_resume_from
-from gossamer.mixing.data_weights import shares_among
-from gossamer.notices import notify
-from gossamer.stored.checkpoints import VERSIONS, open_checkpoint
-from gossamer.stored.journals import summary_generation
-from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
-from gossamer.utils.run_files import (
+from gossamer.comm.mixing.data_weights import shares_among
+from gossamer.core.checkpoint_folders import STATE, check_versions, complete, read_sealed
+from gossamer.core.run_files import (
     DELIVERED,
     FINAL,
     PROGRAM_MODEL,
@@ -41,6 +34,13 @@ from gossamer.utils.run_files import (
     WORKER_PREFIX,
     worker_name,
 )
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.notices import notify
+from gossamer.runtime.membership.lineage import is_abandoned
+from gossamer.runtime.membership.protocol import BestRound, Rollback
+from gossamer.runtime.membership.records import MemberRecord, rounds_to_resume_from
+from gossamer.stored.checkpoints import VERSIONS, open_checkpoint
+from gossamer.stored.journals import summary_generation
 
 Which = int | Literal["best"] | None
 """The round to export; None: the newest."""

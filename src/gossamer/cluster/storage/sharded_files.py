@@ -17,12 +17,12 @@ from typing import IO, NamedTuple
 import torch
 from torch import Tensor
 
+from gossamer.core.pieces import PIECE_BYTES
+from gossamer.core.stored_tensors import identity_of, read_values
+from gossamer.core.tensors import raw_bytes
 from gossamer.notices import notify
-from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks
-from gossamer.sharding.crc import PartialCrc, own_pieces
-from gossamer.utils.pieces import PIECE_BYTES
-from gossamer.utils.stored_tensors import identity_of, read_values
-from gossamer.utils.tensors import raw_bytes
+from gossamer.training.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks
+from gossamer.training.sharding.crc import PartialCrc, own_pieces
 
 Located = Sequence[tuple[int, ShardedTensor]]
 """Tensors with their offsets in a file, ascending."""

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from gossamer.membership.lineage import is_abandoned
-from gossamer.membership.protocol import CheckpointPlan, Rollback, View
-from gossamer.membership.state_machine import Membership
+from gossamer.core.files import write_atomically
 from gossamer.notices import notify_once
-from gossamer.utils.files import write_atomically
+from gossamer.runtime.membership.lineage import is_abandoned
+from gossamer.runtime.membership.protocol import CheckpointPlan, Rollback, View
+from gossamer.runtime.membership.state_machine import Membership
 
 _NAME = re.compile(r"(\d+)-(\d+)\.safetensors")  # generation and round
 _NEWEST_KEPT = 4  # reports of checkpoints lag

@@ -15,7 +15,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from gossamer.utils.stored_tensors import DTYPE_NAMES
+from gossamer.core.stored_tensors import DTYPE_NAMES
 
 Convert = Callable[[str, Tensor], Tensor]
 """Returns the tensor to use in place of the one at a path."""

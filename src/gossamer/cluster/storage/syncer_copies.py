@@ -9,8 +9,8 @@ from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.home import Home
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
-from gossamer.membership.lineage import Retention
-from gossamer.membership.protocol import Rollback
+from gossamer.runtime.membership.lineage import Retention
+from gossamer.runtime.membership.protocol import Rollback
 
 
 class SyncerCopies:

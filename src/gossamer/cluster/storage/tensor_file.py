@@ -25,14 +25,21 @@ from gossamer.cluster.storage.sharded_files import (
     sync_unless_removed,
     write_shards,
 )
+from gossamer.core.finalizer_thread import FinalizerThread
+from gossamer.core.heartbeat import beat
+from gossamer.core.pieces import host_pieces
+from gossamer.core.stored_tensors import DTYPE_NAMES, StoredTensors
+from gossamer.core.tensors import as_one_call, raw_bytes
 from gossamer.errors import RunFailed
-from gossamer.sharding import LocalShard, Placement, ShardedTensor, ShardGroup, call, on_ranks
-from gossamer.sharding.crc import PartialCrc
-from gossamer.utils.finalizer_thread import FinalizerThread
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.pieces import host_pieces
-from gossamer.utils.stored_tensors import DTYPE_NAMES, StoredTensors
-from gossamer.utils.tensors import as_one_call, raw_bytes
+from gossamer.training.sharding import (
+    LocalShard,
+    Placement,
+    ShardedTensor,
+    ShardGroup,
+    call,
+    on_ranks,
+)
+from gossamer.training.sharding.crc import PartialCrc
 
 _ALIGNMENT = 8
 

@@ -21,10 +21,10 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from gossamer.core.run_files import UPDATE_LOG
 from gossamer.decoupled.storage.log_index import LogEntry
 from gossamer.decoupled.storage.update_log import KEPT_COPIES, UpdateLog
 from gossamer.notices import notify_once
-from gossamer.utils.run_files import UPDATE_LOG
 
 _CRC_BYTES = 4
 _QUEUED_SHARE = 1 / 16  # of the weights' bytes; one dense update of all fragments is less

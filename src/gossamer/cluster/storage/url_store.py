@@ -10,10 +10,10 @@ from copy import copy
 from pathlib import Path
 from typing import Any
 
+from gossamer.core.checkpoint_folders import STATE
+from gossamer.core.shell import install_command
+from gossamer.core.urls import scrubbed, split_query, without_secrets
 from gossamer.errors import ConfigError
-from gossamer.utils.checkpoint_folders import STATE
-from gossamer.utils.shell import install_command
-from gossamer.utils.urls import scrubbed, split_query, without_secrets
 
 _S3 = ("s3", "s3a")
 _WITH_BUCKETS = (*_S3, "gs", "gcs", "abfs", "abfss", "az", "oss", "oci")

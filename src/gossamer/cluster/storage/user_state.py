@@ -7,9 +7,9 @@ from pathlib import Path
 import safetensors.torch
 from torch import Tensor
 
-from gossamer.membership.protocol import STATE_COPY_BYTES
+from gossamer.core.stored_tensors import StoredTensors
 from gossamer.notices import notify
-from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.runtime.membership.protocol import STATE_COPY_BYTES
 
 USER_FILE = "user.safetensors"
 # States that are no user's object.

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor
 
-from gossamer.sharding import gathered
-from gossamer.utils.stored_tensors import StoredTensors
+from gossamer.core.stored_tensors import StoredTensors
+from gossamer.training.sharding import gathered
 
 _SAMPLE_VALUES = 64
 _END_VALUES = 8  # few, as a part's rows may be short

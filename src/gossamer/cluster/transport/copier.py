@@ -19,8 +19,15 @@ from torch import Tensor
 from gossamer.comm.context import Outgoing
 from gossamer.comm.state import shard_to_device
 from gossamer.runtime.context import in_host_memory
-from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks, posted
 from gossamer.training.devices import SideStream, device_thread, thread_setup, to_device, to_host
+from gossamer.training.sharding import (
+    LocalShard,
+    ShardedTensor,
+    ShardGroup,
+    gathered,
+    on_ranks,
+    posted,
+)
 
 LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thread takes to begin
 

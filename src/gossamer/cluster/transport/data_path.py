@@ -36,7 +36,7 @@ from gossamer.cluster.transport.wire import (
     new_payload,
 )
 from gossamer.notices import notify
-from gossamer.sharding import Placement
+from gossamer.training.sharding import Placement
 
 _log = logging.getLogger(__name__)
 

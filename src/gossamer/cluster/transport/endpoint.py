@@ -51,7 +51,7 @@ from gossamer.decoupled.letters import Letter, Mail
 from gossamer.errors import CommError, ConfigError, LinkFailed, PeerLost, check
 from gossamer.runtime.mailbox import Average
 from gossamer.runtime.transport import Transport
-from gossamer.sharding import ShardGroup
+from gossamer.training.sharding import ShardGroup
 
 _RPCS_MAX = 4096
 _TUNNELS_MAX = 1024

@@ -17,8 +17,8 @@ from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.pool import Uplink
 from gossamer.cluster.transport.port import PortServer
 from gossamer.cluster.transport.pusher import Pusher
+from gossamer.core.tensors import raw_bytes
 from gossamer.errors import ConfigError
-from gossamer.utils.tensors import raw_bytes
 
 LOOPBACK = "127.0.0.1"
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from gossamer.membership.spec import KEEPALIVE_S
+from gossamer.runtime.membership.spec import KEEPALIVE_S
 
 _UNTAKEN_LEAST = 64 * 2**20
 _UNTAKEN_PAYLOADS = 4

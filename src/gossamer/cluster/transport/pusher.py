@@ -22,7 +22,7 @@ from gossamer.cluster.transport.growth import ConnectionSearch, PathState
 from gossamer.cluster.transport.lane import OnPushed, Piece, Push
 from gossamer.cluster.transport.pool import Pool, Uplink
 from gossamer.cluster.transport.wire import ID_BYTES
-from gossamer.sharding import Placement
+from gossamer.training.sharding import Placement
 
 _PORTS_MAX = 4096  # as each takes a thread
 _FURTHER_MAX = 128  # connections beyond the first to each port, which the ports share evenly

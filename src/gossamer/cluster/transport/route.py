@@ -30,7 +30,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import Meter
 from gossamer.cluster.transport.threshold import PushThreshold
 from gossamer.cluster.transport.wire import CHUNK_BYTES_MAX, HEADER_BYTES_MAX, NO_PROCESS_ID
-from gossamer.utils.throughput import Throughput
+from gossamer.core.throughput import Throughput
 
 _log = logging.getLogger(__name__)
 

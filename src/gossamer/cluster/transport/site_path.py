@@ -17,7 +17,6 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer import sharding
 from gossamer.cluster.net.addresses import network_id, split_address
 from gossamer.cluster.relay.tunnels import PathKind, worst_path
 from gossamer.cluster.transport import ranks
@@ -31,7 +30,8 @@ from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.stream import Waiting
 from gossamer.cluster.transport.wire import DAMAGES, ID_BYTES, Header, Reason, Refused
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.sharding import Placement, ShardedTensor, ShardGroup
+from gossamer.training import sharding
+from gossamer.training.sharding import Placement, ShardedTensor, ShardGroup
 
 _CLOSE_S = 5.0
 _ADVICE = (

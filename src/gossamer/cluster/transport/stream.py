@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from gossamer.cluster.transport.pacing import Watchdog
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.wire import Header, Reply
+from gossamer.core.throughput import MEASURED_BYTES_LEAST
 from gossamer.decoupled.messages import Weights
-from gossamer.utils.throughput import MEASURED_BYTES_LEAST
 
 WAITS = b""  # an empty chunk: the sender is alive, but copies the payload or waits its turn
 _PROGRESS_S_MAX = 1.0

@@ -31,9 +31,9 @@ from torch import Tensor
 
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, CONTROL_BYTES_MAX, PAYLOAD, Traffic
+from gossamer.core.host_memory import returned_memory
 from gossamer.errors import LinkFailed
 from gossamer.printing import printable
-from gossamer.utils.host_memory import returned_memory
 
 PROTOCOL_VERSION = 8
 HEADER_BYTES_MAX = 4096

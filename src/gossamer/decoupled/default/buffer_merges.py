@@ -14,7 +14,9 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.checks import checksum
+from gossamer.comm.mixing.merge import weighted_average
 from gossamer.comm.traffic import CONTROL_BYTES_MAX
+from gossamer.core.tensors import is_finite
 from gossamer.decoupled.learner import LearnerState
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import (
@@ -27,9 +29,7 @@ from gossamer.decoupled.messages import (
     send,
 )
 from gossamer.decoupled.shards import in_charge
-from gossamer.mixing.merge import weighted_average
 from gossamer.training.turn import BufferWrite
-from gossamer.utils.tensors import is_finite
 
 _SENT = "buffers."  # in `residuals`: a chunk as it was sent
 _CHUNK_VALUES = 1 << 15  # merges wait behind a chunk, on its way there and back

@@ -9,9 +9,9 @@ their values are of one age.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from gossamer.core.units import format_bytes, format_duration
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import BufferPull, ChangedBuffers, read, send
-from gossamer.utils.units import format_bytes, format_duration
 
 # A round's chunks leave together, and small payloads can make a link seem twice as fast as it is.
 _LINK_SHARE = 1 / 10

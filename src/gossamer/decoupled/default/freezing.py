@@ -13,9 +13,9 @@ from functools import reduce
 
 from torch import Tensor
 
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import FrozenValues, Pull, read
-from gossamer.mixing.fragments import Fragment
 from gossamer.outer.zero_pages import clear
 from gossamer.training.layout import pieces_in
 

@@ -10,13 +10,13 @@ The momentum stays behind. It only repeats steps that are in the weights, and bu
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.codec import encoded
+from gossamer.comm.codec import encoded
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.merging.last_merge import rounding_for
 from gossamer.decoupled.messages import UnsentError, decode, read, send
 from gossamer.decoupled.syncer import SyncerState
 from gossamer.decoupled.updates.downlink import UpdateSender
-from gossamer.mixing.fragments import Fragment
 
 
 class Handover:

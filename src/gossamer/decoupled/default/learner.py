@@ -29,9 +29,15 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from gossamer.codec.partial import is_partial
+from gossamer.comm.codec.partial import is_partial
+from gossamer.comm.mixing.anchored_average import kept_age_max
+from gossamer.comm.mixing.costs import MergeCost, MergeWork, SiteWork
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.comm.mixing.schedule import Schedule
 from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
+from gossamer.core.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
+from gossamer.core.units import format_duration
 from gossamer.decoupled.codec_costs import costs_with, spend_on, spend_on_masks, whole_merge_s
 from gossamer.decoupled.default.buffer_merges import LearnerBuffers
 from gossamer.decoupled.default.freezing import FrozenAtLearner
@@ -87,17 +93,11 @@ from gossamer.decoupled.updates.fragment_record import (
 from gossamer.decoupled.vectors import partial_merge
 from gossamer.decoupled.vectors.answers import AnswerDraft, advance_anchor, encode_answer
 from gossamer.decoupled.work_account import WorkAccount
-from gossamer.metrics import LINK_SHORTFALL, OVERWRITTEN_STEPS
-from gossamer.mixing.anchored_average import kept_age_max
-from gossamer.mixing.costs import MergeCost, MergeWork, SiteWork
-from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
 from gossamer.training.devices import to_device
 from gossamer.training.layout import gather, length_of
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn, Write
-from gossamer.utils.units import format_duration
 
 _REPORT_S = 0.3  # between progress reports; a syncer tolerates a second without one
 _LOST_QUIETLY_S = 5.0  # of training, which a busy machine's stall may cost

@@ -31,15 +31,15 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
 
+from gossamer.comm.mixing.anchored_average import ROUNDS_KEPT_MAX
+from gossamer.comm.mixing.merge import APART_STEPS
+from gossamer.comm.mixing.schedule import Schedule
 from gossamer.decoupled.default.catch_up import CatchUp
 from gossamer.decoupled.merging.last_merge import overdue_after
 from gossamer.decoupled.merging.outer_step import MergeKind, Occasion
 from gossamer.decoupled.messages import LastMergeRequest, Report
 from gossamer.decoupled.reports import Joined, Left
 from gossamer.decoupled.rule import MergeRule
-from gossamer.mixing.anchored_average import ROUNDS_KEPT_MAX
-from gossamer.mixing.merge import APART_STEPS
-from gossamer.mixing.schedule import Schedule
 
 OPEN_SHARE = 1 / 3  # of a syncer's values: enough for a merge in every third step
 _SMALL_BYTES = 2**29  # memory that open pulls may always use, however small the model

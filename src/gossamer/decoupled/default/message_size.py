@@ -19,7 +19,9 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import median_low
 from typing import Any
 
-from gossamer.codec.partial import DENSE, RANK_MAX, PartialFormat, format_for
+from gossamer.comm.codec.partial import DENSE, RANK_MAX, PartialFormat, format_for
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.core.throughput import MEASURED_BYTES_LEAST
 from gossamer.decoupled.default.merge_policy import MergePolicy, Postpone
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.merging.interval import TARGET_STEPS, target_s
@@ -34,8 +36,6 @@ from gossamer.decoupled.merging.sizes import (
 )
 from gossamer.decoupled.messages import Capacity, Pull, read_all
 from gossamer.decoupled.vectors.partial_merge import tiles_in
-from gossamer.mixing.fragments import Fragment
-from gossamer.utils.throughput import MEASURED_BYTES_LEAST
 
 _log = logging.getLogger(__name__)
 

@@ -10,7 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from gossamer.codec.partial import PartialFormat
+from gossamer.comm.codec.partial import PartialFormat
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.default import merge_policy
 from gossamer.decoupled.default.merge_policy import ClosePull, MergePolicy, OpenPull
 from gossamer.decoupled.default.message_size import MessageSizes
@@ -26,7 +27,6 @@ from gossamer.decoupled.messages import (
 from gossamer.decoupled.reports import Reports
 from gossamer.decoupled.shards import ByFragment
 from gossamer.decoupled.updates.downlink import SentReply
-from gossamer.mixing.fragments import Fragment
 
 _log = logging.getLogger(__name__)
 

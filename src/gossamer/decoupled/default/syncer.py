@@ -6,6 +6,10 @@ from typing import Any
 
 from torch import Tensor
 
+from gossamer.comm.mixing.anchored_average import ROUNDS_KEPT_MAX
+from gossamer.comm.mixing.costs import MergeWork
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.comm.mixing.merge import token_weight, weights_if_apart
 from gossamer.decoupled.codec_costs import spend_on, spend_on_masks
 from gossamer.decoupled.default.buffer_merges import merge_buffers
 from gossamer.decoupled.default.buffer_pulls import BufferPulls
@@ -35,10 +39,6 @@ from gossamer.decoupled.vectors.partial_merge import (
     refers_to_weights,
 )
 from gossamer.errors import PayloadCorrupt
-from gossamer.mixing.anchored_average import ROUNDS_KEPT_MAX
-from gossamer.mixing.costs import MergeWork
-from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.merge import token_weight, weights_if_apart
 from gossamer.outer.zero_pages import clear
 
 _FAR_SHARE = 0.1  # of a merge, for all replicas that are too far to be averaged

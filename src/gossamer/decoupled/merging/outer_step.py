@@ -19,13 +19,13 @@ from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
+from gossamer.core.profiling import profiled
+from gossamer.core.tensors import as_one_call
 from gossamer.outer.fused import fused_add_
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.outer.rule import MOMENTUM_MAX, OuterValues, outer_rule, rate_for_momentum
 from gossamer.outer.zero_pages import clear
 from gossamer.training.layout import blocks_of, pieces_in
-from gossamer.utils.profiling import profiled
-from gossamer.utils.tensors import as_one_call
 
 WHOLE_RUN = 1_000_000
 """The progress at the end of a run, which is counted in millionths."""
@@ -279,7 +279,7 @@ class OuterState:
     @as_one_call
     @profiled("outer_step")
     def _add(self, step: Coefficients, slices: Sequence[slice], delta: Tensor) -> None:
-        """Apply the coefficients, with the bits of `gossamer.codec.loops.merge`."""
+        """Apply the coefficients, with the bits of `gossamer.comm.codec.loops.merge`."""
         for piece, part in pieces_in(slices, delta):
             for weights, v, block in blocks_of(self.weights[piece], self.momentum[piece], part):
                 fused_add_(weights, block, -step.rate)

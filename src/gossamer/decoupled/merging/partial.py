@@ -4,7 +4,7 @@ With k the slice whose turn it is, a matrix x travels as
 
     C(x) = F(x) + ternary(slice k of x - F(x))
 
-F is a low-rank product of ternary factors (`gossamer.codec.factor_fit`). Vectors, and matrices of
+F is a low-rank product of ternary factors (`gossamer.comm.codec.factor_fit`). Vectors, and matrices of
 up to 64 rows or columns, are *thin*: they have no factors, and their slice is all of them.
 
 A value that no site has changed does not change: F leaves out a *mask*. An answer's mask covers the
@@ -19,12 +19,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.codec.kernels import Runs
-from gossamer.codec.mask_search import common_mask
-from gossamer.codec.masks import NOTHING
-from gossamer.codec.partial import TileCodec
-from gossamer.codec.tile_passes import take_sent
-from gossamer.codec.tile_values import (
+from gossamer.comm.codec.kernels import Runs
+from gossamer.comm.codec.mask_search import common_mask
+from gossamer.comm.codec.masks import NOTHING
+from gossamer.comm.codec.partial import TileCodec
+from gossamer.comm.codec.tile_passes import take_sent
+from gossamer.comm.codec.tile_values import (
     TileBatch,
     TileMasks,
     TileValues,
@@ -32,7 +32,7 @@ from gossamer.codec.tile_values import (
     encode_batches,
     prepare_slices,
 )
-from gossamer.codec.tiles import TileKind
+from gossamer.comm.codec.tiles import TileKind
 from gossamer.decoupled.merging.outer_step import Coefficients
 from gossamer.decoupled.merging.plan import MergePlan
 from gossamer.decoupled.merging.relearning import Overlap

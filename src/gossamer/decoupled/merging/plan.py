@@ -2,12 +2,12 @@
 
 from dataclasses import dataclass, field
 
-from gossamer.codec.partial import PartialFormat
+from gossamer.comm.codec.partial import PartialFormat
+from gossamer.comm.mixing.merge import APART_STEPS, token_weight
 from gossamer.decoupled.merging.last_merge import rounding_for
 from gossamer.decoupled.merging.outer_step import MergeKind, Occasion, OuterRule, OuterStep
 from gossamer.decoupled.merging.relearning import Relearning
 from gossamer.decoupled.merging.rounding import Rounding
-from gossamer.mixing.merge import APART_STEPS, token_weight
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,7 +39,7 @@ class MergePlan:
         form: that of a partial merge's answers and update; None for a dense merge.
         rounding: that of a dense update.
         share: a factor of the mean.
-        may_be_apart: the answers' weights are those of `gossamer.mixing.merge.weights_if_apart`.
+        may_be_apart: the answers' weights are those of `gossamer.comm.mixing.merge.weights_if_apart`.
     """
 
     occasion: Occasion = field(default_factory=Occasion)

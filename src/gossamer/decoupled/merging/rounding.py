@@ -4,7 +4,7 @@
     syncer:   error += outer step(mean of sent);   update = round(error);   error -= update
 
 This is the scheme of CocktailSGD (Wang et al. 2023). A learner's error stays in its weights. The
-usual rounding is `gossamer.codec.ternary`: in each block of 320, values below a fifth of the
+usual rounding is `gossamer.comm.codec.ternary`: in each block of 320, values below a fifth of the
 largest become 0, and the others their sign times their mean magnitude.
 """
 
@@ -14,9 +14,9 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from gossamer.codec import codec_of
-from gossamer.codec.payloads import precise_codec
-from gossamer.codec.registry import unshortened
+from gossamer.comm.codec import codec_of
+from gossamer.comm.codec.payloads import precise_codec
+from gossamer.comm.codec.registry import unshortened
 
 
 class Rounding(Enum):
@@ -45,7 +45,7 @@ def round_update(coder: Coder, before: Tensor, weights: Tensor, error: Tensor) -
     """Return the update for an outer step from `before` to `weights`; change those and the error.
 
     The syncer's weights become those that the learners compute from the update.
-    `gossamer.codec.loops.merge` does the mean, the step and this in one pass, with the same bits.
+    `gossamer.comm.codec.loops.merge` does the mean, the step and this in one pass, with the same bits.
     """
     step = torch.sub(before, weights).add_(error)
     update = coder.encode(step)

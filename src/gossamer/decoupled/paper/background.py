@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 from torch import Tensor
 
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.learner import LearnerState, payload_of
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.messages import Answer, Update
 from gossamer.decoupled.paper.learner import PaperLearner
 from gossamer.decoupled.rule import MergeRule
-from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import has_blocks, new_like
 
 _PAGE_BYTES = 4096

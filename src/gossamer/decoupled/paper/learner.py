@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from torch import Tensor
 
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.comm.shown import check_finite
 from gossamer.decoupled.learner import LearnerState, accept, show_speedup, write_anchor
 from gossamer.decoupled.lending import Lender
@@ -19,7 +20,6 @@ from gossamer.decoupled.routes import Routes
 from gossamer.decoupled.rule import MergeRule
 from gossamer.decoupled.updates.downlink import UPDATES, StepReceiver, sends_steps
 from gossamer.decoupled.work_account import WorkAccount
-from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, scatter, subtract_from_
 from gossamer.training.replica import TrainReport
 

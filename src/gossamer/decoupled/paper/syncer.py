@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.decoupled.letters import LetterContext
 from gossamer.decoupled.mean import Averaging, DenseMean
 from gossamer.decoupled.merging.outer_step import Occasion
@@ -14,7 +15,6 @@ from gossamer.decoupled.restoring import Restorer
 from gossamer.decoupled.rule import MergeRule
 from gossamer.decoupled.syncer import GlobalModel, MergedWork, SyncerState, record_merge
 from gossamer.decoupled.token_budget import tally_for
-from gossamer.mixing.fragments import Fragment
 
 
 class PaperSyncer:

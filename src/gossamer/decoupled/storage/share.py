@@ -8,7 +8,7 @@ import itertools
 from collections.abc import Iterable
 from dataclasses import replace
 
-from gossamer.mixing.fragments import Fragment
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.training.layout import cut_slices, merge
 
 

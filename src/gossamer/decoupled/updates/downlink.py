@@ -15,14 +15,16 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from gossamer.codec.base import LARGEST, check_encodable
-from gossamer.codec.blocks import BlockCodec
-from gossamer.codec.kernels import Sections
-from gossamer.codec.partial import DENSE
-from gossamer.codec.payloads import kernels_with
 from gossamer.comm.checks import checksum, checksum_from_sums, checksum_of_runs
+from gossamer.comm.codec.base import LARGEST, check_encodable
+from gossamer.comm.codec.blocks import BlockCodec
+from gossamer.comm.codec.kernels import Sections
+from gossamer.comm.codec.partial import DENSE
+from gossamer.comm.codec.payloads import kernels_with
 from gossamer.comm.coding import Coding
+from gossamer.comm.mixing.fragments import Fragment
 from gossamer.comm.transfers import WeightTransfer, announced
+from gossamer.core.tensors import as_one_call
 from gossamer.decoupled.letters import LOST, LetterContext
 from gossamer.decoupled.merging.outer_step import OuterState, OuterStep
 from gossamer.decoupled.merging.plan import MergePlan
@@ -55,9 +57,7 @@ from gossamer.decoupled.updates.recovery import (
 from gossamer.decoupled.vectors import partial_merge
 from gossamer.decoupled.vectors.block_merge import EncodedMean
 from gossamer.errors import PayloadCorrupt
-from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, new_like, scatter, views_of
-from gossamer.utils.tensors import as_one_call
 
 UPDATES = {update.kind: update for update in (ExactUpdate, StepUpdate, EmptyUpdate)}
 """The messages that `StepReceiver` takes, by kind."""

@@ -17,9 +17,13 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.codec.partial import DENSE, RANK_MAX, PartialFormat, is_partial
 from gossamer.comm.checks import checked, checksum, checksum_of_runs
+from gossamer.comm.codec.partial import DENSE, RANK_MAX, PartialFormat, is_partial
 from gossamer.comm.coding import Encoding
+from gossamer.comm.mixing.costs import MergeWork
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.core.heartbeat import beat
+from gossamer.core.tensors import raw_bytes
 from gossamer.decoupled.codec_costs import spend_on
 from gossamer.decoupled.letters import NOTHING, LetterContext
 from gossamer.decoupled.merging.rounding import codec_of_payload
@@ -29,14 +33,10 @@ from gossamer.decoupled.storage.pending_weights import UNCHECKED
 from gossamer.decoupled.vectors import partial_merge
 from gossamer.decoupled.vectors.answers import merged_weights, placement_of
 from gossamer.errors import PayloadCorrupt
-from gossamer.mixing.costs import MergeWork
-from gossamer.mixing.fragments import Fragment
-from gossamer.sharding import ShardedTensor, gathered, placed
 from gossamer.training.device_room import DeviceRoom
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.layout import gather, scatter, views_of
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.tensors import raw_bytes
+from gossamer.training.sharding import ShardedTensor, gathered, placed
 
 CHECKSUMS = 2**61 - 1  # a prime, so that a header's number depends on all bits
 CATCHING_UP = "fetching the updates that it has missed"

@@ -7,7 +7,7 @@ the decoded payload, and the anchor is unchanged until the update arrives.
 
 An answer takes one pass, which also gives the update guard its norm. An update takes two passes:
 the first changes nothing, and gives the checksum that shows damage. Each pass is a kernel
-(`gossamer.codec.kernels`), or else plain PyTorch, which reads only the norm and the checksum on the
+(`gossamer.comm.codec.kernels`), or else plain PyTorch, which reads only the norm and the checksum on the
 host. In a site it is one command, in which each rank does the same on its own blocks.
 """
 
@@ -18,13 +18,26 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gossamer.codec import encoded
-from gossamer.codec.kernels import Runs, numel_of
-from gossamer.codec.payloads import block_codec_of, kernels_with
-from gossamer.codec.sharded import block_placement, payload_placement
 from gossamer.comm.checks import checksum_from_sums
+from gossamer.comm.codec import encoded
+from gossamer.comm.codec.kernels import Runs, numel_of
+from gossamer.comm.codec.payloads import block_codec_of, kernels_with
+from gossamer.comm.codec.sharded import block_placement, payload_placement
 from gossamer.comm.coding import Coding
-from gossamer.sharding import (
+from gossamer.core.pinned import pinned_blocks
+from gossamer.core.streams import read_back
+from gossamer.core.tensors import as_one_call
+from gossamer.training.device_room import DeviceRoom, slices_on
+from gossamer.training.devices import to_host
+from gossamer.training.layout import (
+    as_one_piece,
+    concatenated,
+    in_one_piece,
+    length_of,
+    new_like,
+    views_of,
+)
+from gossamer.training.sharding import (
     LocalShard,
     Placement,
     ShardedTensor,
@@ -38,19 +51,6 @@ from gossamer.sharding import (
     placed,
     posted,
 )
-from gossamer.training.device_room import DeviceRoom, slices_on
-from gossamer.training.devices import to_host
-from gossamer.training.layout import (
-    as_one_piece,
-    concatenated,
-    in_one_piece,
-    length_of,
-    new_like,
-    views_of,
-)
-from gossamer.utils.pinned import pinned_blocks
-from gossamer.utils.streams import read_back
-from gossamer.utils.tensors import as_one_call
 
 _FLOAT_MAX = torch.finfo(torch.float32).max
 

@@ -1,6 +1,6 @@
 """Decoding all learners' payloads at once takes too much memory, so merges go block by block.
 
-This module computes the merge of `mixing.merge` for large fragments in host memory.
+This module computes the merge of `comm.mixing.merge` for large fragments in host memory.
 
 One contributor after the other is added to the result, and only a block of its values is decoded
 at a time. So a merge needs memory for its result and a few blocks, however many contribute.
@@ -21,15 +21,15 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossamer.codec.blocks import BlockCodec
-from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.codec.blocks import BlockCodec
+from gossamer.comm.codec.payloads import block_codec_of
+from gossamer.comm.mixing.merge import CANCELLED, relative_weights
+from gossamer.core.cores import on_threads
+from gossamer.core.heartbeat import beat
+from gossamer.core.tensors import as_one_call
 from gossamer.decoupled.merging.rounding import codec_of_payload
-from gossamer.mixing.merge import CANCELLED, relative_weights
 from gossamer.outer.fused import fused_add_
 from gossamer.training.layout import BLOCK_VALUES, cut_slices, gather, merge, new_like, temporary
-from gossamer.utils.cores import on_threads
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.tensors import as_one_call
 
 SpanReader = Callable[[slice], Tensor]
 """A function that returns a slice of one learner's vector, valid until any reader's next call."""

@@ -7,10 +7,10 @@ device could still flush tiny numbers to zero, or lose the sign of a zero.
 import torch
 from torch import Tensor
 
-from gossamer.codec.partial import DENSE, RANK_MAX, PartialFormat
-from gossamer.codec.payloads import precise_codec
+from gossamer.comm.codec.partial import DENSE, RANK_MAX, PartialFormat
+from gossamer.comm.codec.payloads import precise_codec
+from gossamer.comm.mixing.fragments import Fragment, equal_fragments
 from gossamer.decoupled.vectors import answers, partial_merge
-from gossamer.mixing.fragments import Fragment, equal_fragments
 from gossamer.training.layout import ParameterLayout, Slot
 
 _SHAPE = 160, 131  # whose slices end within a block

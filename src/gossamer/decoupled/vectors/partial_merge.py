@@ -15,12 +15,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossamer.codec.kernels import Runs
-from gossamer.codec.mask_search import answer_masks
-from gossamer.codec.masks import NOTHING, Mask, needs_weights
-from gossamer.codec.partial import PartialCodec, PartialFormat, masks_in, tensor_of_masks
-from gossamer.codec.tile_passes import advance_by, short_difference
-from gossamer.codec.tile_values import (
+from gossamer.comm.checks import checksum
+from gossamer.comm.codec.kernels import Runs
+from gossamer.comm.codec.mask_search import answer_masks
+from gossamer.comm.codec.masks import NOTHING, Mask, needs_weights
+from gossamer.comm.codec.partial import PartialCodec, PartialFormat, masks_in, tensor_of_masks
+from gossamer.comm.codec.tile_passes import advance_by, short_difference
+from gossamer.comm.codec.tile_values import (
     Bases,
     TileBatch,
     TileMasks,
@@ -28,8 +29,12 @@ from gossamer.codec.tile_values import (
     encode_batches,
     prepare_slices,
 )
-from gossamer.codec.tiles import Tile, tiles_of
-from gossamer.comm.checks import checksum
+from gossamer.comm.codec.tiles import Tile, tiles_of
+from gossamer.comm.mixing.fragments import Fragment
+from gossamer.core.cores import on_threads, thread_shares
+from gossamer.core.heartbeat import beat
+from gossamer.core.streams import queue_copy, read_back
+from gossamer.core.tensors import as_one_call
 from gossamer.decoupled.merging.outer_step import OuterState
 from gossamer.decoupled.merging.partial import MergedTile, TileAnswer, TileState, merge_tile
 from gossamer.decoupled.merging.plan import MergePlan
@@ -51,8 +56,9 @@ from gossamer.decoupled.vectors.tile_ranks import (
     travelling_sizes,
 )
 from gossamer.errors import EncodingError, PayloadCorrupt
-from gossamer.mixing.fragments import Fragment
-from gossamer.sharding import (
+from gossamer.training.device_room import OF_RANK, DeviceRoom, in_room, slices_on, views_on
+from gossamer.training.layout import as_one_piece, in_one_piece, new_like, views_of
+from gossamer.training.sharding import (
     LocalShard,
     Placement,
     ShardedTensor,
@@ -65,14 +71,8 @@ from gossamer.sharding import (
     placed,
     posted,
 )
-from gossamer.sharding.borrowing import split_runs
-from gossamer.sharding.group import OnFirstRank
-from gossamer.training.device_room import OF_RANK, DeviceRoom, in_room, slices_on, views_on
-from gossamer.training.layout import as_one_piece, in_one_piece, new_like, views_of
-from gossamer.utils.cores import on_threads, thread_shares
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.streams import queue_copy, read_back
-from gossamer.utils.tensors import as_one_call
+from gossamer.training.sharding.borrowing import split_runs
+from gossamer.training.sharding.group import OnFirstRank
 
 _MASKS = "masks."  # in `residuals`: those of a fragment's last partial answer
 

@@ -15,8 +15,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.codec.kernels import Runs
-from gossamer.codec.tiles import TILE_VALUES_MAX, Tile
+from gossamer.comm.codec.kernels import Runs
+from gossamer.comm.codec.tiles import TILE_VALUES_MAX, Tile
 from gossamer.training.layout import DEVICE_BLOCK_VALUES, in_one_piece, merge, new_like
 
 

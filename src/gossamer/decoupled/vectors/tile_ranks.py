@@ -11,9 +11,9 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from gossamer.codec.tiles import Tile
+from gossamer.comm.codec.tiles import Tile
 from gossamer.decoupled.vectors.tile_batches import Piece
-from gossamer.sharding import Placement
+from gossamer.training.sharding import Placement
 
 _LOAD_MAX = 1.2  # times a rank's share of the values; further tiles go to idle ranks
 

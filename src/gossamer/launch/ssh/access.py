@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple, TypedDict
 
 from gossamer.cluster.net.addresses import split_address
+from gossamer.core.shell import gossamer_command
 from gossamer.errors import RunFailed
 from gossamer.launch.site_file import COORDINATOR_FILE
 from gossamer.launch.ssh import keys
@@ -20,7 +21,6 @@ from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.results import fetch_records, has_finished
 from gossamer.notices import notify
-from gossamer.utils.shell import gossamer_command
 
 _PROBE_S = 0.5
 

@@ -1,6 +1,6 @@
 """The download of a run's results from its hosts, which goes on without those that are lost.
 
-Large files come by `transfer.files`. A program saves the same weights that the run delivers, under
+Large files come by `runtime.transfer.files`. A program saves the same weights that the run delivers, under
 other names and in other formats, so most of its pieces are here by then. rsync follows, for small
 files, links and permissions, and for files that have changed meanwhile.
 """
@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from gossamer.core.limits import LOGINS_AT_ONCE, PARALLEL_FETCH_BYTES_MIN
 from gossamer.errors import CheckpointError, RunFailed
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import file_lists, storage
@@ -24,8 +25,7 @@ from gossamer.launch.ssh.login import ConnectionLost, LoginRefused
 from gossamer.launch.ssh.node import Node, failures_of, persistently, times_since_end_s
 from gossamer.notices import notify
 from gossamer.report import bill
-from gossamer.transfer.files import FileFetcher, Holder, Piece, WantedFile
-from gossamer.utils.limits import LOGINS_AT_ONCE, PARALLEL_FETCH_BYTES_MIN
+from gossamer.runtime.transfer.files import FileFetcher, Holder, Piece, WantedFile
 
 _LARGE_BYTES = 1 << 18  # smaller files are not worth a further login
 FROM_OTHERS = (

@@ -3,12 +3,12 @@
 from contextlib import closing
 from pathlib import Path
 
+from gossamer.core.shell import gossamer_command
 from gossamer.launch.ssh import tunnels
 from gossamer.launch.ssh.host import holdings
 from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
-from gossamer.utils.shell import gossamer_command
 
 
 def fence(record: HostsRecord, node: Node) -> None:

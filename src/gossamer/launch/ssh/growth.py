@@ -6,6 +6,8 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from gossamer.core.files import write_atomically
+from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.site_file import COORDINATOR_FILE
 from gossamer.launch.ssh import address, fencing, gpu_use, keys, startup, supplies, tools, tunnels
@@ -16,8 +18,6 @@ from gossamer.launch.ssh.host_watch import active_status
 from gossamer.launch.ssh.node import Node, failures_of, on_all, persistently
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
-from gossamer.utils.files import write_atomically
-from gossamer.utils.shell import gossamer_command
 
 
 def refusal(folder: Path, record: HostsRecord) -> ConfigError:

@@ -1,4 +1,4 @@
-"""A host's disk as a holder of files (`transfer.files`), over a login of its own."""
+"""A host's disk as a holder of files (`runtime.transfer.files`), over a login of its own."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ from gossamer.launch.ssh.host import pieces
 from gossamer.launch.ssh.host.agent import MARK
 from gossamer.launch.ssh.login import shell_on
 from gossamer.launch.ssh.node import Node
-from gossamer.transfer.files import Piece
+from gossamer.runtime.transfer.files import Piece
 
 _RUN_FIRST_LINE = "import json; exec(json.loads(input()))"  # any login shell can pass this on
 

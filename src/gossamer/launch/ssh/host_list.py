@@ -5,8 +5,8 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
+from gossamer.core.limits import shortened
 from gossamer.errors import ConfigError
-from gossamer.utils.limits import shortened
 
 _NAME = re.compile(r"(?:ssh://)?[^\s/-][^\s/]*")
 # A name after its ranges are expanded: brackets remain only around an address.

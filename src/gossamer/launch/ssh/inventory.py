@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from gossamer.core.run_files import MODEL
+from gossamer.core.shell import gossamer_command
 from gossamer.launch.ssh import keys, user_files
 from gossamer.launch.ssh.download import check_inside
 from gossamer.launch.ssh.host import authorized_keys, storage
@@ -13,8 +15,6 @@ from gossamer.launch.ssh.host.processes import FAILED, State
 from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
-from gossamer.utils.run_files import MODEL
-from gossamer.utils.shell import gossamer_command
 
 _DEPTH_MAX = 3  # of a run's folder below the working folder
 

@@ -15,6 +15,8 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
+from gossamer.core.files import HOSTS_JSON, write_atomically
+from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError
 from gossamer.launch.site_file import (
     COORDINATOR_FILE,
@@ -25,8 +27,6 @@ from gossamer.launch.site_file import (
 )
 from gossamer.notices import notify
 from gossamer.stored.hosts import keys_in_run_folder
-from gossamer.utils.files import HOSTS_JSON, write_atomically
-from gossamer.utils.shell import gossamer_command
 
 PREPARED_JSON = "prepared.json"  # in the run's folder
 

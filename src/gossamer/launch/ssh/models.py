@@ -25,15 +25,8 @@ from gossamer.cluster.storage.selection import (
     select_models,
     select_newest,
 )
-from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh.download import Copy, Download
-from gossamer.launch.ssh.host import file_lists, processes, storage
-from gossamer.launch.ssh.node import Node
-from gossamer.launch.ssh.results import fetch_run_folder
-from gossamer.membership.protocol import BestRound
-from gossamer.notices import notify
-from gossamer.utils.checkpoint_folders import remove, written_atomically
-from gossamer.utils.run_files import (
+from gossamer.core.checkpoint_folders import remove, written_atomically
+from gossamer.core.run_files import (
     BEST,
     DELIVERED,
     DELIVERED_RECIPE,
@@ -44,6 +37,13 @@ from gossamer.utils.run_files import (
     round_name,
     worker_name,
 )
+from gossamer.errors import ConfigError, RunFailed
+from gossamer.launch.ssh.download import Copy, Download
+from gossamer.launch.ssh.host import file_lists, processes, storage
+from gossamer.launch.ssh.node import Node
+from gossamer.launch.ssh.results import fetch_run_folder
+from gossamer.notices import notify
+from gossamer.runtime.membership.protocol import BestRound
 
 _ABANDONED_PREFIX = "abandoned-"
 _COPIER = "gossamer.cluster.storage.best_copy"

@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Any, Concatenate
 
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE
+from gossamer.core.limits import LOGINS_AT_ONCE
+from gossamer.core.units import format_duration
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.rank_launchers import ranks_started_by
 from gossamer.launch.ssh.host import agent, authorized_keys, folders, gpus, processes
 from gossamer.launch.ssh.login import ConnectionLost, Login
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
-from gossamer.utils.limits import LOGINS_AT_ONCE
-from gossamer.utils.units import format_duration
 
 RETRY_PAUSES_S = (3.0, 10.0, 30.0, 60.0)
 _NAME_LENGTH_MAX = 64

@@ -8,12 +8,12 @@ from typing import Any, Literal, Self
 from pydantic import BaseModel
 
 from gossamer.cluster.net.addresses import is_loopback, is_wildcard, split_address
+from gossamer.core.files import HOSTS_JSON, write_atomically
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host_list import Host
-from gossamer.membership.spec import DEADLINE_S
 from gossamer.notices import notify
+from gossamer.runtime.membership.spec import DEADLINE_S
 from gossamer.stored.hosts import open_record
-from gossamer.utils.files import HOSTS_JSON, write_atomically
 
 
 class HostsRecord(BaseModel):

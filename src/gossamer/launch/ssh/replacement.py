@@ -21,14 +21,8 @@ from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.selection import is_whole
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS, USER_FILE
-from gossamer.launch.ssh import transfer
-from gossamer.launch.ssh.download import Download
-from gossamer.launch.ssh.host import file_lists, holdings, storage
-from gossamer.launch.ssh.node import Node, persistently
-from gossamer.membership.protocol import STATE_COPY_BYTES
-from gossamer.notices import notify
-from gossamer.utils.checkpoint_folders import STATE, remove
-from gossamer.utils.run_files import (
+from gossamer.core.checkpoint_folders import STATE, remove
+from gossamer.core.run_files import (
     BEST,
     BEST_RECORD,
     DELIVERED,
@@ -39,6 +33,12 @@ from gossamer.utils.run_files import (
     RESERVED,
     UPDATE_LOG,
 )
+from gossamer.launch.ssh import transfer
+from gossamer.launch.ssh.download import Download
+from gossamer.launch.ssh.host import file_lists, holdings, storage
+from gossamer.launch.ssh.node import Node, persistently
+from gossamer.notices import notify
+from gossamer.runtime.membership.protocol import STATE_COPY_BYTES
 
 _CHECKPOINT = re.compile(
     r"run/(?P<role>worker|syncer)-(?P<index>\d+)/(?P<kind>round|merge)-(?P<number>\d+)"

@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 from gossamer.cluster.outcome import Ending, Outcome
+from gossamer.core.run_files import DELIVERED, DELIVERED_RECIPE, TAPE
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.download import Download
@@ -16,7 +17,6 @@ from gossamer.launch.ssh.node import Node, times_since_end_s
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
 from gossamer.report import bill
-from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE, TAPE
 
 FILES = "files"
 _POLL_S = 1.0

@@ -4,8 +4,8 @@ import fcntl
 from pathlib import Path
 from typing import IO
 
+from gossamer.core.checkpoint_folders import lock
 from gossamer.notices import notify
-from gossamer.utils.checkpoint_folders import lock
 
 _FILE = ".hosts.lock"
 

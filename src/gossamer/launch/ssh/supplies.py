@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from gossamer.core.units import format_bytes
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh import (
     data_paths,
@@ -20,7 +21,6 @@ from gossamer.launch.ssh.host.folders import CODE
 from gossamer.launch.ssh.node import Node, on_all, persistently
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
-from gossamer.utils.units import format_bytes
 
 
 class Current(NamedTuple):

@@ -16,6 +16,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
+from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.ssh import host_shell
 from gossamer.launch.ssh.host.agent import MARK
@@ -25,7 +26,6 @@ from gossamer.launch.ssh.node import Node, on_all
 from gossamer.launch.ssh.own_wheel import pip_command
 from gossamer.launch.ssh.python_search import OLDEST
 from gossamer.notices import notify
-from gossamer.utils.shell import gossamer_command
 
 _OLDEST_UV = (0, 10)
 _UV_VERSION = re.compile(r"uv (\d+)\.(\d+)")

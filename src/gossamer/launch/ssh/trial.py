@@ -10,8 +10,8 @@ from gossamer.launch.ssh.console import Console
 from gossamer.launch.ssh.host import processes, trials
 from gossamer.launch.ssh.node import Node, failures_of, on_all
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.measure.trial import TRIAL_VARIABLE, Trial
 from gossamer.notices import DETAIL_CODES_VARIABLE, notify
+from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial
 
 _FIGURES = "trial.json"  # in the coordinator's folder
 _POLL_S = 0.5

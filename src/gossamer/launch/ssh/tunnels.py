@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from gossamer.cluster.net.addresses import join_address
+from gossamer.core.files import write_atomically
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.site_file import holders_at, read_site_file
 from gossamer.launch.ssh import address, keys
@@ -24,7 +25,6 @@ from gossamer.launch.ssh.login import LOCALHOST, ssh_settings
 from gossamer.launch.ssh.node import Node, failures_of, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
-from gossamer.utils.files import write_atomically
 
 _KEY_FILE = "certs/tunnel-key"  # in the folder of the run's keys
 

@@ -9,14 +9,14 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from gossamer.core.files import is_launched_folder
+from gossamer.core.units import format_bytes
 from gossamer.launch.ssh.credentials import may_be_credential
 from gossamer.launch.ssh.data_paths import value_in
 from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
 from gossamer.launch.ssh.host.folders import ROOT
 from gossamer.launch.ssh.keys import prepared_file
 from gossamer.notices import notify
-from gossamer.utils.files import is_launched_folder
-from gossamer.utils.units import format_bytes
 
 LARGE_BYTES = 500 * 10**6
 _SKIPPED = (".git", ".ssh", "__pycache__", ROOT)

@@ -43,6 +43,8 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
+from gossamer.comm.mixing.consensus import NesterovGossip, check_agreement
+from gossamer.comm.mixing.topologies import TopologySetting, topology_field
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.methods.base import (
     Method,
@@ -53,8 +55,6 @@ from gossamer.methods.base import (
     outer_momentum,
     state_of,
 )
-from gossamer.mixing.consensus import NesterovGossip, check_agreement
-from gossamer.mixing.topologies import TopologySetting, topology_field
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica

@@ -44,10 +44,10 @@ from pydantic import Field
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
+from gossamer.comm.mixing.graphs import Weights
+from gossamer.comm.mixing.topologies import TopologySetting, topology_field
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.methods.base import Method, Sends, graph_of, warn_of_weights
-from gossamer.mixing.graphs import Weights
-from gossamer.mixing.topologies import TopologySetting, topology_field
 from gossamer.training.layout import ParameterLayout
 
 Neighbours = tuple[tuple[int, float], ...]

@@ -43,9 +43,9 @@ from torch import Tensor
 
 from gossamer.comm.buffers import synchronise_buffers_in_pairs
 from gossamer.comm.context import Context, MethodState
+from gossamer.comm.mixing.topologies import TopologySetting, topology_field
 from gossamer.comm.push import push_shares
 from gossamer.methods.base import Method, Sends, state_of
-from gossamer.mixing.topologies import TopologySetting, topology_field
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 

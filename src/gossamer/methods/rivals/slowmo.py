@@ -47,15 +47,15 @@ from torch import Tensor
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.common import CommonVectors
 from gossamer.comm.context import Context, MethodState, Round
-from gossamer.comm.neighbours import mix_neighbours
-from gossamer.methods.base import Method, Sends, state_of, warn_of_weights
-from gossamer.mixing.graphs import Weights
-from gossamer.mixing.topologies import (
+from gossamer.comm.mixing.graphs import Weights
+from gossamer.comm.mixing.topologies import (
     TopologySetting,
     mixing_graph,
     parse_topology,
     topology_field,
 )
+from gossamer.comm.neighbours import mix_neighbours
+from gossamer.methods.base import Method, Sends, state_of, warn_of_weights
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 

@@ -10,7 +10,7 @@ Source:     A. Sarfi, B. Therien, J. Lidin, E. Belilovsky, "Communication Effici
 Update      y_i  = InnerOpt(start_i)                         H times; start_i = x
             D_i  = start_i - y_i
             e_i <- beta e_i + D_i
-            s_i  = Q(top k of |e_i| in each chunk)           see `gossamer.codec.chunks`
+            s_i  = Q(top k of |e_i| in each chunk)           see `gossamer.comm.codec.chunks`
             e_i <- e_i - s_i
             x   <- x - lr combine(s_1 .. s_M)                all-gather, blocking
 

@@ -13,6 +13,8 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
+from gossamer.core.forks import private
+from gossamer.core.tensors import is_finite
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.methods.base import Method
 from gossamer.program.engine.engine import UserEngine
@@ -28,8 +30,6 @@ from gossamer.training.devices import Generators
 from gossamer.training.layout import new_like
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
-from gossamer.utils.forks import private
-from gossamer.utils.tensors import is_finite
 
 Closure = Callable[[], Tensor | float]
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from gossamer.core.streams import finish_queued
 from gossamer.notices import notify
 from gossamer.program.engine.first_loss import FirstLoss
 from gossamer.program.engine.handoff import (
@@ -61,7 +62,6 @@ from gossamer.program.zero.projection import ZeroProjection
 from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import to_host
 from gossamer.training.replica import TrainReport
-from gossamer.utils.streams import finish_queued
 
 _SINGLE_STEP = Train(num_steps=1, in_parts=False)  # of a method that exchanges after each step
 

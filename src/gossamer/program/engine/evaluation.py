@@ -14,11 +14,11 @@ import torch
 from torch import nn
 
 from gossamer.cluster.process.global_generators import preserved_generators
+from gossamer.core.metrics import NAMES_MAX, is_name
 from gossamer.errors import ConfigError
-from gossamer.measure.pooled import Sums
-from gossamer.metrics import NAMES_MAX, is_name
 from gossamer.notices import notify
 from gossamer.program.ranks.site import named_parameters
+from gossamer.runtime.measure.pooled import Sums
 
 _Value = SupportsFloat | tuple[SupportsFloat, SupportsFloat]
 Evaluate = Callable[[Any], _Value | Mapping[str, _Value]]

@@ -11,6 +11,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from gossamer.core.heartbeat import beat
+from gossamer.core.pinned import pin_in_place, pinned_blocks
+from gossamer.core.streams import queue_copy
+from gossamer.core.tensors import as_one_call
 from gossamer.program.ranks.site import (
     Extent,
     Section,
@@ -22,10 +26,6 @@ from gossamer.program.ranks.site import (
 from gossamer.program.state.parameters import ParameterPart, UserParameters, add_change_
 from gossamer.training.device_room import DeviceRoom, download, upload
 from gossamer.training.layout import BLOCK_VALUES, SHARDED_BLOCK_VALUES, blocks_of, new_like
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.pinned import pin_in_place, pinned_blocks
-from gossamer.utils.streams import queue_copy
-from gossamer.utils.tensors import as_one_call
 
 
 class _Batch(NamedTuple):

@@ -18,8 +18,8 @@ from torch import Tensor
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.job import Losses, Queued
 from gossamer.cluster.storage.user_state import StateSource
+from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.errors import GossamerError, Interrupted, TooLate
-from gossamer.mixing.anchored_average import Anchored
 from gossamer.notices import notify
 from gossamer.program.engine.loss_check import LossSpan
 from gossamer.program.ranks.commands import Request

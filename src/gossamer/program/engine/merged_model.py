@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from gossamer.mixing.anchored_average import Anchored
+from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.program.ranks.site import Site
 from gossamer.program.state.parameters import UserParameters
 

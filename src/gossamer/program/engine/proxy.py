@@ -9,9 +9,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from gossamer.cluster.storage.user_state import RankStates, StateSource
+from gossamer.core.tensors import is_finite
 from gossamer.errors import ConfigError, NonFiniteError
-from gossamer.measure.pooled import Sums
-from gossamer.membership.protocol import OwnData
 from gossamer.program.engine.handoff import (
     Answer,
     EngineRequest,
@@ -42,12 +41,13 @@ from gossamer.program.ranks.commands import (
 )
 from gossamer.program.state.optimizer import UserMoments
 from gossamer.program.state.state_device import STEPS_MEASURED
+from gossamer.runtime.measure.pooled import Sums
+from gossamer.runtime.membership.protocol import OwnData
+from gossamer.runtime.transfer.held_zeros import Masks
 from gossamer.training.devices import to_device
 from gossamer.training.layout import new_like
 from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
-from gossamer.transfer.held_zeros import Masks
-from gossamer.utils.tensors import is_finite
 
 OVERWRITTEN = (
     "the optimizer has overwritten the average of the workers: it keeps its own copy of the "

@@ -8,8 +8,8 @@ from typing import assert_never
 from torch import nn
 
 from gossamer.cluster.storage.user_state import StateSource
+from gossamer.core.tensors import is_finite
 from gossamer.errors import ConfigError
-from gossamer.measure.pooled import Sums
 from gossamer.program.engine.evaluation import (
     evaluation_mode,
     leaving_no_trace,
@@ -42,9 +42,9 @@ from gossamer.program.state.parameters import unwrapped
 from gossamer.program.state.projections import Projections
 from gossamer.program.state.recent_batches import NOT_RENEWED, RecentBatches
 from gossamer.program.state.zero_masks import ZeroMasks
+from gossamer.runtime.measure.pooled import Sums
 from gossamer.training.model_tensors import persistent_buffers
 from gossamer.training.replica import Replica
-from gossamer.utils.tensors import is_finite
 
 
 @dataclass(frozen=True)

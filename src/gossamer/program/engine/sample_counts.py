@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossamer.core.streams import mark_queued, queue_copy
 from gossamer.errors import ConfigError
-from gossamer.utils.streams import mark_queued, queue_copy
 
 
 class SampleCounts:

@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from gossamer.cluster.process.position import Position
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import OwnData
 from gossamer.program.engine.evaluation import Evaluate
 from gossamer.program.ranks.site import ALONE, Site
 from gossamer.program.schedule.loop_rates import LoopRates
@@ -28,6 +27,7 @@ from gossamer.program.zero.optimizer import ZeroOptimizer
 from gossamer.program.zero.parameters import ZeroParameters
 from gossamer.program.zero.partitions import partitions_of
 from gossamer.program.zero.support import check_engine
+from gossamer.runtime.membership.protocol import OwnData
 from gossamer.training.step_plan import StepPlan
 from gossamer.training.whole_batch import RecentParts
 

@@ -8,8 +8,8 @@ from threading import get_ident
 import torch
 from torch import nn
 
+from gossamer.core.step_hooks import AFTER_STEP
 from gossamer.training.tensor_kinds import dense_parts
-from gossamer.utils.step_hooks import AFTER_STEP
 
 _IN_A_ROW = 2  # optimizer steps after accumulated batches that show the mistake
 # A rank sees neither the overflows of the others, nor gradients that are not yet reduced. But a

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from gossamer.core.streams import mark_queued, queue_copy
 from gossamer.training.replica import Replica
-from gossamer.utils.streams import mark_queued, queue_copy
 
 
 class _Pending(NamedTuple):

@@ -20,6 +20,16 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.job import Losses, Queued
+from gossamer.core.pinned import pinned_blocks
+from gossamer.core.streams import (
+    finish_queued,
+    mark_queued,
+    mark_time,
+    queue_after,
+    queue_copy,
+    seconds_between,
+    used_here,
+)
 from gossamer.decoupled.vectors.device_check import decodes_like_host
 from gossamer.errors import ConfigError
 from gossamer.program.engine.engine import UserEngine
@@ -45,16 +55,6 @@ from gossamer.runtime.participant import Stopped
 from gossamer.training.device_room import OF_RANK, DeviceRoom, room_bytes
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn
-from gossamer.utils.pinned import pinned_blocks
-from gossamer.utils.streams import (
-    finish_queued,
-    mark_queued,
-    mark_time,
-    queue_after,
-    queue_copy,
-    seconds_between,
-    used_here,
-)
 
 _HOST = torch.device("cpu")
 

@@ -9,6 +9,7 @@ import math
 from collections.abc import Collection, Sequence
 from itertools import chain
 
+from gossamer.core.run_files import KEPT_ZEROS
 from gossamer.program.engine.setup import EngineSetup
 from gossamer.program.ranks.tensor_parallel import ranks_per_batch
 from gossamer.program.state.copies import CopyCheck
@@ -19,7 +20,6 @@ from gossamer.program.state.pruned_weights import PrunedWeights
 from gossamer.runtime.identity.description import SETTINGS
 from gossamer.stored.programs import FOLDERS
 from gossamer.training.replica import Replica
-from gossamer.utils.run_files import KEPT_ZEROS
 
 
 class WeightSync:

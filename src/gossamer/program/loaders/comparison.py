@@ -19,10 +19,7 @@ import torch
 from torch.utils.data import DataLoader, default_collate
 
 from gossamer.cluster.process.global_generators import preserved_generators
-from gossamer.membership.fingerprints import Fingerprint
-from gossamer.membership.protocol import SAMPLED, DataSample
 from gossamer.notices import notify_once
-from gossamer.order.permutation import shuffled
 from gossamer.program.loaders.sampling import (
     EndlessSampler,
     Sampling,
@@ -34,6 +31,9 @@ from gossamer.program.loaders.shard_readers import shards_in
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader, start_on_cpu
 from gossamer.program.loaders.web_shards import repeatable
+from gossamer.runtime.membership.fingerprints import Fingerprint
+from gossamer.runtime.membership.protocol import SAMPLED, DataSample
+from gossamer.runtime.order.permutation import shuffled
 
 _Parts = dict[str, Fingerprint]  # the fields of one item, by paths such as "['image'][0]"
 _KEYS_COMPARED = 256

@@ -19,13 +19,13 @@ from torch import Tensor, nn
 
 from gossamer.cluster.process.global_generators import preserved_generators
 from gossamer.cluster.process.scratch import NoTrial, WriteGuard, scratch_state
+from gossamer.core.eager import uncompiled
 from gossamer.program.loaders.batch_division import ENOUGH_EXAMPLES, MicroBatchLimit
 from gossamer.program.loaders.comparison import first_batch
 from gossamer.program.loaders.fixed_noise import FixedNoise
 from gossamer.program.loaders.sampling import seeded, spare_copy
 from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.training.batches import mapped
-from gossamer.utils.eager import uncompiled
 
 _EXAMPLES_MAX = 32  # of the whole, which bounds the trial's time and memory
 _PART_MAX = 4  # examples; the statistics of larger parts differ too little from the whole's

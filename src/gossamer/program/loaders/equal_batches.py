@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import Any
 
 from gossamer.cluster.coordinator.declarations import difference
-from gossamer.membership.protocol import DataSample
 from gossamer.program.loaders.comparison import sample_as_alone, sample_or_warn
 from gossamer.program.loaders.user_loader import UserLoader
+from gossamer.runtime.membership.protocol import DataSample
 
 
 def batch_groups(user: UserLoader, of_all_ranks: Callable[[Any], list[Any]]) -> list[int]:

@@ -18,11 +18,10 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader
 from torch.utils.data.dataloader import _DatasetKind
 
+from gossamer.core.private import get_private
+from gossamer.core.seeding import derive_seed
 from gossamer.errors import ConfigError, GossamerError
-from gossamer.membership.protocol import DataSample, SiteData
 from gossamer.notices import notify, notify_once
-from gossamer.order.queue import QueuedStep, StepQueue
-from gossamer.order.ranges import Ranges
 from gossamer.program.loaders.comparison import sample_of, sample_of_loader
 from gossamer.program.loaders.map_loader import KeyedLoader
 from gossamer.program.loaders.numbered import NumberedItems, map_leaves
@@ -33,8 +32,9 @@ from gossamer.program.loaders.streams import in_turn, length_of, set_pass
 from gossamer.program.loaders.swapped_generators import SwappedGenerators, generator_checksums
 from gossamer.program.loaders.user_loader import UserLoader, start_on_cpu
 from gossamer.program.loaders.web_shards import repeatable
-from gossamer.utils.private import get_private
-from gossamer.utils.seeding import derive_seed
+from gossamer.runtime.membership.protocol import DataSample, SiteData
+from gossamer.runtime.order.queue import QueuedStep, StepQueue
+from gossamer.runtime.order.ranges import Ranges
 
 _CHUNK = 32  # examples from one loader worker at a time; fixed, as sites' batch sizes may differ
 _SETTINGS = ("worker_init_fn", "multiprocessing_context", "persistent_workers", "timeout")

@@ -16,17 +16,17 @@ from typing import Any
 import torch
 
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import DataSample
-from gossamer.order.cursor import Cursor
-from gossamer.order.division import Division
-from gossamer.order.messages import Grant
-from gossamer.order.permutation import shuffled
-from gossamer.order.queue import QueuedStep, QueueSettings, StepQueue
 from gossamer.program.loaders.comparison import sample_of_map
 from gossamer.program.loaders.prepared import LoaderRun, PreparedLoader
 from gossamer.program.loaders.sampling import Sampling, seeded, stock_name
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader
+from gossamer.runtime.membership.protocol import DataSample
+from gossamer.runtime.order.cursor import Cursor
+from gossamer.runtime.order.division import Division
+from gossamer.runtime.order.messages import Grant
+from gossamer.runtime.order.permutation import shuffled
+from gossamer.runtime.order.queue import QueuedStep, QueueSettings, StepQueue
 
 
 @dataclass

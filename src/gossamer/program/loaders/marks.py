@@ -16,12 +16,12 @@ import numpy as np
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from torch import Tensor
 
-from gossamer.membership.fingerprints import Fingerprint
-from gossamer.membership.protocol import MARK_DIGITS, MARKED
 from gossamer.program.loaders.comparison import read_examples, sample_of_loader
 from gossamer.program.loaders.sampling import EndlessSampler, Sampling, spare_copy
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader
+from gossamer.runtime.membership.fingerprints import Fingerprint
+from gossamer.runtime.membership.protocol import MARK_DIGITS, MARKED
 
 _PASSAGE_TOKENS = 16
 _PACKED_TOKENS_LEAST = 64

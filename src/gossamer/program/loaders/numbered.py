@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from gossamer.order.ranges import NONE, Ranges
+from gossamer.runtime.order.ranges import NONE, Ranges
 
 KEPT_BYTES_MAX = 1 << 30
 SPARE_BYTES = 4 << 20  # a cache up to this size keeps trained items too, for a short rollback

@@ -18,12 +18,12 @@ from torch.utils.data import DataLoader
 
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import DataSample, SiteData
-from gossamer.order.cursor import Cursor
-from gossamer.order.division import Batching
-from gossamer.order.queue import QueuedStep, StepQueue
 from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.program.loaders.user_loader import SiteLoader, UserLoader
+from gossamer.runtime.membership.protocol import DataSample, SiteData
+from gossamer.runtime.order.cursor import Cursor
+from gossamer.runtime.order.division import Batching
+from gossamer.runtime.order.queue import QueuedStep, StepQueue
 
 _STEPS_CHECKED = 3  # consecutive steps that show how many batches a loop draws for each
 _EMPTY_STEPS_MAX = 100

@@ -9,7 +9,6 @@ from dataclasses import replace
 from typing import Any
 
 from gossamer.cluster.coordinator.declarations import difference
-from gossamer.membership.protocol import DataSample
 from gossamer.notices import notify
 from gossamer.program.loaders.comparison import (
     sample_of_collation,
@@ -19,6 +18,7 @@ from gossamer.program.loaders.comparison import (
 from gossamer.program.loaders.prepared import LoaderRun
 from gossamer.program.loaders.sampling import draws_share
 from gossamer.program.loaders.user_loader import UserLoader
+from gossamer.runtime.membership.protocol import DataSample
 
 
 def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:

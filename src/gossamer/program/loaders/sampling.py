@@ -21,8 +21,8 @@ from torch.utils.data import BatchSampler, IterableDataset, SubsetRandomSampler
 from gossamer.cluster.process.global_generators import preserved_generators
 from gossamer.errors import ConfigError
 from gossamer.notices import notify_once
-from gossamer.order.permutation import shuffled, strided
 from gossamer.program.loaders.user_loader import UserLoader, shallow_copy
+from gossamer.runtime.order.permutation import shuffled, strided
 
 _GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _LIBRARIES = ("torch", "torchdata", "accelerate")

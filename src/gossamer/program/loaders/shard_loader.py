@@ -9,17 +9,17 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-from gossamer.membership.protocol import DataSample, SiteData
-from gossamer.order.permutation import shuffled, strided
-from gossamer.order.queue import GRANT_STEPS_MAX, QueuedStep, StepQueue
-from gossamer.order.ranges import NONE, Ranges
-from gossamer.order.stream_places import RankReport, StreamSupply
 from gossamer.program.loaders.comparison import sample_of
 from gossamer.program.loaders.prepared import LoaderRun
 from gossamer.program.loaders.shard_readers import ShardReaders, measure_group_size
 from gossamer.program.loaders.shards import Shards
 from gossamer.program.loaders.stream_loader import StreamLoader
 from gossamer.program.loaders.user_loader import UserLoader
+from gossamer.runtime.membership.protocol import DataSample, SiteData
+from gossamer.runtime.order.permutation import shuffled, strided
+from gossamer.runtime.order.queue import GRANT_STEPS_MAX, QueuedStep, StepQueue
+from gossamer.runtime.order.ranges import NONE, Ranges
+from gossamer.runtime.order.stream_places import RankReport, StreamSupply
 
 _STEPS_HELD_MAX = 256  # each grant costs a round trip
 _PARTS_LEAST = 16  # a site holds at most 1/16 of the remaining steps, so a slow one can finish
@@ -63,7 +63,7 @@ def _shard_and_seed(shards: Shards, seed: int, stride: int, slot: int) -> tuple[
 class ShardLoader(StreamLoader):
     """The prepared loader of a sharded stream; it reads only the ranges granted to this site.
 
-    See `order.stream_places`. A run that began with a fixed part of the stream for each site gets
+    See `runtime.order.stream_places`. A run that began with a fixed part of the stream for each site gets
     no grants, and reads as a `StreamLoader` does.
     """
 

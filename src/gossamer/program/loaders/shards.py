@@ -13,10 +13,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from gossamer.core.private import set_private
 from gossamer.program.loaders.sampling import seeded
 from gossamer.program.loaders.streams import length_of, stages_of, unsplit
 from gossamer.program.loaders.user_loader import UserLoader, is_of, shallow_copy
-from gossamer.utils.private import set_private
 
 # A shuffle buffer drains at the end of each group. So a group holds this many times the buffer's
 # examples, or the buffer's examples plus this many shards, whichever is less.

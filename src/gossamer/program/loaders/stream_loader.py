@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from gossamer.notices import notify
-from gossamer.order.cursor import Cursor
-from gossamer.order.queue import QueuedStep, StepQueue
 from gossamer.program.loaders.prepared import LoaderRun, PreparedLoader
 from gossamer.program.loaders.sampling import replicas_of
 from gossamer.program.loaders.shards import Shards
 from gossamer.program.loaders.streams import Stream, declared_length, length_of, nodes_of
 from gossamer.program.loaders.user_loader import UserLoader
+from gossamer.runtime.order.cursor import Cursor
+from gossamer.runtime.order.queue import QueuedStep, StepQueue
 
 
 class StreamLoader(PreparedLoader):

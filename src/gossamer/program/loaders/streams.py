@@ -14,12 +14,12 @@ from torch.utils.data import BatchSampler, IterableDataset, get_worker_info
 
 from gossamer.cluster.process.global_generators import preserved_generators
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
+from gossamer.core.private import set_private
 from gossamer.errors import ConfigError
 from gossamer.notices import notify, notify_once
 from gossamer.program.loaders.prepared import LoaderRun
 from gossamer.program.loaders.sampling import sampler_at
 from gossamer.program.loaders.user_loader import UserLoader, shallow_copy
-from gossamer.utils.private import set_private
 
 BOOKMARK_EVERY = 1000  # batches
 _UNEVEN_SHARDS_MIN = 8  # shards for each reader; with fewer, one extra shard is too uneven

@@ -13,9 +13,9 @@ from typing import Any, cast
 import torch
 from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampler, IterableDataset
 
+from gossamer.core.private import set_private
 from gossamer.errors import ConfigError
 from gossamer.program.loaders.zero_loader import as_data_loader
-from gossamer.utils.private import set_private
 
 _SETTINGS = ("batch_size", "drop_last", "collate_fn", "num_workers", "pin_memory")
 _MAY_ITERATE = ("_iterator", "dataset", "sampler", "batch_sampler")  # a copy replaces these

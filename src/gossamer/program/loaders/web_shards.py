@@ -15,12 +15,12 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from gossamer.cluster.process.global_generators import preserved_generators
+from gossamer.core.signatures import signature_of
 from gossamer.errors import ConfigError
 from gossamer.program.loaders.sampling import seeded
 from gossamer.program.loaders.shards import Shards
 from gossamer.program.loaders.streams import in_turn, length_of, unsplit
 from gossamer.program.loaders.user_loader import UserLoader, is_of, shallow_copy
-from gossamer.utils.signatures import signature_of
 
 _SHUFFLES = ("_shuffle", "detshuffle")
 _SPLITTERS = ("single_node_only", "split_by_node", "split_by_worker")

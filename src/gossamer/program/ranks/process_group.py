@@ -21,9 +21,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gossamer import sharding
+from gossamer.core.streams import used_here
 from gossamer.errors import ConfigError, GossamerError, RunFailed
-from gossamer.membership.protocol import LONGEST_BUSY_S
 from gossamer.notices import notify
 from gossamer.program.ranks.partitioned import Part, Partitioned, clipped, repartition
 from gossamer.program.ranks.site import (
@@ -43,9 +42,10 @@ from gossamer.program.ranks.site import (
     write_joined,
     write_through_share,
 )
-from gossamer.sharding.channels import connect_channels
-from gossamer.sharding.placement import Placement, rows_of_rank
-from gossamer.utils.streams import used_here
+from gossamer.runtime.membership.protocol import LONGEST_BUSY_S
+from gossamer.training import sharding
+from gossamer.training.sharding.channels import connect_channels
+from gossamer.training.sharding.placement import Placement, rows_of_rank
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

@@ -5,7 +5,7 @@ is connected to the coordinator and runs the method.
 
 Each rank has a *share*, or shard, of every tensor: the rows that `fully_shard` would give it. The
 rank keeps the method's state for those rows, and exchanges them with other sites; see
-`gossamer.sharding`. Unless `fully_shard` spans the site, the ranks gather one tensor at a time on
+`gossamer.training.sharding`. Unless `fully_shard` spans the site, the ranks gather one tensor at a time on
 their devices, and keep their rows of it.
 """
 
@@ -19,14 +19,14 @@ import torch
 from torch import Tensor, nn
 
 import gossamer.errors
+from gossamer.core.streams import finish_queued
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.notices import notify
-from gossamer.sharding.channels import Channel
-from gossamer.sharding.placement import rows_of_rank
-from gossamer.sharding.tensor import FEW_VALUES
 from gossamer.training.dtensors import distributed
 from gossamer.training.layout import overlap, plain_name
-from gossamer.utils.streams import finish_queued
+from gossamer.training.sharding.channels import Channel
+from gossamer.training.sharding.placement import rows_of_rank
+from gossamer.training.sharding.tensor import FEW_VALUES
 
 
 @dataclass(frozen=True)

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from gossamer.cluster.changes import Changes
+from gossamer.core.signatures import signature_of
 from gossamer.notices import notify
 from gossamer.program.schedule.schedule_pacing import PacedSchedule
 from gossamer.program.schedule.scheduler_kinds import LAST_BATCH, schedulers_in
 from gossamer.program.state.optimizer import UserOptimizer, groups_of, plain_part
-from gossamer.utils.signatures import signature_of
 
 _OF_GROUPS = ("lr", "weight_decay", "betas", "momentum", "eps", "max_lr", "min_lr", "max_momentum")
 # Arguments that PyTorch's schedulers keep under other names.

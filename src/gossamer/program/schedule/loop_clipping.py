@@ -17,9 +17,9 @@ from torch.cuda import is_current_stream_capturing
 from torch.nn.utils import clip_grad
 from torch.optim import Optimizer
 
+from gossamer.core.private import set_private
 from gossamer.training.dtensors import gathered, local_part, summed_over
 from gossamer.training.whole_batch import RecentParts, sketch_of, whole_norm
-from gossamer.utils.private import set_private
 
 _STORED_MAX = 16  # calls in a step; one for each tensor would add megabytes to a state's header
 

@@ -15,7 +15,6 @@ from torch.utils.hooks import RemovableHandle
 
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.process.position import Position
-from gossamer.membership.protocol import GROUPS_REPORTED, RATES_APART, RATES_REPORTED, UsedRate
 from gossamer.notices import notify
 from gossamer.program.ranks.commands import WorkerState
 from gossamer.program.ranks.site import Site, notify_of_site
@@ -27,6 +26,12 @@ from gossamer.program.schedule.schedule_pacing import PacedSchedule
 from gossamer.program.schedule.scheduler_kinds import stated_length
 from gossamer.program.schedule.schedules import EpochPlan
 from gossamer.program.state.optimizer import UserOptimizer, UserSchedule, groups_of
+from gossamer.runtime.membership.protocol import (
+    GROUPS_REPORTED,
+    RATES_APART,
+    RATES_REPORTED,
+    UsedRate,
+)
 
 _STEPS_SEEN = 3  # steps that it takes to see how a loop calls its schedulers
 _VALUES_REPORTED = 256  # with many parameter groups, a report has fewer rounds

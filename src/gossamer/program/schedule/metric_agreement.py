@@ -8,8 +8,8 @@ have `pooled_metrics` instead.
 from collections.abc import Callable
 from typing import Any
 
+from gossamer.core.signatures import signature_of
 from gossamer.program.schedule.scheduler_kinds import stepping_method
-from gossamer.utils.signatures import signature_of
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 """Those of a call, by position and by name."""

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from gossamer.membership.protocol import METRICS_MAX, MetricSeriesPart
 from gossamer.program.ranks.site import Site
 from gossamer.program.schedule.call_counts import CallCount
 from gossamer.program.schedule.metric_agreement import Arguments, MetricCall
+from gossamer.runtime.membership.protocol import METRICS_MAX, MetricSeriesPart
 
 Exchange = Callable[[dict[str, Any], float], Future[MetricSeriesPart | None]]
 """Begins to send the fields of a `SiteMetrics` after a delay in seconds; None: it has failed."""

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from fractions import Fraction
 
 from gossamer.cluster.process.position import ENDLESS, DataPlan
-from gossamer.membership.protocol import SiteData
+from gossamer.runtime.membership.protocol import SiteData
 from gossamer.training.step_plan import StepPlan
 
 

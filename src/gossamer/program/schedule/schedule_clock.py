@@ -7,7 +7,7 @@ step is converted to the step at which that program would have seen as many exam
 from dataclasses import dataclass
 from fractions import Fraction
 
-from gossamer.order.division import Batching
+from gossamer.runtime.order.division import Batching
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,6 @@ from types import FunctionType, MethodType
 from typing import Any, Literal
 
 from gossamer.errors import ConfigError
-from gossamer.order.division import Batching
 from gossamer.program.schedule.rate_checks import DRIFT_SHARE
 from gossamer.program.schedule.run_length import RunLength
 from gossamer.program.schedule.schedule_clock import ScheduleClock
@@ -25,6 +24,7 @@ from gossamer.program.schedule.scheduler_kinds import (
     schedulers_in,
     stated_length,
 )
+from gossamer.runtime.order.division import Batching
 
 MadeFor = Literal["alone", "alone unless stated", "run unless stated"]
 """The steps that schedulers count: the standalone program's ("alone"), or the run's.

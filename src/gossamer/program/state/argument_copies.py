@@ -9,8 +9,8 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
+from gossamer.core.streams import queue_copy
 from gossamer.training.tensor_kinds import unusual_kind
-from gossamer.utils.streams import queue_copy
 
 _HOST = torch.device("cpu")
 

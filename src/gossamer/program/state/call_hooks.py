@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
-from gossamer.utils.private import set_private
+from gossamer.core.private import set_private
 
 Begin = Callable[[nn.Module, tuple[Any, ...], dict[str, Any]], None]
 """Takes a module, and the arguments of its call."""

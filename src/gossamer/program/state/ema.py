@@ -2,7 +2,7 @@
 
 Averaging EMAs between sites like buffers would be most of each round's traffic. Instead each site
 updates its EMAs from its own weights, which follow the run's, and they are merged only at the end
-(`gossamer.transfer.final_ema`). Checkpoints get them as named tensors in `Replica.kept`, and so may
+(`gossamer.runtime.transfer.final_ema`). Checkpoints get them as named tensors in `Replica.kept`, and so may
 joining workers.
 """
 
@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.run_files import EMA_STEPS, EMA_WEIGHTS
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, local_part, named_parameters, notify_of_site
 from gossamer.program.state.ema_decay import Decay, decay_of, is_uniform
@@ -24,7 +25,6 @@ from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import unwrapped
 from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import unusual_kind
-from gossamer.utils.run_files import EMA_STEPS, EMA_WEIGHTS
 
 _SMOOTHING_STEPS = 4  # the run's step advances in jumps, and a decay should not
 

@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
+from gossamer.core.run_files import KEPT_EXTRA_STATE
 from gossamer.errors import ConfigError
 from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.training.watch import extra_state_owners
-from gossamer.utils.run_files import KEPT_EXTRA_STATE
 
 _BYTES_MAX = 1 << 24  # a joining site takes no larger tensor beside a small model
 

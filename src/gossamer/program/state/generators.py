@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossamer.core.seeding import derive_seed
 from gossamer.training.devices import Generators
-from gossamer.utils.seeding import derive_seed
 
 _in_use: weakref.WeakSet[GlobalGenerators] = weakref.WeakSet()
 

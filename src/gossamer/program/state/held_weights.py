@@ -12,11 +12,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from gossamer.comm.checks import checksum
+from gossamer.core.tensors import is_finite
 from gossamer.program.ranks.site import named_parameters
 from gossamer.program.state.parameters import sampled
 from gossamer.program.state.projection_trace import is_plain, shard_of
 from gossamer.training.layout import plain_name
-from gossamer.utils.tensors import is_finite
 
 
 class Reading(NamedTuple):

@@ -15,16 +15,16 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.comm.manifest import is_sendable
+from gossamer.core.run_files import KEPT_EXTRA_STATE
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, named_parameters, notify_of_site, whole_of
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.extra_state import ExtraStates
 from gossamer.program.state.models import apart_from
-from gossamer.sharding import gathered
 from gossamer.training.layout import plain_name
+from gossamer.training.sharding import gathered
 from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.training.watch import StateWatch, Watched
-from gossamer.utils.run_files import KEPT_EXTRA_STATE
 
 _SPARSE = (torch.sparse_coo, torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc)
 _MOVES_ALLOWED = 1  # the steps before a parameter was frozen may still have to be averaged

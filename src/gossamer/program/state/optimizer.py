@@ -13,6 +13,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.forks import inherited
+from gossamer.core.stored_tensors import DTYPE_NAMES
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.program.ranks.commands import Form
@@ -38,8 +40,6 @@ from gossamer.training.optimizer_state import (
 from gossamer.training.plain_values import is_plain, with_plain_values, without_plain_values
 from gossamer.training.tensor_kinds import overlapping, unusual_kind
 from gossamer.training.weight_points import is_ordinary, sample_of
-from gossamer.utils.forks import inherited
-from gossamer.utils.stored_tensors import DTYPE_NAMES
 
 ALIKE = 1e-3  # relative difference that rounding explains, between the states of a site's processes
 # Suffixes of the keys in a scheduler's state whose lists have one value for each parameter group.

@@ -15,6 +15,11 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.forks import inherited, private
+from gossamer.core.heartbeat import beat
+from gossamer.core.run_files import OUTSIDE_MODEL
+from gossamer.core.streams import queue_copy, used_here
+from gossamer.core.tensors import as_one_call
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import (
     ALONE,
@@ -50,11 +55,6 @@ from gossamer.training.layout import (
 )
 from gossamer.training.tensor_kinds import overlapping
 from gossamer.training.turn import BufferWrite
-from gossamer.utils.forks import inherited, private
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.run_files import OUTSIDE_MODEL
-from gossamer.utils.streams import queue_copy, used_here
-from gossamer.utils.tensors import as_one_call
 
 MasterWeights = Callable[[], Mapping[str, Tensor]]
 Slots = Collection[int] | None

@@ -18,6 +18,8 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from gossamer.core.eager import uncompiled
+from gossamer.core.step_hooks import AFTER_STEP, BEFORE_STEP, Remove
 from gossamer.errors import ConfigError
 from gossamer.printing import tensors_named
 from gossamer.program.ranks.site import Site, local_part, notify_of_site
@@ -27,8 +29,6 @@ from gossamer.program.state.projection_trace import Projection, Recorder
 from gossamer.program.state.projections import Projections
 from gossamer.program.state.step_trace import StepRecorder, has_own_step
 from gossamer.training.closures import with_wrapped_closure
-from gossamer.utils.eager import uncompiled
-from gossamer.utils.step_hooks import AFTER_STEP, BEFORE_STEP, Remove
 
 # Older releases of PyTorch recompile a function in each call under a mode, and then give it up.
 _COMPILES_UNDER_MODES = hasattr(TorchDispatchMode, "ignore_compile_internals")

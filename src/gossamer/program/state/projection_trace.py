@@ -23,9 +23,9 @@ from torch.utils import _python_dispatch as dispatch
 from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.weak import TensorWeakRef
 
+from gossamer.core.tensors import changed_arguments
 from gossamer.program.state.model_passes import ModelPasses
 from gossamer.program.state.parameters import sampled
-from gossamer.utils.tensors import changed_arguments
 
 _OPERATIONS_MAX = 20_000  # beyond these, the loop is evaluating or training another model
 _NUMBER_BYTES = 8  # a tensor of this size is held like a Python number

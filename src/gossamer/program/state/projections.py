@@ -11,11 +11,11 @@ from typing import Any, Literal
 import torch
 from torch import nn
 
+from gossamer.core.signatures import signature_of
 from gossamer.errors import ConfigError
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.parameters import UserParameters, unwrapped
 from gossamer.training.replica import Replica
-from gossamer.utils.signatures import signature_of
 
 ProjectArgument = Callable[[Any], object] | Callable[[], object] | Literal[False] | None
 ProjectModel = Callable[[nn.Module], object]

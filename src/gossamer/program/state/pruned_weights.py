@@ -18,14 +18,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossamer.core.run_files import KEPT_ZEROS
+from gossamer.core.step_hooks import AFTER_STEP, Remove
+from gossamer.core.tensors import as_one_call
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, joined, local_part, whole_of
 from gossamer.program.state.parameters import UserParameters
 from gossamer.program.state.zero_masks import blank_mask, counts_in, spread_sample
-from gossamer.sharding import gathered
-from gossamer.utils.run_files import KEPT_ZEROS
-from gossamer.utils.step_hooks import AFTER_STEP, Remove
-from gossamer.utils.tensors import as_one_call
+from gossamer.training.sharding import gathered
 
 _SAMPLE_VALUES = 512
 _ZEROS_MIN = 2  # in a sample; one may be there by chance, as in bf16

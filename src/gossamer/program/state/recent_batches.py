@@ -13,14 +13,14 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from gossamer.core.eager import uncompiled
+from gossamer.core.heartbeat import beat
 from gossamer.notices import notify
 from gossamer.program.ranks.site import Site
 from gossamer.program.state.argument_copies import ArgumentCopy, NotCopyable
 from gossamer.program.state.call_hooks import hook_calls, hook_enclosing_forward
 from gossamer.program.state.observer import WeightObserver
 from gossamer.training.norm_statistics import NUM_BATCHES, norm_layers, renew_statistics
-from gossamer.utils.eager import uncompiled
-from gossamer.utils.heartbeat import beat
 
 NOT_RENEWED = (
     "the running statistics of batch normalisation may not fit the final model, as this loop's "

@@ -14,13 +14,13 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.full_device import DeviceUse, allowed_use, mark_full
+from gossamer.core.units import format_bytes
 from gossamer.decoupled.vectors.device_check import decodes_like_host
 from gossamer.errors import ConfigError
-from gossamer.membership.settings import StateOn
 from gossamer.methods.base import SITE_VECTORS, Method
 from gossamer.program.ranks.site import Site, local_part
+from gossamer.runtime.membership.settings import StateOn
 from gossamer.training.device_room import room_bytes
-from gossamer.utils.units import format_bytes
 
 STEPS_MEASURED = 2
 """The steps that show a program's peak: the second is the first with the optimizer's state."""

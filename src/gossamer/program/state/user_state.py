@@ -15,12 +15,12 @@ from torch import Tensor
 
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS, RankStates, StateSource
+from gossamer.core.private import set_private
 from gossamer.errors import ConfigError
 from gossamer.program.loaders import PreparedLoader
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.ranks.site import Site, local_part, notify_of_site
 from gossamer.program.state.generators import GlobalGenerators
-from gossamer.utils.private import set_private
 
 _OF_OTHER_SHARD = "its position is in another shard of the data"
 _FAILURES = (

@@ -2,7 +2,7 @@
 
 This is for pruning that `projections` cannot repeat, as inside an optimizer or a compiled step.
 A merge moves such weights a little, and the loop's next step sets them to zero again. No step
-follows the last merge, so the run needs their masks (`gossamer.transfer.held_zeros`). A site's last
+follows the last merge, so the run needs their masks (`gossamer.runtime.transfer.held_zeros`). A site's last
 step is not known in advance, so the masks are renewed before each merge.
 """
 
@@ -14,12 +14,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossamer.core.heartbeat import beat
+from gossamer.core.streams import mark_queued, queue_copy
+from gossamer.core.tensors import as_one_call
 from gossamer.program.ranks.partitioned import Partitioned
 from gossamer.program.ranks.site import Site, joined, local_part, whole_of
 from gossamer.program.state.observer import WeightObserver
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.streams import mark_queued, queue_copy
-from gossamer.utils.tensors import as_one_call
 
 _SEARCH_EVERY_STEPS = 16
 _SAMPLE_VALUES = 4096

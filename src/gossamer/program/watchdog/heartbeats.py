@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import NamedTuple
 
-from gossamer.membership.settings import FIRST_STEP_S
 from gossamer.program.watchdog.hangs import StackSample
-from gossamer.sharding.channels import Channel
+from gossamer.runtime.membership.settings import FIRST_STEP_S
+from gossamer.training.sharding.channels import Channel
 
 BEAT_S = 0.25
 _BEATS_MAX = 32  # heartbeats of rank 0 per `BEAT_S`; a site with more ranks beats less often

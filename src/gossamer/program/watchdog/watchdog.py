@@ -16,8 +16,8 @@ from typing import Any, NamedTuple, NoReturn
 from gossamer.cluster.process.trainer import print_stacks
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.signal_relay import follow_relay
+from gossamer.core.signals import grace_period_s
 from gossamer.errors import Interrupted, RunFailed
-from gossamer.membership.records import OWN_WORK_PATIENCE_S
 from gossamer.notices import notify
 from gossamer.program.engine.engine import UserEngine
 from gossamer.program.watchdog.hangs import (
@@ -29,7 +29,7 @@ from gossamer.program.watchdog.hangs import (
 )
 from gossamer.program.watchdog.heartbeats import BEAT_S, Heartbeat, Heartbeats
 from gossamer.program.watchdog.signals import CaughtSignals, die_by
-from gossamer.utils.signals import grace_period_s
+from gossamer.runtime.membership.records import OWN_WORK_PATIENCE_S
 
 PATIENCE_S = 10.0, 60.0  # an evicted site may stall for a deadline more, within these limits
 ANSWER_S = 5.0  # after a signal, a rank that is silent for so long will not help to save

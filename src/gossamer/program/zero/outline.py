@@ -10,10 +10,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from gossamer.core.private import set_private
 from gossamer.program.ranks.process_group import site_of
 from gossamer.program.ranks.site import Site, whole_of
 from gossamer.program.zero.partitions import even_partition
-from gossamer.utils.private import set_private
 
 
 def is_partitioned(model: nn.Module) -> bool:

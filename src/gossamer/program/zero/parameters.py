@@ -11,6 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossamer.core.heartbeat import beat
+from gossamer.core.streams import queue_copy
+from gossamer.core.tensors import as_one_call
 from gossamer.program.ranks.partitioned import Partitioned
 from gossamer.program.ranks.site import Section, Shapes, Site, elements_of, local_part
 from gossamer.program.state.parameters import Slots, UserParameters, unwrapped
@@ -18,9 +21,6 @@ from gossamer.program.state.state_device import StatePlace
 from gossamer.program.zero.outline import Outline, is_partitioned
 from gossamer.program.zero.partitions import Partition
 from gossamer.training.layout import plain_name
-from gossamer.utils.heartbeat import beat
-from gossamer.utils.streams import queue_copy
-from gossamer.utils.tensors import as_one_call
 
 _BATCH_VALUES = 1 << 25  # that the ranks exchange between two heartbeats
 

@@ -7,8 +7,8 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+from gossamer.core.versions import check_versions
 from gossamer.errors import ConfigError
-from gossamer.utils.versions import check_versions
 
 # The wrappers whose partitions `partitions_of` knows. Their subclasses step in other ways.
 _WRAPPERS = (

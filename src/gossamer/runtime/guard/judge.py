@@ -25,13 +25,13 @@ from typing import Any
 
 from gossamer.errors import UpdatesRejected
 from gossamer.events import Diverged, UpdateRejected, UpdatesJumped
-from gossamer.membership.protocol import UpdateNorms
-from gossamer.membership.spec import RunSpec
 from gossamer.methods.base import Method
 from gossamer.runtime.guard.divergence import STEADY_STEPS, LossWatch
 from gossamer.runtime.guard.history import UpdateHistory
 from gossamer.runtime.guard.peers import NormBoard, PeerNorms
 from gossamer.runtime.guard.trial import RISEN, Trial
+from gossamer.runtime.membership.protocol import UpdateNorms
+from gossamer.runtime.membership.spec import RunSpec
 from gossamer.runtime.progress import Progress
 from gossamer.training.replica import Replica
 

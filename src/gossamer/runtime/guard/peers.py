@@ -2,7 +2,7 @@
 
 from typing import NamedTuple, Protocol
 
-from gossamer.membership.protocol import UpdateNorms
+from gossamer.runtime.membership.protocol import UpdateNorms
 
 
 class PeerNorms(NamedTuple):

@@ -19,13 +19,22 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from gossamer.codec.kernels import kernels_for
+from gossamer.comm.codec.kernels import kernels_for
 from gossamer.comm.context import Context, MethodState
+from gossamer.core.streams import read_back
+from gossamer.core.tensors import as_one_call, is_finite
 from gossamer.methods.base import Method
 from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.interfaces import PartsTrainer, Recorder
 from gossamer.runtime.progress import Progress
-from gossamer.sharding import (
+from gossamer.training.device_room import slices_on
+from gossamer.training.layout import (
+    blocks_of,
+    in_one_piece,
+    new_like,
+    temporary,
+)
+from gossamer.training.sharding import (
     LocalShard,
     ShardedTensor,
     ShardGroup,
@@ -34,15 +43,6 @@ from gossamer.sharding import (
     moves_values,
     on_ranks,
 )
-from gossamer.training.device_room import slices_on
-from gossamer.training.layout import (
-    blocks_of,
-    in_one_piece,
-    new_like,
-    temporary,
-)
-from gossamer.utils.streams import read_back
-from gossamer.utils.tensors import as_one_call, is_finite
 
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
 _OVERFLOW = 1e19  # the norm whose square fp32 can just hold

@@ -14,8 +14,8 @@ from typing import Any
 
 from torch import nn
 
+from gossamer.core.signatures import signature_of
 from gossamer.training.layout import plain_name
-from gossamer.utils.signatures import signature_of
 
 Found = Iterator[tuple[str, str]]
 

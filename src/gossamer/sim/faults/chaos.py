@@ -23,11 +23,11 @@ from typing import Self
 
 from pydantic import Field, model_validator
 
-from gossamer.settings import Settings
+from gossamer.core.limits import FAULTS_PER_HOUR_MAX
+from gossamer.core.settings import Settings
+from gossamer.core.units import Count, Duration
 from gossamer.sim.faults.timeline import Timeline, Window, exponential_ns
 from gossamer.sim.scheduled import to_ns
-from gossamer.utils.limits import FAULTS_PER_HOUR_MAX
-from gossamer.utils.units import Count, Duration
 
 YEAR_S = 365.0 * 86400.0
 

@@ -11,12 +11,12 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from gossamer.core.units import format_duration
 from gossamer.errors import ConfigError
 from gossamer.sim.clock import to_ns
 from gossamer.sim.faults.chaos import Stops
 from gossamer.sim.faults.settings import Faults, Lasting, OfWorker, Partition, SlowPhase
 from gossamer.sim.faults.timeline import SPAN, Timeline, Window, draw, exponential_ns
-from gossamer.utils.units import format_duration
 
 
 def happens(probability: float, seed: int, *key: int | str) -> bool:

@@ -5,10 +5,10 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field, model_validator
 
-from gossamer.settings import Scope, Settings
+from gossamer.core.limits import FAULTS_PER_HOUR_MAX, WORKERS_MAX
+from gossamer.core.settings import Scope, Settings
+from gossamer.core.units import Duration, format_duration
 from gossamer.sim.faults.chaos import Chaos
-from gossamer.utils.limits import FAULTS_PER_HOUR_MAX, WORKERS_MAX
-from gossamer.utils.units import Duration, format_duration
 
 _WORKER = Field(ge=0, description="index of the worker")
 _START = Field(ge=0, description="simulated time at which it begins")

@@ -6,8 +6,8 @@ import math
 from abc import ABC, abstractmethod
 from typing import NamedTuple
 
+from gossamer.core.seeding import derive_seed
 from gossamer.sim.scheduled import to_ns
-from gossamer.utils.seeding import derive_seed
 
 SPAN = 1 << 63
 draw = functools.lru_cache(maxsize=1 << 14)(derive_seed)  # uniform in [0, SPAN)

@@ -16,14 +16,14 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.comm.traffic import CONTROL_BYTES_MAX
+from gossamer.core.tensors import is_finite
+from gossamer.core.throughput import MEASURED_BYTES_LEAST, Throughput
 from gossamer.decoupled.letters import NOTHING, Letter
 from gossamer.errors import CommError, DataRace
 from gossamer.runtime.letterbox import Letterbox, LetterKey
 from gossamer.sim.network.flow import Flow, FlowState
 from gossamer.sim.network.links import SimNetwork
 from gossamer.sim.network.messages import digest, flow_from_json, flow_to_json
-from gossamer.utils.tensors import is_finite
-from gossamer.utils.throughput import MEASURED_BYTES_LEAST, Throughput
 
 
 @dataclass(eq=False, slots=True)

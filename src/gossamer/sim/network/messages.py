@@ -16,11 +16,11 @@ from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
+from gossamer.core.tensors import is_finite
 from gossamer.errors import CommError, DataRace, LinkFailed, PayloadNotFinite, PeerLost
 from gossamer.runtime.mailbox import Incoming, Mailbox
 from gossamer.sim.clock import VirtualLoop, to_ns
 from gossamer.sim.network.links import Flow, SimNetwork
-from gossamer.utils.tensors import is_finite
 
 
 def of_earlier_round(tag: Tag, round_index: int) -> bool:

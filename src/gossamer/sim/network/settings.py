@@ -7,10 +7,10 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, NonNegativeInt, model_validator
 
+from gossamer.core.settings import Scope, Settings
+from gossamer.core.units import Duration, Latency, Rate
 from gossamer.errors import ConfigError
-from gossamer.membership.spec import KEEPALIVE_S
-from gossamer.settings import Scope, Settings
-from gossamer.utils.units import Duration, Latency, Rate
+from gossamer.runtime.membership.spec import KEEPALIVE_S
 
 _BANDWIDTH_MIN = 0.125  # bytes per second; below, shares of it would be rounded to nothing
 BANDWIDTH_MAX = 1e12  # keeps rates within 64 bits

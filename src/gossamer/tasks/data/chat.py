@@ -8,10 +8,10 @@ from pathlib import Path
 from textwrap import shorten
 from typing import Any
 
+from gossamer.core.text_files import read_json_table
 from gossamer.errors import ConfigError
 from gossamer.tasks.data.documents import Conversation
 from gossamer.tasks.data.tokenizer import Tokenizer, library
-from gossamer.utils.text_files import read_json_table
 
 _TEMPLATE = "chat_template.jinja"
 _SETTINGS = "tokenizer_config.json"

@@ -9,6 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import IO
 
+from gossamer.core.text_files import decode
 from gossamer.errors import ConfigError, nearest
 from gossamer.tasks.data.documents import Document, advice_for_columns
 from gossamer.tasks.data.formats import SUFFIXES, Format, format_of, suffix_of
@@ -16,7 +17,6 @@ from gossamer.tasks.data.rows import RowReader
 from gossamer.tasks.data.streams import open_text, reading, with_newlines
 from gossamer.tasks.data.tables import arrow_rows, csv_rows, json_rows, parquet_rows
 from gossamer.tasks.data.tokenizer import library
-from gossamer.utils.text_files import decode
 
 _PIECE_BYTES = 1 << 16  # part of the token cache's format, as no token spans two such pieces
 _OF_ARROW = (Format.PARQUET, Format.ARROW)

@@ -3,8 +3,8 @@
 import json
 from typing import Any
 
+from gossamer.core.limits import parse_nested
 from gossamer.tasks.data.documents import Message, is_list_of_objects, message_of, shown
-from gossamer.utils.limits import parse_nested
 
 _ROLES = {
     **dict.fromkeys(("observation", "function", "function_response", "tool_response"), "tool"),

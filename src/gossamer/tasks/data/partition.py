@@ -6,8 +6,8 @@ from statistics import NormalDist
 import numpy as np
 from numpy.typing import NDArray
 
+from gossamer.core.seeding import stream
 from gossamer.errors import ConfigError
-from gossamer.utils.seeding import stream
 
 Indices = NDArray[np.int64]
 

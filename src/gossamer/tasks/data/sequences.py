@@ -13,8 +13,8 @@ import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from gossamer.core.seeding import stream
 from gossamer.errors import ConfigError
-from gossamer.utils.seeding import stream
 
 HELD_OUT_SHARE = 0.05  # of the text, and more where the evaluation set needs more
 HELD_OUT_SHARE_MAX = 0.25

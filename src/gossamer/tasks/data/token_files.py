@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 from rich.console import Console
 from rich.progress import Progress
 
+from gossamer.core.checkpoint_folders import lock, read_sealed, seal, written_atomically
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.tasks.data.answers import Encoded, ExampleEncoder
@@ -35,7 +36,6 @@ from gossamer.tasks.data.corpus import Corpus, Piece, TextFiles
 from gossamer.tasks.data.documents import for_other_training, shown
 from gossamer.tasks.data.long_texts import PieceEncoder, shortened
 from gossamer.tasks.data.tokenizer import Tokenizer
-from gossamer.utils.checkpoint_folders import lock, read_sealed, seal, written_atomically
 
 TOKENS = "tokens.bin"
 COUNTS = "counts.json"

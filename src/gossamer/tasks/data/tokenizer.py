@@ -10,9 +10,9 @@ from pathlib import Path
 from textwrap import shorten
 from typing import Any
 
+from gossamer.core.shell import needs_extra
+from gossamer.core.text_files import read_json_table
 from gossamer.errors import ConfigError
-from gossamer.utils.shell import needs_extra
-from gossamer.utils.text_files import read_json_table
 
 FILE = "tokenizer.json"
 # Candidates for the token that ends a text, if the files do not name it.

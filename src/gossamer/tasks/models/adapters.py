@@ -10,12 +10,12 @@ import torch
 from pydantic import Field, field_validator
 from torch import Tensor, nn
 
+from gossamer.core.settings import Settings
+from gossamer.core.text_files import read_json_table
 from gossamer.errors import ConfigError, nearest
 from gossamer.notices import notify
-from gossamer.settings import Settings
 from gossamer.tasks.data.tokenizer import library
 from gossamer.tasks.models.decoders import CONFIG, Decoder, Pretrained
-from gossamer.utils.text_files import read_json_table
 
 ADAPTER_CONFIG = "adapter_config.json"
 ALL_LINEAR = "all-linear"

@@ -17,14 +17,14 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
+from gossamer.core.limits import check_model_size
+from gossamer.core.text_files import read_json_table
 from gossamer.errors import ConfigError
 from gossamer.printing import without_transformers_bars
 from gossamer.tasks.data.tokenizer import Tokenizer, library
 from gossamer.tasks.models.llama import Llama, LlamaShape
 from gossamer.tasks.models.portable import edited, make_portable
 from gossamer.tasks.models.stop_tokens import GENERATION, add_stop_tokens
-from gossamer.utils.limits import check_model_size
-from gossamer.utils.text_files import read_json_table
 
 CONFIG = "config.json"
 WEIGHTS = "model.safetensors"

@@ -15,8 +15,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from gossamer.core.checks import check_positive
 from gossamer.errors import ConfigError
-from gossamer.utils.checks import check_positive
 
 
 @dataclass(frozen=True, kw_only=True)

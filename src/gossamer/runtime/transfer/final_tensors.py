@@ -1,0 +1,244 @@
+"""The sharing of tensors that are close to the final model, such as a best checkpoint or an EMA.
+
+Members compare each tensor's checksum, and it takes the cheapest way that keeps its quality:
+
+1. Nothing is sent if all have the tensor, or if it equals its *base*: a tensor of the final model.
+2. A matrix goes as its difference from the base, in eight bits. The error is about 1 % of that
+   difference, and no value leaves the tensor's range, which a loop may have clamped.
+3. The rest goes exactly: small tensors, and those that are far from their base or lack one.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from gossamer.comm.checks import checksum
+from gossamer.comm.codec.payloads import PLAIN
+from gossamer.comm.context import Context
+from gossamer.comm.shown import non_finite
+from gossamer.core.tensors import is_finite
+from gossamer.errors import PayloadCorrupt
+from gossamer.runtime.transfer.fetched_mean import Vector, average_batches
+from gossamer.runtime.transfer.final_group import FinalGroup
+from gossamer.training.layout import blocks_of, new_like
+from gossamer.training.sharding import gathered
+
+DIFFERENCE_CODEC = "int8"
+FEW_VALUES = 1 << 16  # take no time on any link, and so are not rounded
+_CHECKSUMS = 2**40 - 87  # a prime, small enough for `FinalGroup.gather`
+_ABSENT = -1  # in place of a checksum
+_VOTE_VALUES = 1 << 23  # take about as long to share as a batch's votes
+_DISTANCE_MAX = 2.0  # from the base, as a multiple of a tensor's norm
+_CHANCE_ZEROS = 1e-3  # a larger share of a tensor's values is zero on purpose
+
+
+@dataclass(frozen=True, eq=False)
+class FinalTensor:
+    """One member's side of a tensor to share. Its tensors may be sharded, or on any device.
+
+    Args:
+        dtype: a floating-point type, in which it is averaged.
+        own: this member's values; only one that is no source may lack them.
+        take: is given the result as a vector, unless that equals `own` at all members.
+        base: returns the final model's values.
+    """
+
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+    own: Tensor | None
+    take: Callable[[Tensor], object]
+    base: Callable[[], Tensor] | None = None
+    is_buffer: bool = False
+
+    def is_spoilt(self, values: Tensor) -> bool:
+        """Return whether weights have a NaN. An EMA may include infinite attention masks."""
+        if self.is_buffer or is_finite(values):  # which is much faster to check
+            return False
+        return bool(values.isnan().any())
+
+    @property
+    def numel(self) -> int:
+        return math.prod(self.shape)
+
+    def own_checksum(self) -> int:
+        """Return the checksum of `read_own`, taken where the values are if that is possible."""
+        if self.own is None:
+            return _ABSENT
+        is_as_read = self.own.dtype == self.dtype
+        return _checksum_of(self.own.reshape(-1) if is_as_read else self.read_own())
+
+    def read_own(self) -> Tensor:
+        """Return `own` as a vector in host memory."""
+        assert self.own is not None
+        return gathered(self.own).reshape(-1).to("cpu", self.dtype)
+
+    def read_base(self) -> Tensor:
+        """Return `base` as a vector in host memory."""
+        assert self.base is not None
+        return gathered(self.base()).reshape(-1).to("cpu", self.dtype)
+
+    def write(self, values: Tensor) -> None:
+        """Check the result that peers have sent, and `take` it."""
+        if self.is_spoilt(values):
+            raise PayloadCorrupt("a peer has sent weights that are not finite")
+        self.take(values)
+
+
+class _Marks(NamedTuple):
+    """A member's checksums of a tensor. Only a source has `own`, and a range if it `may_round`."""
+
+    base: float = _ABSENT
+    own: float = _ABSENT
+    may_round: float = False
+    lowest: float = 0.0
+    highest: float = 0.0
+
+
+async def share_tensors(
+    group: FinalGroup, tensors: Sequence[FinalTensor], shares: Mapping[int, float], name: str
+) -> None:
+    """Give all members the same bits for the weighted mean of some members' tensors.
+
+    Raises `MemberLost`, after which the results so far are invalid.
+
+    Args:
+        shares: the weight of each source; their sum is 1.
+        name: of the tensors for the user, such as "EMA".
+    """
+    ctx = group.ctx
+    differing = await _differing(group, [tensor for tensor in tensors if tensor.numel])
+    if not differing:
+        return
+    batches = [_Batch(ctx, some, shares, name) for some in _batches(ctx, differing)]
+    await average_batches(group, batches, shares, f"sharing the {name}")
+
+
+async def _differing(group: FinalGroup, tensors: Sequence[FinalTensor]) -> list[FinalTensor]:
+    """Return the tensors that not all members have; only their bases need be read from disk."""
+    rows = await group.gather([await group.ctx.compute(each.own_checksum) for each in tensors])
+    by_tensor = zip(tensors, *rows.values(), strict=True)
+    return [tensor for tensor, *checksums in by_tensor if len(set(map(round, checksums))) > 1]
+
+
+def _batches(ctx: Context, tensors: Sequence[FinalTensor]) -> Iterator[list[FinalTensor]]:
+    """Yield the tensors in batches.
+
+    Each batch costs votes, and the work on the first and the last overlaps with nothing. A square
+    root makes the sum of both least.
+    """
+    total = sum(tensor.numel for tensor in tensors)
+    values_max = math.sqrt(total * _VOTE_VALUES / ctx.rules.size_scale)
+    batch: list[FinalTensor] = []
+    num_values = 0
+    for tensor in tensors:
+        if batch and num_values + tensor.numel > values_max:
+            yield batch
+            batch = []
+            num_values = 0
+        batch.append(tensor)
+        num_values += tensor.numel
+    yield batch
+
+
+class _Batch:
+    """Chooses the way in which each of some tensors travels; see `fetched_mean.Batch`."""
+
+    def __init__(
+        self, ctx: Context, tensors: Sequence[FinalTensor], shares: Mapping[int, float], name: str
+    ) -> None:
+        self._ctx = ctx
+        self._tensors = tensors
+        self._sources = list(shares)
+        self._name = name
+        self._is_small = sum(tensor.numel for tensor in tensors) <= FEW_VALUES
+        self._differences: dict[FinalTensor, Tensor] = {}  # kept, to save a second reading
+
+    def expected_bytes(self) -> int:
+        return sum(each.numel * (1 if each.base else each.dtype.itemsize) for each in self._tensors)
+
+    def describe(self) -> list[float]:
+        return [number for tensor in self._tensors for number in self._marks_of(tensor)]
+
+    def _marks_of(self, tensor: FinalTensor) -> _Marks:
+        if tensor.base is None:
+            return _Marks()
+        base = tensor.read_base()
+        if self._ctx.worker not in self._sources:
+            return _Marks(_checksum_of(base))
+        own = tensor.read_own()
+        marks = _Marks(_checksum_of(base), _checksum_of(own))
+        is_small_vector = len(tensor.shape) < 2 and tensor.numel <= FEW_VALUES
+        if self._is_small or is_small_vector:
+            return marks
+        difference = _difference_to_round(own, base)
+        if difference is None:
+            return marks
+        self._differences[tensor] = difference
+        lowest, highest = own.aminmax()
+        return marks._replace(may_round=True, lowest=float(lowest), highest=float(highest))
+
+    def vectors(self, rows: Mapping[int, Sequence[float]]) -> list[Vector]:
+        """Return the tensors that have to travel, and take those that equal their base."""
+        width = len(_Marks._fields)
+        vectors = []
+        for index, tensor in enumerate(self._tensors):
+            span = slice(index * width, (index + 1) * width)
+            of_sources = [_Marks(*rows[source][span]) for source in self._sources]
+            bases = {round(_Marks(*row[span]).base) for row in rows.values()}
+            has_base = len(bases) == 1 and _ABSENT not in bases
+            if has_base and bases == {round(marks.own) for marks in of_sources}:
+                self._differences.pop(tensor, None)
+                tensor.take(tensor.read_base())
+            elif has_base and all(marks.may_round for marks in of_sources):
+                vectors.append(self._rounded(tensor, of_sources))
+            else:
+                self._differences.pop(tensor, None)
+                vectors.append(self._exact(tensor))
+        return vectors
+
+    def _rounded(self, tensor: FinalTensor, of_sources: Sequence[_Marks]) -> Vector:
+        lowest = min(marks.lowest for marks in of_sources)
+        highest = max(marks.highest for marks in of_sources)
+
+        def take(values: Tensor) -> None:
+            for block, base in blocks_of(values, tensor.read_base()):
+                block.add_(base).clamp_(lowest, highest)
+            tensor.write(values)
+
+        read = partial(self._differences.pop, tensor)
+        return Vector(tensor.numel, tensor.dtype, DIFFERENCE_CODEC, read, take)
+
+    def _exact(self, tensor: FinalTensor) -> Vector:
+        def read() -> Tensor:
+            values = tensor.read_own()
+            if tensor.is_spoilt(values):
+                raise non_finite(self._ctx, self._name)
+            return values
+
+        return Vector(tensor.numel, tensor.dtype, PLAIN, read, tensor.write)
+
+
+def _checksum_of(values: Tensor) -> int:
+    return checksum(values) % _CHECKSUMS
+
+
+def _difference_to_round(own: Tensor, base: Tensor) -> Tensor | None:
+    """Return `own - base`; None if one has diverged, or rounding would fill in pruned weights."""
+    difference = new_like(own)
+    squared_distance = 0.0
+    squared_norm = 0.0
+    lost_zeros = 0
+    for own_block, base_block, block in blocks_of(own, base, difference):
+        squares = torch.square(own_block, out=block)
+        squared_norm += float(squares.sum())
+        if squares.min() == 0:  # comparisons are slow, and most blocks have no zero
+            lost_zeros += int(torch.count_nonzero((own_block == 0) & (base_block != 0)))
+        torch.sub(own_block, base_block, out=block)
+        squared_distance += float(block.dot(block))
+    is_near = squared_distance < _DISTANCE_MAX**2 * squared_norm
+    return difference if is_near and lost_zeros <= _CHANCE_ZEROS * len(own) else None
