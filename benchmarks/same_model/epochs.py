@@ -4,8 +4,8 @@
     python benchmarks/same_model/epochs.py sweep
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/epochs.py held-out
 
-`fit` prints the constants of `gossamer.runtime.measure.epoch_factor`, and `sweep` the plan for each run of
-the fit; neither trains. `held-out` trains ten jobs on other tasks, unless they are stored.
+`fit` prints the constants of `gossamer.runtime.measure.epoch_factor`, and `sweep` the plan for each
+run of the fit; neither trains. `held-out` trains ten jobs on other tasks, unless they are stored.
 
 A true factor is *searched* with longer runs. Where these are missing it is *inferred*, and marked
 with ~: it is the factor by which one machine could shorten its run and still have the sites' loss.

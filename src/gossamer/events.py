@@ -141,7 +141,8 @@ class Round(TypedDict):
 class Activity(TypedDict):
     """A worker's use of a round; `hidden_s` is training that overlaps communication.
 
-    `work` has the round's steps, samples and epochs; see `gossamer.runtime.measure.site_shares.SiteWork`.
+    `work` has the round's steps, samples and epochs; see
+    `gossamer.runtime.measure.site_shares.SiteWork`.
     """
 
     round: int

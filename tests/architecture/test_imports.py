@@ -39,8 +39,8 @@ TRAINING_INTERFACE = {
     f"gossamer.training.{name}"
     for name in ("buffers", "layout", "replica", "settings", "step_factor", "task")
 }
-FOUNDATION = {f"gossamer.{name}" for name in ("errors", "stored", "notices", "settings")} | {
-    f"gossamer.core.{name}" for name in ("class_loading", "seeding", "units")
+FOUNDATION = {f"gossamer.{name}" for name in ("errors", "stored", "notices")} | {
+    f"gossamer.core.{name}" for name in ("class_loading", "seeding", "settings", "units")
 }
 
 # A layer and what it may import; a name covers everything below it.
@@ -51,11 +51,9 @@ MAY_IMPORT = {
     | {
         "torch",
         "pydantic",
-        "gossamer.comm.codec",
         "gossamer.comm",
         "gossamer.decoupled",
         "gossamer.methods",
-        "gossamer.comm.mixing",
         "gossamer.outer",
     },
     "stored": PURE
@@ -63,53 +61,28 @@ MAY_IMPORT = {
     | {"gossamer.errors", "gossamer.stored", "gossamer.notices"},
 }
 
-# The layers of a package, lowest first. A part imports only parts of the layers before its own.
-LAYERS = {
-    "gossamer": [
-        {"errors", "events", "printing", "version"},
-        {"notices", "metrics"},
-        {"stored"},
-        {"utils"},
-        {"settings", "tracking", "sharding"},
-        {"training"},
-        {"tasks", "codec", "mixing", "outer", "order"},
-        {"measure"},
-        {"comm"},
-        {"decoupled"},
-        {"transfer"},
-        {"methods", "membership"},
-        {"runtime"},
-        {"sim", "cluster"},
-        {"program"},
-        {"recipe", "replay", "testing"},
-        {"plan", "report", "deployment"},
-        {"exporting"},
-        {"launch", "reproduce"},
-        {"experiments"},
-        {"fetching"},
-        {"runs", "subset_choice"},
-        {"commands", "integrations", "torchtitan"},
-        {"cli"},
-        {"__init__", "__main__"},
-    ],
-    "gossamer.cluster": [
-        {"full_device", "outcome", "progress_lines", "signal_relay", "site_name"},
-        {"net", "changes", "program_fingerprint"},
-        {"relay"},
-        {"settings", "transport"},
-        {"storage"},
-        {"coordinator", "base_files"},
-        {"job", "probe", "relay_process", "environment", "adapters"},
-        {"export"},
-        {"program_model"},
-        {"process"},
-        {"__init__"},
-    ],
-}
-LEVELS = {
-    package: {part: level for level, parts in enumerate(layers) for part in parts}
-    for package, layers in LAYERS.items()
-}
+# The layers, lowest first. A part imports only parts of the layers before its own. Within a package
+# it is enough that the parts import each other in no circle.
+LAYERS = [
+    {"errors", "events", "printing", "version"},
+    {"notices"},
+    {"stored"},
+    {"core"},
+    {"training"},
+    {"tasks", "outer"},
+    {"comm"},
+    {"decoupled"},
+    {"methods"},
+    {"runtime"},
+    {"sim", "cluster"},
+    {"program", "recipe", "testing"},
+    {"report", "deployment"},
+    {"launch"},
+    {"lab"},
+    {"cli", "integrations", "torchtitan"},
+    {"__init__", "__main__"},
+]
+LEVELS = {part: level for level, parts in enumerate(LAYERS) for part in parts}
 
 # What a method does not see: it says in `sends` what a codec may encode.
 CODECS = {"gossamer.comm.codec", "gossamer.comm.coding"}
@@ -118,7 +91,7 @@ RIVALS = "gossamer.methods.rivals"
 
 # The wall clock and unseeded randomness: only in real processes and in what users watch.
 CLOCKS = {"random", "secrets", "time", "datetime", "uuid"}
-MAY_SEE_THE_CLOCK = {"cli.py", "notices.py", "commands", "report", "cluster", "program", "launch"}
+MAY_SEE_THE_CLOCK = {"notices.py", "cli", "report", "cluster", "program", "launch"}
 
 
 @functools.cache  # several tests read each file
@@ -163,15 +136,11 @@ def part_of(name: str, package: str) -> str | None:
 
 def breaks_layers(module: str, name: str) -> bool:
     """Whether `module` imports `name` from another part of its own layer, or from a later one."""
-    for package, levels in LEVELS.items():
-        importer = part_of(module, package)
-        imported = part_of(name, package)
-        if importer is None or imported in (None, importer, "__version__"):
-            continue
-        # What is no part is a name of the package's `__init__`, such as `gossamer.simulate`.
-        if levels.get(imported, levels["__init__"]) >= levels[importer]:
-            return True
-    return False
+    importer, imported = part_of(module, "gossamer"), part_of(name, "gossamer")
+    if importer is None or imported is None or imported in (importer, "__version__"):
+        return False
+    # What is no part is a name of the package's `__init__`, such as `gossamer.simulate`.
+    return LEVELS.get(imported, LEVELS["__init__"]) >= LEVELS[importer]
 
 
 def offences(source: str, path: Path) -> list[str]:
@@ -207,10 +176,8 @@ def test_the_import_rules_hold() -> None:
     assert [line for path in SOURCES for line in offences(path.read_text(), path)] == []
 
 
-@pytest.mark.parametrize("package", LAYERS)
-def test_every_part_has_a_layer(package: str) -> None:
-    parts = {part_of(module_of(path), package) for path in SOURCES} - {None}
-    assert parts == set(LEVELS[package])
+def test_every_part_has_a_layer() -> None:
+    assert {part_of(module_of(path), "gossamer") for path in SOURCES} == set(LEVELS)
 
 
 def test_every_package_says_what_it_offers() -> None:
@@ -226,8 +193,7 @@ def test_every_package_says_what_it_offers() -> None:
     ("file", "source"),
     [
         ("training/new.py", "from gossamer.tasks.toy import TinyMLP"),
-        ("utils/new.py", "from gossamer import simulate"),
-        ("cluster/net/new.py", "from gossamer.cluster.transport import wire"),
+        ("core/new.py", "from gossamer import simulate"),
         ("cluster/process/new.py", "from ...program.run import Run"),
         ("program/new.py", "from gossamer.sim.clock import VirtualLoop"),
         ("runtime/new.py", "import time"),
@@ -247,7 +213,7 @@ def test_every_package_says_what_it_offers() -> None:
         ("cluster/job.py", "from gossamer.sim.clock import VirtualLoop"),
         ("comm/new.py", "from gossamer.recipe.loading import Recipe"),
         ("outer/new.py", "from gossamer.report import tables"),
-        ("mixing/new.py", "from random import shuffle"),
+        ("comm/mixing/new.py", "from random import shuffle"),
         ("training/new.py", "import datetime"),
         ("recipe/loading.py", "import time"),
         ("report/new.py", "import pickle"),

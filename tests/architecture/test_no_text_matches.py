@@ -17,25 +17,25 @@ MESSAGE = re.compile(r"""str\(.*(error|failure|reason).*\)|.*(message|failure|la
 
 # The number of matches in each file.
 OF_OTHER_PROGRAMS = {  # whose errors have no types, such as ssh, torchrun or a user's program
-    "cli.py": 1,
+    "cli/__init__.py": 1,
     "cluster/coordinator/store.py": 1,
     "cluster/net/channels.py": 1,
     "cluster/net/proxy.py": 1,
     "cluster/net/tls_diagnosis.py": 1,
-    "commands/help.py": 3,
+    "cli/help.py": 3,
     "launch/rank_launchers.py": 3,
     "launch/ssh/login.py": 2,
     "launch/ssh/transfer.py": 2,
     "launch/tracebacks.py": 2,
-    "utils/limits.py": 1,
+    "core/limits.py": 1,
 }
 ONLY_FOR_DISPLAY = {  # they shorten a line, or keep it from being shown twice
     "cluster/relay/tunnels.py": 1,
     "launch/recipe_session.py": 1,
     "launch/session.py": 1,
     "launch/site_session.py": 1,
-    "plan/model.py": 1,
-    "settings.py": 1,
+    "lab/plan/model.py": 1,
+    "core/settings.py": 1,
     "training/devices.py": 1,
 }
 NO_MESSAGES = {  # marks of formats, literal types and chat data

@@ -16,7 +16,7 @@ PACKAGE = Path(gossamer.__file__).parent
         (r"_log\.(warning|error|exception)\b", ()),
         (r'"warning", \{"message"', ()),
         (r"\bwarnings\.warn\(", ("program/", "integrations")),  # a misuse of their API
-        (r"\bprint_note\(", ("commands/", "cli.py", "utils/shell.py")),
+        (r"\bprint_note\(", ("cli/", "core/shell.py")),
     ],
 )
 def test_no_other_way_is_used(pattern: str, allowed: tuple[str, ...]) -> None:

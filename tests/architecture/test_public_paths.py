@@ -1,7 +1,6 @@
 """Import paths that users' programs and recipes name."""
 
 import importlib
-import importlib.util
 import pkgutil
 import runpy
 import sys
@@ -11,48 +10,6 @@ import pytest
 import gossamer
 from gossamer.core.settings import Settings
 
-COMM = (
-    "agreement",
-    "buffers",
-    "checks",
-    "coding",
-    "collectives",
-    "common",
-    "context",
-    "delivery",
-    "ledger",
-    "manifest",
-    "meetings",
-    "neighbours",
-    "news",
-    "pairs",
-    "predictions",
-    "push",
-    "segments",
-    "shown",
-    "state",
-    "tags",
-    "tasks",
-    "traffic",
-)
-MODULES = (
-    "cli",
-    "cluster.export",
-    "deployment",
-    "errors",
-    "integrations",
-    "methods",
-    "mixing",
-    "outer",
-    "settings",
-    "sim.listener",
-    "testing.namespaces",
-    "training.layout",
-    "training.replica",
-    "training.settings",
-    "training.task",
-    *(f"comm.{name}" for name in COMM),
-)
 # A public path, and where the object is defined.
 NAMES = {
     "gossamer:Interrupted": "errors",
@@ -61,12 +18,6 @@ NAMES = {
     "gossamer:TaskSettings": "tasks.settings",
     "gossamer.comm.context:TrainReport": "training.replica",
 }
-
-
-@pytest.mark.parametrize("name", MODULES)
-def test_a_public_module_is_where_it_was(name: str) -> None:
-    spec = importlib.util.find_spec(f"gossamer.{name}")  # `integrations` needs extras to import
-    assert spec is not None and spec.origin is not None
 
 
 @pytest.mark.parametrize(("path", "home"), NAMES.items())

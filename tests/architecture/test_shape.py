@@ -32,7 +32,7 @@ BROAD_HANDLERS = {
     "cluster/program_model.py:_rebuilt_shapes": "a user's constructor must not cost the model",
     "program/loaders/comparison.py:sample_or_warn": "a comparison must end no program",
     "program/loop_exit.py:at_exit": "Python would print the error, and exit with 0",
-    "tracking.py:_follow": "whatever a tracker raises is no reason to stop training",
+    "core/tracking.py:_follow": "whatever a tracker raises is no reason to stop training",
 }
 # "file.py": why its functions may take any keyword.
 ANY_KEYWORDS = {"integrations/hugging_face.py": "a Trainer tells its callbacks ever more"}

@@ -11,7 +11,7 @@ from gossamer.recipe.loading import load_recipe, shipped_recipes, variant
 
 ROOT = Path(__file__).parents[2]
 SCRIPT_FOLDERS = ("benchmarks", "benchmarks/papers", "tests/stress", "tools")
-PROGRAMS = ("src/gossamer/commands", "examples", *SCRIPT_FOLDERS)
+PROGRAMS = ("src/gossamer/cli", "examples", *SCRIPT_FOLDERS)
 PLACEHOLDER = re.compile(r"[A-Z]+")
 
 

@@ -141,8 +141,9 @@ def read_average(
 ) -> Vectors:
     """Return the average of the workers' vectors in files; see `read_vectors`.
 
-    The bits are those of `gossamer.runtime.measure.replicas.average`, but one file is read at a time: the
-    models of all workers may not fit into memory. Learners' files give their `final_model`.
+    The bits are those of `gossamer.runtime.measure.replicas.average`, but one file is read at a
+    time: the models of all workers may not fit into memory. Learners' files give their
+    `final_model`.
 
     Args:
         as_evaluated: leave out the unmerged steps, if the learners' evaluations have.

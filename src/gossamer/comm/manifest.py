@@ -41,8 +41,8 @@ PART_VALUES = 1 << 22
 Writing = Literal["exact", "fp24", "bf16", "log8", "zero"]
 """The form in which values are sent.
 
-As they are; fp32 rounded to three bytes or two; in one byte (see `comm.codec.logarithm`); or not at all,
-so that the joiner begins with zeros.
+As they are; fp32 rounded to three bytes or two; in one byte (see `comm.codec.logarithm`); or not at
+all, so that the joiner begins with zeros.
 """
 
 RUNNING_MEANS = frozenset(

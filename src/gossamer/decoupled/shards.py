@@ -1,7 +1,8 @@
 """One syncer's link and memory limit a run, so several can divide the fragments or the learners.
 
 `ByFragment`: each merges fragments of its own, of which it alone has the state, from all learners.
-A single syncer merges all of them. Among spread syncers they move (`gossamer.runtime.membership.shares`).
+A single syncer merges all of them. Among spread syncers they move
+(`gossamer.runtime.membership.shares`).
 
 `ByLearner`: each is at the site of learners of its own, and all hold copies of the whole state.
 Each fragment has a syncer in charge, which gathers outer gradients from the others, merges them and

@@ -1,8 +1,9 @@
 """The coordinator of a simulated run, and the messages to and from it.
 
-It decides as the cluster's does, since both host `runtime.membership.state_machine.Membership`. Messages
-take the latency of the network and none of its bandwidth. A process that is frozen or cut off sends
-and receives nothing meanwhile; after the keepalive its connection is lost, and it is pinged.
+It decides as the cluster's does, since both host `runtime.membership.state_machine.Membership`.
+Messages take the latency of the network and none of its bandwidth. A process that is frozen or cut
+off sends and receives nothing meanwhile; after the keepalive its connection is lost, and it is
+pinged.
 
 The coordinator may crash. All processes continue without it, and their messages arrive after its
 return. It continues from its store or, where that is lost, from the newest view that a process has.

@@ -11,7 +11,7 @@ from gossamer.sim.run_state import RunState
 
 
 class MergeClock:
-    """Lets the time of `gossamer.comm.mixing.costs` pass, for the model that the run is timed as."""
+    """Lets the time of `comm.mixing.costs` pass, for the model that the run is timed as."""
 
     def __init__(self, run: RunState, peer_id: int) -> None:
         self._run = run

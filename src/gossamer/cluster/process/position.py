@@ -2,8 +2,8 @@
 
 `Position` links the two threads involved. The network thread of rank 0 keeps the site's account of
 the data and talks to the coordinator. The loop's thread, on every rank, keeps the queue of next
-steps; see `gossamer.runtime.order`. A *turn* is a series of steps for which the method hands the model to
-the loop.
+steps; see `gossamer.runtime.order`. A *turn* is a series of steps for which the method hands the
+model to the loop.
 """
 
 from collections.abc import Callable, Mapping, Sequence

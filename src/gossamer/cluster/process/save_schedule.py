@@ -1,8 +1,8 @@
 """Workers can resume together only from a round that all of them have saved.
 
-So the coordinator plans the rounds to save (`runtime.membership.checkpoint_plan`), from the round and save
-times that workers report. This module is the worker's side: it follows the plan, and reports those
-times.
+So the coordinator plans the rounds to save (`runtime.membership.checkpoint_plan`), from the round
+and save times that workers report. This module is the worker's side: it follows the plan, and
+reports those times.
 """
 
 from collections import deque

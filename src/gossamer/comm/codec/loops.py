@@ -1,4 +1,4 @@
-"""The loops that Numba compiles for `gossamer.comm.codec.kernels`, which alone may import this module.
+"""The loops that Numba compiles for `kernels`, which alone may import this module.
 
 A loop takes a range of a vector's blocks, and does all its work on one block before the next. It
 gets bare addresses, and checks none of them. A *run table* [runs, 3] describes an fp32 vector that
@@ -523,7 +523,7 @@ def squared_distance(first, last, rooms, numel, block, one, other):
     return total
 
 
-# -------------------------------------------------------------------- `gossamer.comm.codec.tile_passes`
+# --------------------------------------------------------------- `gossamer.comm.codec.tile_passes`
 
 
 def short_difference(count, base, weights, out):

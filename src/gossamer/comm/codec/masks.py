@@ -1,8 +1,8 @@
 """Masks: the values of a matrix that its factors must leave as they are.
 
 A product of factors is dense, so it would move weights that a program keeps fixed. A mask covers at
-least all unchanged values, in a bounded number of bytes (`gossamer.comm.codec.mask_search`). It is the
-union of:
+least all unchanged values, in a bounded number of bytes (`gossamer.comm.codec.mask_search`). It is
+the union of:
 
 - whole rows and columns, as of an embedding's unseen tokens;
 - the values whose global weight is zero, as in a pruned model;

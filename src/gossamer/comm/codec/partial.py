@@ -1,9 +1,9 @@
 """Partial payloads, of any size below a dense one: low-rank factors, and a dense slice of the rest.
 
-Each matrix travels as two factors (`gossamer.comm.codec.factors`). What they miss follows in `ternary`,
-one of `num_slices` slices in each payload, so that a *sweep* of that many payloads covers all
-values. The sender must keep what a payload lacks, and add it to its next. Factors do not apply to
-the values in their matrix's mask (`gossamer.comm.codec.masks`).
+Each matrix travels as two factors (`gossamer.comm.codec.factors`). What they miss follows in
+`ternary`, one of `num_slices` slices in each payload, so that a *sweep* of that many payloads
+covers all values. The sender must keep what a payload lacks, and add it to its next. Factors do not
+apply to the values in their matrix's mask (`gossamer.comm.codec.masks`).
 
 Layout: the three numbers of the `PartialFormat`, then each tile's factors and dense values, then
 the tiles' masks unless all are empty. A receiver knows a partial payload by its size.

@@ -4,8 +4,8 @@ With k the slice whose turn it is, a matrix x travels as
 
     C(x) = F(x) + ternary(slice k of x - F(x))
 
-F is a low-rank product of ternary factors (`gossamer.comm.codec.factor_fit`). Vectors, and matrices of
-up to 64 rows or columns, are *thin*: they have no factors, and their slice is all of them.
+F is a low-rank product of ternary factors (`gossamer.comm.codec.factor_fit`). Vectors, and matrices
+of up to 64 rows or columns, are *thin*: they have no factors, and their slice is all of them.
 
 A value that no site has changed does not change: F leaves out a *mask*. An answer's mask covers the
 values that are unchanged now, and that the learner's previous answer has covered. An update's mask

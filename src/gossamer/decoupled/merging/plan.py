@@ -39,7 +39,8 @@ class MergePlan:
         form: that of a partial merge's answers and update; None for a dense merge.
         rounding: that of a dense update.
         share: a factor of the mean.
-        may_be_apart: the answers' weights are those of `gossamer.comm.mixing.merge.weights_if_apart`.
+        may_be_apart: the answers' weights are those of
+            `gossamer.comm.mixing.merge.weights_if_apart`.
     """
 
     occasion: Occasion = field(default_factory=Occasion)

@@ -45,7 +45,8 @@ def round_update(coder: Coder, before: Tensor, weights: Tensor, error: Tensor) -
     """Return the update for an outer step from `before` to `weights`; change those and the error.
 
     The syncer's weights become those that the learners compute from the update.
-    `gossamer.comm.codec.loops.merge` does the mean, the step and this in one pass, with the same bits.
+    `gossamer.comm.codec.loops.merge` does the mean, the step and this in one pass, with the same
+    bits.
     """
     step = torch.sub(before, weights).add_(error)
     update = coder.encode(step)

@@ -2,8 +2,8 @@
 
 Sites that merge rarely drift apart. So a merge has the largest payloads that the slowest link
 carries in the target interval: dense ones if they fit, and else partial ones. Their rank is at most
-what the slowest process can compute in that time. `gossamer.comm.codec.partial.format_for` divides their
-bytes: up to 70 % for the factors, and the rest for the slice.
+what the slowest process can compute in that time. `gossamer.comm.codec.partial.format_for` divides
+their bytes: up to 70 % for the factors, and the rest for the slice.
 """
 
 from typing import NamedTuple

@@ -6,7 +6,8 @@ a learner (`gossamer.runtime.syncer_start`), the syncer's values of it mean noth
 - Its updates have no checksum, and the newest stay in memory. They bring the fetched weights up to
   date, and also a learner that has missed some.
 - It serves no snapshot, and the syncer saves no checkpoint.
-- A dense merge replaces a partial one whose masks refer to the weights (`gossamer.comm.codec.masks`).
+- A dense merge replaces a partial one whose masks refer to the weights
+  (`gossamer.comm.codec.masks`).
 
 The first checksum afterwards shows each learner that it has the syncer's bits.
 """

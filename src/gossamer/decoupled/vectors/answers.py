@@ -7,8 +7,8 @@ the decoded payload, and the anchor is unchanged until the update arrives.
 
 An answer takes one pass, which also gives the update guard its norm. An update takes two passes:
 the first changes nothing, and gives the checksum that shows damage. Each pass is a kernel
-(`gossamer.comm.codec.kernels`), or else plain PyTorch, which reads only the norm and the checksum on the
-host. In a site it is one command, in which each rank does the same on its own blocks.
+(`gossamer.comm.codec.kernels`), or else plain PyTorch, which reads only the norm and the checksum
+on the host. In a site it is one command, in which each rank does the same on its own blocks.
 """
 
 import math

@@ -169,7 +169,7 @@ def simulate_prepared(
 def _failure_of_user_code(error: Exception) -> RunFailed:
     """Return the failure of a run for an error that is not Gossamer's, with where it came from."""
     frames = traceback.extract_tb(error.__traceback__)
-    others = str(Path(__file__).parents[1]), sys.base_prefix, sysconfig.get_path("purelib")
+    others = str(Path(__file__).parents[2]), sys.base_prefix, sysconfig.get_path("purelib")
     own = [number for number, f in enumerate(frames) if not f.filename.startswith(others)]
     origin = frames[own[0] if own else -1]
     failure = RunFailed(f"{type(error).__name__}: {error} ({origin.filename}:{origin.lineno})")

@@ -74,7 +74,7 @@ def weight_transfers(question: Question, method: Method, network: Network) -> We
 
 
 def _difference_s(question: Question, paths: SimPaths, *, copies: float) -> float:
-    """Return the time to share a difference from the final model; see `runtime.transfer.final_tensors`.
+    """Return the time to share a difference from the final model; see `final_tensors`.
 
     Args:
         copies: of the encoded difference, that a site's link carries.

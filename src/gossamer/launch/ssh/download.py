@@ -1,8 +1,8 @@
 """The download of a run's results from its hosts, which goes on without those that are lost.
 
-Large files come by `runtime.transfer.files`. A program saves the same weights that the run delivers, under
-other names and in other formats, so most of its pieces are here by then. rsync follows, for small
-files, links and permissions, and for files that have changed meanwhile.
+Large files come by `runtime.transfer.files`. A program saves the same weights that the run
+delivers, under other names and in other formats, so most of its pieces are here by then. rsync
+follows, for small files, links and permissions, and for files that have changed meanwhile.
 """
 
 import asyncio

@@ -63,8 +63,8 @@ def _shard_and_seed(shards: Shards, seed: int, stride: int, slot: int) -> tuple[
 class ShardLoader(StreamLoader):
     """The prepared loader of a sharded stream; it reads only the ranges granted to this site.
 
-    See `runtime.order.stream_places`. A run that began with a fixed part of the stream for each site gets
-    no grants, and reads as a `StreamLoader` does.
+    See `runtime.order.stream_places`. A run that began with a fixed part of the stream for each
+    site gets no grants, and reads as a `StreamLoader` does.
     """
 
     def __init__(self, user: UserLoader, run: LoaderRun, shards: Shards) -> None:

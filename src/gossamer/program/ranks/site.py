@@ -5,8 +5,8 @@ is connected to the coordinator and runs the method.
 
 Each rank has a *share*, or shard, of every tensor: the rows that `fully_shard` would give it. The
 rank keeps the method's state for those rows, and exchanges them with other sites; see
-`gossamer.training.sharding`. Unless `fully_shard` spans the site, the ranks gather one tensor at a time on
-their devices, and keep their rows of it.
+`gossamer.training.sharding`. Unless `fully_shard` spans the site, the ranks gather one tensor at a
+time on their devices, and keep their rows of it.
 """
 
 import json

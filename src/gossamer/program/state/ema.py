@@ -2,8 +2,8 @@
 
 Averaging EMAs between sites like buffers would be most of each round's traffic. Instead each site
 updates its EMAs from its own weights, which follow the run's, and they are merged only at the end
-(`gossamer.runtime.transfer.final_ema`). Checkpoints get them as named tensors in `Replica.kept`, and so may
-joining workers.
+(`gossamer.runtime.transfer.final_ema`). Checkpoints get them as named tensors in `Replica.kept`,
+and so may joining workers.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping

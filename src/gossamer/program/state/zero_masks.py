@@ -2,8 +2,8 @@
 
 This is for pruning that `projections` cannot repeat, as inside an optimizer or a compiled step.
 A merge moves such weights a little, and the loop's next step sets them to zero again. No step
-follows the last merge, so the run needs their masks (`gossamer.runtime.transfer.held_zeros`). A site's last
-step is not known in advance, so the masks are renewed before each merge.
+follows the last merge, so the run needs their masks (`gossamer.runtime.transfer.held_zeros`). A
+site's last step is not known in advance, so the masks are renewed before each merge.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""A run's workload and its sites' costs, as both runtimes give them to `runtime.measure.verdict`."""
+"""A run's workload and its sites' costs, as both runtimes give them to `verdict`."""
 
 from typing import Annotated, NamedTuple
 

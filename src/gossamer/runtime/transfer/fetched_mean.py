@@ -1,4 +1,4 @@
-"""The mean of some members' vectors, which all members fetch from each other (`runtime.transfer.fetch`).
+"""The mean of some members' vectors, which all members fetch from each other (`fetch`).
 
 Each vector is cut into chunks. A chunk's *owner* fetches it from the *sources*, and the others
 fetch the mean from the owner. So no link carries a vector more than twice, or once if there is one

@@ -244,8 +244,9 @@ class ShardGroup:
                 `OnFirstRank`, for each of which the function gets a `LocalShard`.
 
         Returns:
-            `Stored` if the function returns a `LocalShard`; `gossamer.training.sharding.call` makes a handle
-            of it. Otherwise the list of the ranks' results, which are JSON or small tensors.
+            `Stored` if the function returns a `LocalShard`; `gossamer.training.sharding.call` makes
+            a handle of it. Otherwise the list of the ranks' results, which are JSON or small
+            tensors.
 
         Raises the error of the first rank that has one, and `RunFailed` if a rank has ended or
         has failed in a posted command.

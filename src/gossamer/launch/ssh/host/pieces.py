@@ -1,4 +1,4 @@
-"""A file's pieces for `gossamer.runtime.transfer.files`: their checksums, and as a program their sender.
+"""A file's pieces for `runtime.transfer.files`: their checksums, and as a program their sender.
 
     python pieces.py FOLDER MARK
 
