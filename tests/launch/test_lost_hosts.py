@@ -15,9 +15,11 @@ import pytest
 from gossamer import cli
 from gossamer.cli import hosts_ending, launch_hosts
 from gossamer.cli.hosts_start import Ready
+from gossamer.cli.launch_hosts import Launcher, _refuse_move_while_offline
 from gossamer.cluster.coordinator.collector import not_delivered
 from gossamer.cluster.coordinator.store import Store
 from gossamer.core.run_files import REVISED_ELSEWHERE
+from gossamer.core.shell import print_note
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.site_file import STORE_FILE, read_site_file
 from gossamer.launch.ssh import address, host_watch, keys, node, startup
@@ -73,7 +75,7 @@ def resume(*options: str) -> int:
 
 def adapt(followed: HostsRecord, change: Change) -> None:
     """Act as a launcher whose watch has found a change."""
-    with closing(launch_hosts._Launcher()) as launcher:
+    with closing(Launcher(print_note)) as launcher:
         startup.start(launcher._adapt(RUN, followed, change).unstarted)
 
 
@@ -124,9 +126,9 @@ def test_a_finished_run_does_not_wait_for_its_first_host(
     written = {}
     monkeypatch.setattr(launch_hosts, "follow", hosts_ending.follow)
     monkeypatch.setattr(hosts_ending, "_write_results", lambda _, **how: written.update(how))
-    with closing(launch_hosts._Launcher()) as launcher:
+    with closing(Launcher(print_note)) as launcher:
         nodes[-1].connect()
-        launcher.follow_to_end(Ready(RUN, nodes, unstarted=[]))
+        launch_hosts._follow_to_end(launcher, Ready(RUN, nodes, unstarted=[]))
     nodes[-1].close()
     assert written["is_finished"]
     assert (RUN / "worker-001/model/weights").read_text() == "trained"
@@ -136,10 +138,10 @@ def test_an_offline_laptop_does_not_move_the_run_to_its_own_site() -> None:
     own = SimpleNamespace(host="localhost", is_connected=True)
     nodes = [SimpleNamespace(host=host, is_connected=False) for host in "ab"]
     census = SimpleNamespace(nodes=[*nodes, own], connected=[own], silent=["a"])
-    launch_hosts._refuse_move_while_offline(RUN, census)
+    _refuse_move_while_offline(RUN, census)
     census.silent.append("b")
     with pytest.raises(ConfigError, match="may be offline"):
-        launch_hosts._refuse_move_while_offline(RUN, census)
+        _refuse_move_while_offline(RUN, census)
 
 
 @pytest.mark.parametrize(("other", "change"), [("b", "lost"), ("localhost", None)])

@@ -2,13 +2,14 @@
 
 import re
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossamer.core.gc_tuning import large_imports
-from gossamer.core.shell import gossamer_command, print_note
+from gossamer.core.shell import gossamer_command
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh import growth, keys, results, startup, supplies
 from gossamer.launch.ssh.census import Census
@@ -22,6 +23,9 @@ from gossamer.notices import notify
 from gossamer.report import bill
 
 _SETTINGS = ("recipe", "method", "rounds")  # the options that go to `prepare_run`
+
+Tell = Callable[[str], None]
+"""Takes a line of the command's own output, which is no notice about the run."""
 
 
 class Ready(NamedTuple):
@@ -64,7 +68,7 @@ class Start:
         bill.begin(folder, len(record.hosts), began_s)
         return self._supply(folder, address, source, former=[])
 
-    def resume(self, folder: Path, census: Census) -> Ready:
+    def resume(self, folder: Path, census: Census, tell: Tell) -> Ready:
         """Show a run, change its sites, or start it again, as its state demands."""
         kept = census.record
         record = record_of(self._given, kept)
@@ -98,7 +102,7 @@ class Start:
         keeps_added_site = kept.moves_fragments and any(i in record.indices for i in added)
         if has_crashed or keeps_added_site:
             growth.keep_plan(folder, record, kept)
-        return self._restart(folder, census, record, state)
+        return self._restart(folder, census, record, state, tell)
 
     def _changes_more_than_hosts(self, kept: HostsRecord) -> bool:
         others = {k: v for k, v in self._given.items() if k not in ("hosts", "workers")}
@@ -106,12 +110,14 @@ class Start:
         has_new_settings = bool(self._settings or self._changes) or spreads_anew
         return has_new_settings or record_of(others, kept) != kept
 
-    def _restart(self, folder: Path, census: Census, record: HostsRecord, state: State) -> Ready:
+    def _restart(
+        self, folder: Path, census: Census, record: HostsRecord, state: State, tell: Tell
+    ) -> Ready:
         kept = census.record
         has_named_hosts = "hosts" in self._given
         if not has_named_hosts:
             _keep_usable_hosts(folder, census, record)
-        source = _donor(folder, census, record) or supplies.current_of(record)
+        source = _donor(folder, census, record, tell) or supplies.current_of(record)
         is_off_lost_host = state == "killed" and _is_move(census, record)
         results.end_bill(folder, census.connected)
         bill.enter(folder, "moving" if is_off_lost_host else "setup", len(record.hosts))
@@ -239,16 +245,16 @@ def _keep_usable_hosts(folder: Path, census: Census, record: HostsRecord) -> Non
     record.keep_sites(usable)
 
 
-def _donor(folder: Path, census: Census, record: HostsRecord) -> Node | None:
+def _donor(folder: Path, census: Census, record: HostsRecord, tell: Tell) -> Node | None:
     """Return a site with the code that the run keeps; None if it takes this machine's."""
     if census.record.was_stopped:
         return None
     donor = startup.donor_among(census.nodes)
     if donor is None:
-        print_note("no host has the run's code, so it takes your current code and data")
+        tell("no host has the run's code, so it takes your current code and data")
         return None
     stop = gossamer_command("stop", folder)
     if record.data != census.record.data:
         raise ConfigError(f"--data: a run that nobody has stopped keeps its data; first: {stop}")
-    print_note(f"nobody has stopped the run, so it keeps its code and data; for new ones: {stop}")
+    tell(f"nobody has stopped the run, so it keeps its code and data; for new ones: {stop}")
     return donor

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.cli.hosts_ending import fetch_without_coordinator, follow, refuse_removed
-from gossamer.cli.hosts_start import Ready, Start
+from gossamer.cli.hosts_start import Ready, Start, Tell
 from gossamer.cli.options import print_json
 from gossamer.core.run_files import MODEL
 from gossamer.core.shell import gossamer_command, print_note
@@ -33,9 +33,9 @@ def launch_on_hosts(options: dict[str, Any], changes: list[str]) -> None:
             stack.enter_context(redirect_stdout(sys.stderr))
         details = None if "verbose" in given else Path(os.devnull)
         stack.enter_context(details_to(details))
-        launcher = stack.enter_context(closing(_Launcher()))
+        launcher = stack.enter_context(closing(Launcher(print_note)))
         ready = launcher.prepare(given, changes)
-        launcher.follow_to_end(ready)
+        _follow_to_end(launcher, ready)
     if "json" in given:
         print_json({"folder": str(ready.folder), "model": str(ready.folder / MODEL)})
 
@@ -44,10 +44,21 @@ def _is_given(value: object) -> bool:
     return value is not False and value not in (None, (), [])
 
 
-class _Launcher:
+def _follow_to_end(launcher: Launcher, ready: Ready) -> None:
+    """Show the run until it has ended, and fetch its results."""
+    while not ready.is_over:
+        change = follow(ready.folder, ready.nodes, ready.unstarted, launcher.unlock)
+        if change is None:
+            return
+        ready = launcher.after(change, ready)
+    fetch_without_coordinator(ready.folder, ready.nodes)
+
+
+class Launcher:
     """Holds the logins to a run's hosts, and the run's lock from a decision until nodes run."""
 
-    def __init__(self) -> None:
+    def __init__(self, tell: Tell) -> None:
+        self._tell = tell
         self._logins = ExitStack()
         self._lock = ExitStack()
 
@@ -56,12 +67,16 @@ class _Launcher:
         self._logins.close()
         self._lock.close()
 
+    def unlock(self) -> None:
+        """Let other commands change the run, once its nodes have started."""
+        self._lock.close()
+
     def prepare(self, given: dict[str, Any], changes: list[str]) -> Ready:
         """Make the run ready as the user's options say. Raises `ConfigError`."""
         folder = Path(given["resume"]) if "resume" in given else None
         record = record_of(given, HostsRecord.read(folder) if folder else None)
         names = [host.name for host in record.hosts]
-        print_note(f"connecting to {', '.join(names)}")
+        self._tell(f"connecting to {', '.join(names)}")
         start = self._logins.enter_context(closing(Start(given, changes)))
         with host_keys.asking_about(names):
             if folder is None:
@@ -70,27 +85,23 @@ class _Launcher:
             census = self._census(folder, names)
             if "hosts" not in given:
                 _refuse_move_while_offline(folder, census)
-            return start.resume(folder, census)
+            return start.resume(folder, census, self._tell)
 
-    def follow_to_end(self, ready: Ready) -> None:
-        """Show the run until it has ended, and fetch its results."""
-        while not ready.is_over:
-            change = follow(ready.folder, ready.nodes, ready.unstarted, self._lock.close)
-            if change is None:
-                return
-            offsets = {(node.host, node.name): node.offset for node in ready.nodes}
-            try:
-                ready = self._adapt(ready.folder, ready.nodes[0].record, change)
-            except GossamerError as error:
-                command = gossamer_command("launch", "--resume", ready.folder)
-                error.add_note(f"continue with: {command}")
-                raise
-            except KeyboardInterrupt:
-                stop = gossamer_command("stop", ready.folder)
-                raise Interrupted(f"the run's hosts were changing; to end it: {stop}") from None
-            for node in ready.nodes:
-                node.offset = offsets.get((node.host, node.name))
-        fetch_without_coordinator(ready.folder, ready.nodes)
+    def after(self, change: Change, followed: Ready) -> Ready:
+        """Make a run ready again after a change of its hosts; its logs go on where they were."""
+        folder = followed.folder
+        offsets = {(node.host, node.name): node.offset for node in followed.nodes}
+        try:
+            ready = self._adapt(folder, followed.nodes[0].record, change)
+        except GossamerError as error:
+            error.add_note(f"continue with: {gossamer_command('launch', '--resume', folder)}")
+            raise
+        except KeyboardInterrupt:
+            stop = gossamer_command("stop", folder)
+            raise Interrupted(f"the run's hosts were changing; to end it: {stop}") from None
+        for node in ready.nodes:
+            node.offset = offsets.get((node.host, node.name))
+        return ready
 
     def _census(self, folder: Path, names: list[str]) -> Census:
         self._lock.enter_context(lock_run(folder))
@@ -125,7 +136,8 @@ class _Launcher:
                 raise RunFailed(f"the run could not move to its other hosts: {failure}")
             tried_without = set(census.silent)
             try:
-                return self._logins.enter_context(closing(Start({}, []))).resume(folder, census)
+                start = self._logins.enter_context(closing(Start({}, [])))
+                return start.resume(folder, census, self._tell)
             except (ConfigError, RunFailed) as error:
                 failure = error
                 notify("move_failed", f"{error}. Asking the hosts again")

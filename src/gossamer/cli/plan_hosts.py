@@ -49,6 +49,7 @@ def answer_by_trial(
         options: those given for `gossamer launch`, by their names in Python.
     """
     record = _checked_record(values, options, program)
+    print_note(f"connecting to {', '.join(record.hosts_with_files)}")
     with redirect_stdout(sys.stderr), _supplied(record, options) as nodes:
         print_note("measuring the links, host after host; slow ones can take minutes")
         first_host = trial.measure_links(nodes)
@@ -96,17 +97,16 @@ def _checked_record(
 def _supplied(record: HostsRecord, options: dict[str, Any]) -> Iterator[list[Node]]:
     """Yield the nodes of a new run, as `launch` has them before their start; then remove it."""
 
-    def discard() -> None:
+    def remove() -> None:
         if record.remote:
             trial.discard(record)
         keys.remove(folder)
 
-    print_note(f"connecting to {', '.join(record.hosts_with_files)}")
     try:
         with ExitStack() as stack:
             stack.enter_context(details_to(Path(os.devnull)))
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory()), "plan")
-            stack.callback(discard)
+            stack.callback(remove)
             start = Start({**options, "out": folder}, list(options.get("changes", ())))
             stack.enter_context(closing(start))
             with host_keys.asking_about(record.hosts_with_files):
