@@ -170,7 +170,7 @@ class _Forgetful(dict[object, object]):
 @pytest.fixture(autouse=True)
 def _finished_runs_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a test's second `gm.join` stand for a restarted program, which remembers no run."""
-    monkeypatch.setattr("gossamer.program.finished_runs._finished", _Forgetful())
+    monkeypatch.setattr("gossamer.program.ending.finished_runs._finished", _Forgetful())
 
 
 @pytest.fixture(autouse=True)

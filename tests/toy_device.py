@@ -298,7 +298,7 @@ def with_storages() -> Iterator[None]:
     plain_types = (torch.Tensor, torch.nn.Parameter, ToyTensor)
     with (
         patch.multiple(ToyTensor, set_=set_, untyped_storage=untyped_storage),
-        patch("gossamer.program.state.projection_trace._PLAIN_TYPES", plain_types),
+        patch("gossamer.program.projections.trace._PLAIN_TYPES", plain_types),
     ):
         yield
 

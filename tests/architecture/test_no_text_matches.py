@@ -39,7 +39,7 @@ ONLY_FOR_DISPLAY = {  # they shorten a line, or keep it from being shown twice
     "training/devices.py": 1,
 }
 NO_MESSAGES = {  # marks of formats, literal types and chat data
-    "program/schedule/schedules.py": 1,
+    "program/schedule/lengths.py": 1,
     "launch/site_file.py": 1,
     "tasks/data/answers.py": 1,
     "tasks/data/documents.py": 1,

@@ -35,7 +35,7 @@ BROAD_HANDLERS = {
     "core/tracking.py:_follow": "whatever a tracker raises is no reason to stop training",
 }
 # "file.py": why its functions may take any keyword.
-ANY_KEYWORDS = {"integrations/hugging_face.py": "a Trainer tells its callbacks ever more"}
+ANY_KEYWORDS = {"integrations/hugging_face/callback.py": "a Trainer tells its callbacks ever more"}
 
 SECTIONS = ("Best for", "Source", "Update", "Symbols", "Departures", "Reduces to", "Cost", "Fails")
 

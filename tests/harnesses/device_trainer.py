@@ -76,7 +76,7 @@ def toy_as_accelerator() -> Iterator[Any]:
     """Let Transformers and Accelerate choose the toy device, and yield its sanitizer."""
     import accelerate
 
-    import gossamer.integrations.hugging_face  # `sanitized` needs the modules
+    import gossamer.integrations.hugging_face.callback  # `sanitized` needs the modules
     import gossamer.program.joining  # noqa: F401
     import toy_device
 

@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader
 import gossamer as gm
 from gossamer.program.engine.setup import UserProgram
 from gossamer.program.ranks.process_group import site_of
-from gossamer.program.schedule.loop_noise import LoopNoise
+from gossamer.program.schedule.scaled_steps import LoopNoise
 from harnesses.notices import noticed
 
 RATES = (1e-4, 3e-4)

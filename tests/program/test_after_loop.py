@@ -35,7 +35,7 @@ State = dict[str, Tensor]
 def exits(monkeypatch: pytest.MonkeyPatch) -> Exits:
     """Collect what the interpreter would call at its exit."""
     calls: Exits = []
-    monkeypatch.setattr("gossamer.program.after_loop.call_at_exit", calls.append)
+    monkeypatch.setattr("gossamer.program.ending.after_loop.call_at_exit", calls.append)
     return calls
 
 
@@ -384,7 +384,7 @@ def test_an_earlier_run_does_not_replace_the_model_of_a_later_one(tmp_path: Path
 def test_a_finished_run_is_not_joined_with_another_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.program.finished_runs._finished", {})
+    monkeypatch.setattr("gossamer.program.ending.finished_runs._finished", {})
 
     def start(model: nn.Module, name: str, rounds: int = 2) -> str:
         for path in tmp_path.glob("run.sqlite*"):  # or the coordinator would end at once

@@ -21,7 +21,7 @@ from transformers import Trainer, TrainingArguments
 
 import gossamer as gm
 from gossamer.integrations import GossamerCallback
-from gossamer.integrations.best_weights import INDEX, BestWeights
+from gossamer.integrations.hugging_face.best_checkpoint import INDEX, BestWeights
 from harnesses import architectures
 from harnesses.architectures import ARCHITECTURES, build, held_out_loss
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers

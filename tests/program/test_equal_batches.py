@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import gossamer as gm
 from gossamer.program.loaders.comparison import sample_as_alone
-from gossamer.program.loaders.equal_batches import batch_groups
+from gossamer.program.loaders.rank_parts import batch_groups
 from gossamer.program.loaders.user_loader import UserLoader
 from harnesses.joining import PATIENCE_S, coordinator
 

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 import gossamer as gm
 from gossamer.decoupled.default.freezing import FrozenAtSyncer
 from gossamer.integrations import LightningCallback
-from gossamer.integrations.lightning_finetuning import Finetuning
+from gossamer.integrations.lightning.finetuning import Finetuning
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.frozen_layers import FrozenLayers
 from gossamer.program.state.parameters import UserParameters

@@ -30,7 +30,7 @@ from gossamer.cluster.storage.folder_settings import configurations_in
 from gossamer.decoupled.merging.outer_step import IntervalRule
 from gossamer.errors import ConfigError
 from gossamer.integrations import GossamerCallback, LightningCallback
-from gossamer.integrations.hugging_face_batch import has_offloaded_optimizer
+from gossamer.integrations.hugging_face.batch import has_offloaded_optimizer
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.program.loaders.batch_division import BatchDivision, MicroBatchLimit
 from gossamer.program.schedule.rate_checks import OwnCounterCheck
@@ -638,7 +638,7 @@ def test_the_opening_line_names_keep_only_where_it_would_help(
 @pytest.mark.extended
 def test_a_trainer_with_an_offloaded_optimizer_keeps_its_batch(tmp_path, monkeypatch, notices):
     monkeypatch.setattr(
-        "gossamer.integrations.hugging_face.has_offloaded_optimizer", lambda _: True
+        "gossamer.integrations.hugging_face.callback.has_offloaded_optimizer", lambda _: True
     )
     steps = together(tmp_path, hugging_face, [Site(2), Site(2)])
     assert {len(step.batches) for step in steps} == {2}

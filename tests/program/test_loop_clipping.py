@@ -14,8 +14,7 @@ from torch.nn.utils import clip_grad_norm_
 
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.schedule.loop_clipping import LoopClipping
-from gossamer.program.schedule.loop_noise import LoopNoise
-from gossamer.program.schedule.scaled_steps import ScaledSteps
+from gossamer.program.schedule.scaled_steps import LoopNoise, ScaledSteps
 from gossamer.training.step_factor import Scaling
 
 

@@ -22,8 +22,8 @@ from gossamer.cluster.process import worker as worker_module
 from gossamer.cluster.storage.loading import loading_code
 from gossamer.cluster.storage.state_dicts import encode_state
 from gossamer.errors import ConfigError
-from gossamer.program.given import GivenProgram
 from gossamer.program.ranks.site import ALONE
+from gossamer.program.site.given import GivenProgram
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.kept_state import KeptState
 from gossamer.program.state.optimizer import UserOptimizer

@@ -18,9 +18,9 @@ import gossamer as gm
 from gossamer.errors import ConfigError
 from gossamer.program.engine.handoff import EndOfPart
 from gossamer.program.engine.loop_checks import OVER_READS_MAX
-from gossamer.program.state.master_weights import OverwriteCheck
 from gossamer.program.state.models import tensors_to_save
 from gossamer.program.state.optimizer import UserOptimizer, UserSchedule
+from gossamer.program.state.write_checks import OverwriteCheck
 from gossamer.runtime.identity.description import check_model
 from gossamer.runtime.participant import Stopped
 from harnesses.engines import engine_of

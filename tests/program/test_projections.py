@@ -13,9 +13,9 @@ from torch.nn import functional
 
 import gossamer as gm
 from gossamer.errors import ConfigError
+from gossamer.program.projections.search import ProjectionSearch
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.state.parameters import UserParameters
-from gossamer.program.state.projection_search import ProjectionSearch
 
 WIDTH = 6
 MASK = torch.ones(WIDTH, WIDTH).tril()
@@ -353,7 +353,7 @@ def test_the_batches_of_a_validation_are_freed_at_once(
 
 
 def test_a_clamp_is_found_after_a_validation_of_any_length(loop: Loop, monkeypatch) -> None:
-    monkeypatch.setattr("gossamer.program.state.projection_trace._OPERATIONS_MAX", 5)
+    monkeypatch.setattr("gossamer.program.projections.trace._OPERATIONS_MAX", 5)
     loop.train(lambda w: ([loop.model(MASK) for _ in range(6)], w.data.clamp_(min=0)))
     assert torch.equal(loop.merge().clamp(min=0), loop.model.weight)
 

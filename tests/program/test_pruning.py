@@ -10,9 +10,9 @@ from test_several_models import at_two_sites, descend, layer, saved
 from torch.nn.utils import prune
 
 import gossamer as gm
+from gossamer.program.projections.pruning import ZeroMasks
 from gossamer.program.ranks.site import ALONE
-from gossamer.program.state.master_weights import OverwriteCheck
-from gossamer.program.state.zero_masks import ZeroMasks
+from gossamer.program.state.write_checks import OverwriteCheck
 from gossamer.report.exporting import export_run
 from gossamer.runtime.transfer import held_zeros
 

@@ -17,8 +17,8 @@ from torch.utils.checkpoint import checkpoint
 
 from gossamer.program.engine.evaluation import evaluation_mode
 from gossamer.program.ranks.site import ALONE
-from gossamer.program.state import recent_batches
-from gossamer.program.state.recent_batches import RecentBatches
+from gossamer.program.state import batch_norm
+from gossamer.program.state.batch_norm import RecentBatches
 from gossamer.report.exporting import export_run
 
 Forward = Callable[[Tensor], object]
@@ -138,7 +138,7 @@ def test_frozen_statistics_stay() -> None:
 
 
 def test_the_batches_keep_to_their_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recent_batches, "_BYTES_MAX", 3 * batch(0).nbytes)
+    monkeypatch.setattr(batch_norm, "_BYTES_MAX", 3 * batch(0).nbytes)
     model = network()
     batches = record(model, model, steps=9, last=9)
     assert_close(renewed(batches, model), fitted(model, range(7, 10)))

@@ -18,8 +18,8 @@ from torch.utils.data import DataLoader
 import gossamer as gm
 from gossamer.errors import TooLate
 from gossamer.program.schedule.schedule_pacing import PacedSchedule
-from gossamer.program.state.generators import GlobalGenerators
 from gossamer.program.state.optimizer import UserOptimizer, UserSchedule
+from gossamer.program.state.user_state import GlobalGenerators
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
 from harnesses.tiers import scheduled
 

@@ -19,7 +19,7 @@ from gossamer.program.ranks.site import ALONE
 from gossamer.program.schedule.loop_rates import LoopRates
 from gossamer.program.schedule.program_schedules import ProgramSchedules
 from gossamer.program.state.optimizer import UserOptimizer
-from gossamer.program.zero.schedules import ZeroSchedule
+from gossamer.program.zero.optimizer import ZeroSchedule
 from gossamer.runtime.order.division import Batching, Division
 from gossamer.runtime.order.messages import Grant
 from gossamer.runtime.order.queue import SLACK_LEAST, AsynchronousQueue, QueueSettings, StepQueue

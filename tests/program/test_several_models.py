@@ -266,7 +266,7 @@ def test_ranks_that_train_an_outside_number_apart_end_equal(tmp_path: Path) -> N
 def test_a_run_that_began_without_outside_parameters_resumes_so(
     tmp_path: Path, caplog: Any
 ) -> None:
-    with patch("gossamer.program.reservation.Reservation.ask_checkpoint", return_value=True):
+    with patch("gossamer.program.site.reservation.Reservation.ask_checkpoint", return_value=True):
         at_two_sites(tmp_path, DILOCO, with_head, rounds=1)
     (tmp_path / "run.sqlite").unlink()
     caplog.clear()

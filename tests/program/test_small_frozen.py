@@ -19,7 +19,7 @@ from torch.distributed.fsdp import fully_shard
 import gossamer as gm
 from gossamer.cluster.adapters import not_in_base_files
 from gossamer.errors import ConfigError
-from gossamer.program.job import save_user_model
+from gossamer.program.ending.saving import save_user_model
 from gossamer.program.state.models import tensors_to_save
 from gossamer.runtime.identity import small_frozen
 from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences

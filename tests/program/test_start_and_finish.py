@@ -16,7 +16,7 @@ METHOD = gm.LocalSGD(inner_steps=2)
 PROGRAM = """
 import multiprocessing, sys
 import gossamer as gm, torch
-from gossamer.program.site_run import SiteRun
+from gossamer.program.site.site_run import SiteRun
 
 def leave(run, error=None, leave=SiteRun.leave):
     print("left with", repr(error), flush=True)

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from gossamer.program.step_numbers import StepNumbers
+from gossamer.program.loop import StepNumbers
 
 LAST = 999
 

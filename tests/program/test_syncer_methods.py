@@ -195,7 +195,7 @@ def test_the_syncer_hears_that_a_learner_is_done_and_a_newcomer_is_averaged(
 
 
 def test_a_budget_of_tokens_needs_each_steps_samples(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.program.site_run.SiteRun.tokens", 1e6)
+    monkeypatch.setattr("gossamer.program.site.site_run.SiteRun.tokens", 1e6)
     run = gm.join("127.0.0.1:1", method=gm.DecoupledDiLoCo(), model=nn.Linear(2, 1))
     for given in ({}, {"num_samples": -1}):
         with pytest.raises(ConfigError, match=r"^run.step: decoupled_diloco .*num_samples="):

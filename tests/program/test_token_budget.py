@@ -19,8 +19,8 @@ from gossamer.cluster.process import idling
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.program import Run
+from gossamer.program.schedule.lengths import length_warning, steps_left_in
 from gossamer.program.schedule.run_length import RunLength, TokenCheck
-from gossamer.program.schedule.schedules import length_warning, steps_left_in
 from harnesses.joining import PATIENCE_S, with_syncers
 
 pytestmark = pytest.mark.filterwarnings(

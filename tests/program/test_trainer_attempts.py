@@ -14,7 +14,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments, get_schedu
 import gossamer as gm
 from gossamer.integrations import GossamerCallback
 from gossamer.program import Run
-from gossamer.program.schedule.schedules import check_pace
+from gossamer.program.schedule.lengths import check_pace
 from harnesses.joining import coordinator
 from harnesses.notices import noticed
 

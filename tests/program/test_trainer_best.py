@@ -21,7 +21,7 @@ from gossamer.cluster.progress_lines import showing_progress
 from gossamer.comm.mixing.anchored_average import Anchored, MergeRecord
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.integrations.early_stopping import PooledMonitor
-from gossamer.program.engine.merged_model import MergedModel
+from gossamer.program.engine.queries import MergedModel
 from gossamer.program.ranks.site import Site
 from gossamer.report.exporting import export_run
 from gossamer.report.records import read_records, whole_runs

@@ -7,7 +7,8 @@ import pytest
 
 from gossamer.cluster.job import Job
 from gossamer.cluster.process.needs import ProgramSizes, worker_needs
-from gossamer.integrations.trainer_files import hugging_face_files, lightning_files
+from gossamer.integrations.hugging_face.output_folder import hugging_face_files
+from gossamer.integrations.lightning.checkpoints import lightning_files
 from gossamer.methods import build_method
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training

@@ -10,7 +10,7 @@ from torch import nn
 from torch._dynamo.testing import CompileCounter
 from torch.utils.data import DataLoader, IterableDataset
 
-from gossamer.integrations.hooks import StepFigures
+from gossamer.integrations.hugging_face.steps import StepFigures
 from gossamer.program.ranks.site import ALONE
 from gossamer.program.trainer_data import shuffle_anew
 from harnesses.notices import noticed

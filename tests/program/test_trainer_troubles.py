@@ -22,12 +22,11 @@ import gossamer as gm
 from gossamer.core.run_files import TRAINER_BEST
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.integrations import GossamerCallback, LightningCallback
-from gossamer.integrations.attach import attach_to
-from gossamer.integrations.best_checkpoint import is_seen_by_all
+from gossamer.integrations.hugging_face.attach import attach_to
+from gossamer.integrations.hugging_face.best_checkpoint import is_seen_by_all
 from gossamer.launch.tracebacks import lasting_exception
 from gossamer.program.ranks.site import ALONE
-from gossamer.program.trainer_best import StoredBest
-from gossamer.program.trainer_gradients import SKIPPED_MAX
+from gossamer.program.trainer_best import SKIPPED_MAX, StoredBest
 from gossamer.runtime.guard import judge, updates
 from gossamer.runtime.transfer.best_model import BestHistory, SavedBest
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers

@@ -28,8 +28,7 @@ from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.user_state import USER_FILE, StateSource, small_copy, user_tensors
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import ALONE
-from gossamer.program.state.generators import GlobalGenerators
-from gossamer.program.state.user_state import UserState
+from gossamer.program.state.user_state import GlobalGenerators, UserState
 from gossamer.runtime.membership.protocol import CheckpointPlan, Period
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.notices import Notices

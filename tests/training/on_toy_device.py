@@ -51,14 +51,14 @@ from gossamer.decoupled.vectors import answers, partial_merge
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.launch.recipe_session import LaunchPlan, Measurer
 from gossamer.methods import METHODS, RECOMMENDED, Method, build_method
-from gossamer.program.engine.sample_counts import SampleCounts
+from gossamer.program.ending.held_weights import HeldWeights
+from gossamer.program.engine.step_figures import SampleCounts
+from gossamer.program.projections.search import ProjectionSearch
 from gossamer.program.ranks.process_group import GroupSite
 from gossamer.program.ranks.site import ALONE
-from gossamer.program.state.held_weights import HeldWeights
 from gossamer.program.state.parameters import UserParameters
-from gossamer.program.state.projection_search import ProjectionSearch
 from gossamer.program.state.state_device import ANYWHERE, note_full_device
-from gossamer.program.trainer_gradients import GradientCheck
+from gossamer.program.trainer_best import GradientCheck
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime import memory as runtime_memory

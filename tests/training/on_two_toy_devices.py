@@ -22,7 +22,7 @@ from gossamer.core.pinned import pinned_blocks
 from gossamer.core.seeding import torch_stream
 from gossamer.integrations import GossamerCallback
 from gossamer.methods import RECOMMENDED, build_method
-from gossamer.program.engine.step_rates import StepRates
+from gossamer.program.engine.step_figures import StepRates
 from harnesses.joining import coordinator_and_syncers
 from toy_device import sanitized
 

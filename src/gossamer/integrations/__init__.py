@@ -10,10 +10,12 @@ add the first one to an unedited program.
 
 Accelerate and Lightning Fabric need no callback: pass the results of `accelerator.prepare` or
 `fabric.setup` to `gm.join` or `run.use`.
+
+Each library has a folder, `hugging_face` and `lightning`; the modules beside them serve both.
 """
 
-from gossamer.integrations.hugging_face import GossamerCallback
-from gossamer.integrations.lightning import LightningCallback
+from gossamer.integrations.hugging_face.callback import GossamerCallback
+from gossamer.integrations.lightning.callback import LightningCallback
 from gossamer.program.trainer_run import TrainerRun
 
 __all__ = ["GossamerCallback", "LightningCallback", "TrainerRun"]

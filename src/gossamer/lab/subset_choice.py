@@ -15,7 +15,7 @@ from gossamer.cluster.storage.selection import read_label, select_models
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.program.ranks.site import ALONE
-from gossamer.program.state.parameters import plain_parts, unwrapped
+from gossamer.program.state.wrappers import plain_parts, unwrapped
 from gossamer.report.exporting import shapes_in
 from gossamer.runtime.identity.description import program_tensors_in
 from gossamer.runtime.measure.sensitivity import (

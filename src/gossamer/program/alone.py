@@ -2,14 +2,18 @@
 
 `AloneRun` offers the interface of a distributed run around plain training. It records the losses
 and saves the final model, but writes no checkpoints and exchanges nothing with other sites.
+`AloneSite` has its ranks.
 """
 
 import contextlib
+import json
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, Self
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
@@ -20,9 +24,9 @@ from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.methods.data_parallel import DataParallel
 from gossamer.notices import notify
-from gossamer.program.after_loop import AfterLoop, is_sharded, stop_watching
 from gossamer.program.alone_results import AloneResults
-from gossamer.program.alone_site import AloneSite
+from gossamer.program.ending.after_loop import AfterLoop, is_sharded, stop_watching
+from gossamer.program.ending.revision import Destination
 from gossamer.program.engine.closure import Closure
 from gossamer.program.engine.evaluation import (
     Evaluate,
@@ -32,46 +36,91 @@ from gossamer.program.engine.evaluation import (
     sums_of,
 )
 from gossamer.program.engine.setup import Optimizers, Schedulers
+from gossamer.program.loaders.batch_division import BatchDivision
 from gossamer.program.loop import LoopDriver
-from gossamer.program.loop_exit import (
-    is_clean_exit,
-    is_left_by_break,
-)
-from gossamer.program.options import (
-    NEEDS_ADDRESS,
-)
+from gossamer.program.loop_exit import is_clean_exit, is_left_by_break
+from gossamer.program.options import NEEDS_ADDRESS
 from gossamer.program.preparing import ProgramInputs
+from gossamer.program.projections.bounds import ProjectSetting
 from gossamer.program.ranks.site import named_parameters
-from gossamer.program.ranks.tensor_parallel import ranks_per_batch
-from gossamer.program.revision import Destination
+from gossamer.program.ranks.tensor_parallel import data_rank, ranks_per_batch
 from gossamer.program.run import Run
 from gossamer.program.schedule.loop_rates import LoopRates
 from gossamer.program.state.ema import Ema
-from gossamer.program.state.models import (
-    Models,
-    as_module,
-    outside_parameters,
-    with_outside,
-)
+from gossamer.program.state.models import Models, as_module, outside_parameters, with_outside
 from gossamer.program.state.optimizer import parameters_by_optimizer
-from gossamer.program.state.parameters import unwrapped
-from gossamer.program.state.projections import ProjectSetting
 from gossamer.program.state.user_state import Stateful
-from gossamer.program.state.zero_engines import (
-    is_engine,
-    optimizer_and_scheduler,
-)
+from gossamer.program.state.wrappers import unwrapped
+from gossamer.program.state.zero_engines import is_engine, optimizer_and_scheduler
 from gossamer.program.zero.projection import ZeroFunction
 from gossamer.runtime.measure.pooled import Sums
-from gossamer.runtime.membership.protocol import (
-    HeldOutLoss,
-)
+from gossamer.runtime.membership.protocol import HeldOutLoss, SiteData
 from gossamer.runtime.order.division import Batching, Division
 from gossamer.runtime.order.messages import Grant
 from gossamer.runtime.order.queue import QueueSettings, StepQueue
 
 ROUNDS = 10  # number of points in the loss curves; nothing is exchanged at a round's end
 _STEPS_QUEUED = 64
+
+
+class AloneSite:
+    """The `Sites` of a run with one site, and its collectives."""
+
+    is_alone = True
+    worker = 0
+    has_data_weights = False
+
+    def __init__(self, group: dist.ProcessGroup | None, seed: int) -> None:
+        self._group = group
+        self.seed = seed
+        self.model: nn.Module | None = None  # as the program has given it
+        self.division = BatchDivision()
+
+    @property
+    def size(self) -> int:
+        """The number of ranks; looked up on each use, as a Trainer makes its process group late."""
+        if dist.is_available() and dist.is_initialized():
+            return dist.get_world_size(self._group)
+        size = os.environ.get("WORLD_SIZE", "1")
+        if "RANK" in os.environ and size != "1":
+            raise ConfigError(
+                f"torchrun has started {size} processes, which have no process group; call "
+                f"`dist.init_process_group` before `gm.join`"
+            )
+        return 1
+
+    @property
+    def rank(self) -> int:
+        return dist.get_rank(self._group) if self.size > 1 else 0
+
+    def data_rank(self) -> tuple[int, int]:
+        return data_rank(self.model, self.rank, self.size)
+
+    def planned_sites(self) -> int:
+        return 1
+
+    def site_data(self, data: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
+        return (data,)
+
+    def of_all_ranks(self, value: Any) -> list[Any]:
+        # `all_gather_object` would unpickle, so each rank fills its own range of a sum.
+        text = list(json.dumps(value).encode() + b"\n")
+        own_sizes = [len(text) if rank == self.rank else 0 for rank in range(self.size)]
+        sizes = self.all_reduce(own_sizes)
+        before = int(sum(sizes[: self.rank]))
+        after = int(sum(sizes[self.rank + 1 :]))
+        joined = bytes(map(int, self.all_reduce([0] * before + text + [0] * after)))
+        return [json.loads(line) for line in joined.splitlines()]
+
+    def all_reduce(self, values: Sequence[float]) -> Sequence[float]:
+        """Return `values` summed over all ranks."""
+        if self.size == 1:
+            return values
+        has_gloo = "gloo" in dist.get_backend_config(self._group)
+        device = "cpu" if has_gloo else torch.accelerator.current_accelerator()
+        sums = torch.tensor(values, dtype=torch.float64, device=device)
+        dist.all_reduce(sums, group=self._group)
+        return sums.tolist()
 
 
 class AloneRun(Run):

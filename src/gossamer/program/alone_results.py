@@ -25,12 +25,12 @@ from gossamer.core.run_files import SUMMARY, UNREVISED_MODEL, worker_name
 from gossamer.errors import ConfigError
 from gossamer.events import Boundary, ProcessTotals
 from gossamer.notices import notify
+from gossamer.program.ending.saving import save_user_model
 from gossamer.program.events import ListenerThread
-from gossamer.program.job import save_user_model
 from gossamer.program.ranks.site import named_parameters
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.models import tensors_to_save
-from gossamer.program.zero.outline import is_partitioned, partitioned_state
+from gossamer.program.zero.parameters import is_partitioned, partitioned_state
 from gossamer.runtime.measure.overshoot import overshoot_warning
 from gossamer.runtime.measure.pooled import Sums
 from gossamer.runtime.membership.protocol import HeldOutLoss

@@ -24,10 +24,10 @@ from gossamer.core.debug_log import start_debug_log
 from gossamer.core.loader_signals import shield_loaders
 from gossamer.methods.base import Method
 from gossamer.program.alone import AloneRun
+from gossamer.program.ending.finished_runs import check_launched
 from gossamer.program.engine.evaluation import Evaluate, check_evaluate
 from gossamer.program.engine.setup import Optimizers, Predict, Schedulers
 from gossamer.program.events import ListenerThread
-from gossamer.program.finished_runs import check_launched
 from gossamer.program.options import (
     Options,
     check_given_address,
@@ -40,13 +40,13 @@ from gossamer.program.options import (
     method_of_run,
     trains_alone,
 )
+from gossamer.program.projections.bounds import ProjectArgument, checked_project
 from gossamer.program.ranks.process_group import site_of
 from gossamer.program.ranks.site import Site
 from gossamer.program.run import Run
-from gossamer.program.site_run import SiteRun, leave_abandoned
+from gossamer.program.site.site_run import SiteRun, leave_abandoned
 from gossamer.program.state.models import Models
 from gossamer.program.state.parameters import MasterWeights
-from gossamer.program.state.projections import ProjectArgument, checked_project
 from gossamer.program.state.user_state import Stateful
 from gossamer.program.state.zero_engines import group_of
 from gossamer.runtime.membership.settings import Interval, StateOn

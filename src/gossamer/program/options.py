@@ -29,9 +29,9 @@ from gossamer.notices import notify
 from gossamer.program.engine.evaluation import Evaluate
 from gossamer.program.engine.setup import Predict
 from gossamer.program.events import ListenerThread
+from gossamer.program.projections.bounds import ProjectSetting
 from gossamer.program.ranks.site import Site
 from gossamer.program.state.parameters import MasterWeights
-from gossamer.program.state.projections import ProjectSetting
 from gossamer.runtime.membership.protocol import LONGEST_BUSY_S, Message, RunSettings
 from gossamer.runtime.membership.settings import Interval, StateOn, parse_interval
 from gossamer.runtime.membership.spec import Moments, SharedSettings

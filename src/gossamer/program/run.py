@@ -17,7 +17,7 @@ from gossamer.cluster.process.logged import checked_values
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.notices import notify
-from gossamer.program.after_loop import AfterLoop
+from gossamer.program.ending.after_loop import AfterLoop
 from gossamer.program.engine.closure import Closure
 from gossamer.program.engine.setup import Optimizers, Schedulers
 from gossamer.program.loaders import PreparedLoader

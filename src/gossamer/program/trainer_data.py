@@ -20,15 +20,14 @@ from gossamer.program.alone import AloneRun
 from gossamer.program.loaders.batch_division import BatchDivision, MicroBatchLimit
 from gossamer.program.loaders.comparison import sample_of, sample_of_loader
 from gossamer.program.loaders.coupling import TrainingPass, micro_batch_limit
-from gossamer.program.loaders.equal_batches import batch_groups
-from gossamer.program.loaders.rank_parts import collate_differently
+from gossamer.program.loaders.rank_parts import batch_groups, collate_differently
 from gossamer.program.loaders.sampling import has_plain_batches, replicas_of
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader
 from gossamer.program.loop import next_epoch
 from gossamer.program.ranks.site import notify_of_site
 from gossamer.program.run import Run
-from gossamer.program.site_run import SiteRun
+from gossamer.program.site.site_run import SiteRun
 from gossamer.program.trainer_site import is_site
 
 

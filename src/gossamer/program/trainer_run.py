@@ -21,11 +21,10 @@ from gossamer.printing import tensors_named
 from gossamer.program.alone import AloneRun
 from gossamer.program.options import allowance_s
 from gossamer.program.run import Run
-from gossamer.program.site_run import SiteRun
+from gossamer.program.site.site_run import SiteRun
 from gossamer.program.state.optimizer import parameters_by_optimizer
-from gossamer.program.trainer_best import StoredBest
+from gossamer.program.trainer_best import GradientCheck, StoredBest
 from gossamer.program.trainer_data import TrainerData
-from gossamer.program.trainer_gradients import GradientCheck
 from gossamer.program.trainer_site import TrainerSite, is_site
 from gossamer.runtime.membership.protocol import HeldOutLoss
 from gossamer.training.layout import plain_name

@@ -7,7 +7,7 @@ from gossamer.cluster.process.evaluation import DELIVERY_S
 from gossamer.cluster.process.run_end import finished_workers
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.program.run import Run
-from gossamer.program.site_run import SiteRun
+from gossamer.program.site.site_run import SiteRun
 from gossamer.program.state.parameters import UserParameters
 from gossamer.runtime.measure.pooled import Sums
 from gossamer.runtime.membership.protocol import HeldOutLoss

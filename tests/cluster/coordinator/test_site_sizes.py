@@ -13,7 +13,7 @@ from gossamer.cluster.changes import check_changes
 from gossamer.cluster.coordinator.site_sizes import SiteSizes
 from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
 from gossamer.errors import ConfigError
-from gossamer.program.own_data import described, examples_in
+from gossamer.program.site.registration import described_own_data, examples_in
 from gossamer.runtime.membership.protocol import JoinRequest, OwnData
 from gossamer.runtime.membership.spec import EventRefused
 from gossamer.runtime.membership.state_machine import Membership
@@ -83,8 +83,8 @@ def test_the_size_of_an_unprepared_loader_is_what_its_site_reads():
     assert examples_in([DataLoader(range(40), 3)], ranks=1) == 40
     assert examples_in([quarter], ranks=2) == 20
     with pytest.raises(ConfigError, match="a list such as"):
-        described(examples_in([iter(())], ranks=1), "size", gm.DiLoCo(), is_implied=False)
-    own, warning = described(None, None, gm.DiLoCo(), is_implied=True)
+        described_own_data(examples_in([iter(())], ranks=1), "size", gm.DiLoCo(), is_implied=False)
+    own, warning = described_own_data(None, None, gm.DiLoCo(), is_implied=True)
     assert own.implies_size and "a list such as" in warning
 
 

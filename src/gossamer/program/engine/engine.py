@@ -15,7 +15,6 @@ from torch import Tensor
 
 from gossamer.core.streams import finish_queued
 from gossamer.notices import notify
-from gossamer.program.engine.first_loss import FirstLoss
 from gossamer.program.engine.handoff import (
     Answer,
     EndOfPart,
@@ -25,13 +24,15 @@ from gossamer.program.engine.handoff import (
 )
 from gossamer.program.engine.inbox import Inbox
 from gossamer.program.engine.loop_checks import LoopChecks
-from gossamer.program.engine.loss_check import LossSpan
+from gossamer.program.engine.losses import FirstLoss, LossSpan
 from gossamer.program.engine.proxy import EngineProxy
 from gossamer.program.engine.queries import Queries
-from gossamer.program.engine.sample_counts import SampleCounts
 from gossamer.program.engine.setup import EngineSetup
-from gossamer.program.engine.step_rates import StepRates
+from gossamer.program.engine.step_figures import SampleCounts, StepRates
 from gossamer.program.engine.weight_sync import WeightSync
+from gossamer.program.projections.bounds import GivenProjection, Projections
+from gossamer.program.projections.pruning import ZeroMasks
+from gossamer.program.projections.search import ProjectionSearch
 from gossamer.program.ranks.commands import (
     CallEvaluate,
     Conclude,
@@ -48,15 +49,12 @@ from gossamer.program.ranks.commands import (
 )
 from gossamer.program.ranks.site import raisable
 from gossamer.program.schedule.loop_scaling import LoopScaling
+from gossamer.program.state.batch_norm import RecentBatches
 from gossamer.program.state.ema import EmaObserver
-from gossamer.program.state.generators import GlobalGenerators
 from gossamer.program.state.observer import WeightObserver
 from gossamer.program.state.optimizer import UserMoments, UserOptimizer
-from gossamer.program.state.projection_search import ProjectionSearch
-from gossamer.program.state.projections import GivenProjection, Projections
-from gossamer.program.state.recent_batches import RecentBatches
+from gossamer.program.state.user_state import GlobalGenerators
 from gossamer.program.state.write_checks import AverageChecks
-from gossamer.program.state.zero_masks import ZeroMasks
 from gossamer.program.zero.parameters import ZeroParameters
 from gossamer.program.zero.projection import ZeroProjection
 from gossamer.runtime.participant import Stopped

@@ -21,7 +21,7 @@ from gossamer.cluster.storage.user_state import StateSource
 from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.errors import GossamerError, Interrupted, TooLate
 from gossamer.notices import notify
-from gossamer.program.engine.loss_check import LossSpan
+from gossamer.program.engine.losses import LossSpan
 from gossamer.program.ranks.commands import Request
 from gossamer.runtime.participant import Stopped
 from gossamer.training.replica import TrainReport

@@ -18,7 +18,7 @@ from gossamer.program.engine.handoff import (
     Trained,
     WorkerCalls,
 )
-from gossamer.program.engine.loss_check import LossCheck
+from gossamer.program.engine.losses import LossCheck
 from gossamer.program.engine.setup import EngineSetup
 from gossamer.program.ranks.commands import (
     CallEvaluate,

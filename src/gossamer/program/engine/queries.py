@@ -1,13 +1,20 @@
-"""Answers the method's requests that need no training, such as for an evaluation or a state."""
+"""Answers the method's requests that need no training, such as for an evaluation or a state.
 
-from collections.abc import Callable, Iterator
+A Trainer evaluates and saves the global weights, as a candidate for its best model (`MergedModel`).
+A site's own weights have steps that no merge has averaged, and are noisier than the global ones.
+Those serve only if each fragment was merged since the evaluation before. Otherwise the score would
+stand still while training goes on, and early stopping would end the run.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import assert_never
 
-from torch import nn
+from torch import Tensor, nn
 
 from gossamer.cluster.storage.user_state import StateSource
+from gossamer.comm.mixing.anchored_average import Anchored
 from gossamer.core.tensors import is_finite
 from gossamer.errors import ConfigError
 from gossamer.program.engine.evaluation import (
@@ -16,12 +23,11 @@ from gossamer.program.engine.evaluation import (
     over_ranks,
     sums_of,
 )
-from gossamer.program.engine.handoff import (
-    Handoff,
-)
-from gossamer.program.engine.merged_model import MergedModel
+from gossamer.program.engine.handoff import Handoff
 from gossamer.program.engine.setup import EngineSetup
 from gossamer.program.engine.weight_sync import WeightSync
+from gossamer.program.projections.bounds import Projections
+from gossamer.program.projections.pruning import ZeroMasks
 from gossamer.program.ranks.commands import (
     CallEvaluate,
     CallPredict,
@@ -36,15 +42,47 @@ from gossamer.program.ranks.commands import (
     RenewStatistics,
     SaveUserState,
 )
-from gossamer.program.ranks.site import notify_of_site
+from gossamer.program.ranks.site import Site, notify_of_site
+from gossamer.program.state.batch_norm import NOT_RENEWED, RecentBatches
 from gossamer.program.state.models import changed_names, tensors_to_save
-from gossamer.program.state.parameters import unwrapped
-from gossamer.program.state.projections import Projections
-from gossamer.program.state.recent_batches import NOT_RENEWED, RecentBatches
-from gossamer.program.state.zero_masks import ZeroMasks
+from gossamer.program.state.parameters import UserParameters
+from gossamer.program.state.wrappers import unwrapped
 from gossamer.runtime.measure.pooled import Sums
 from gossamer.training.model_tensors import persistent_buffers
 from gossamer.training.replica import Replica
+
+
+class MergedModel:
+    """A copy of the global weights, as updates may arrive between an evaluation and its save.
+
+    Attributes:
+        share: this rank's part in host memory; None while the site's own weights are used.
+    """
+
+    def __init__(self) -> None:
+        self.share: Tensor | None = None
+        self._versions: Sequence[int] = ()  # at the previous evaluation
+        self._is_decided = False  # in this step, which may have several evaluations
+
+    def hold(self, anchored: Anchored | None, values: UserParameters, site: Site) -> None:
+        """Copy rank 0's global weights if they are new; all ranks must call this."""
+        if self._is_decided:
+            return
+        self._is_decided = True
+        is_new = False
+        if anchored is not None:
+            versions = anchored.record.versions
+            earlier = self._versions or [0] * len(versions)
+            is_new = all(now > then for now, then in zip(versions, earlier, strict=True))
+            self._versions = versions
+        if site.sum([is_new])[0]:
+            whole = values.whole if anchored is None else anchored.anchor
+            self.share = values.share_of(whole).to("cpu", copy=True)
+
+    def release(self) -> None:
+        """Free the copy, as training goes on."""
+        self.share = None
+        self._is_decided = False
 
 
 @dataclass(frozen=True)

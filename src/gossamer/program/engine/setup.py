@@ -13,15 +13,16 @@ from torch import Tensor, nn
 from gossamer.cluster.process.position import Position
 from gossamer.errors import ConfigError
 from gossamer.program.engine.evaluation import Evaluate
+from gossamer.program.projections.bounds import ProjectSetting
 from gossamer.program.ranks.site import ALONE, Site
 from gossamer.program.schedule.loop_rates import LoopRates
 from gossamer.program.schedule.run_length import RunLength
 from gossamer.program.state.ema import Ema
 from gossamer.program.state.optimizer import KeepsSchedule, UserOptimizer
-from gossamer.program.state.parameters import MasterWeights, UserParameters, unwrapped
-from gossamer.program.state.projections import ProjectSetting
+from gossamer.program.state.parameters import MasterWeights, UserParameters
 from gossamer.program.state.state_device import ANYWHERE, StatePlace
 from gossamer.program.state.user_state import UserState
+from gossamer.program.state.wrappers import unwrapped
 from gossamer.program.state.zero_engines import is_engine
 from gossamer.program.zero.optimizer import ZeroOptimizer
 from gossamer.program.zero.parameters import ZeroParameters

@@ -35,7 +35,7 @@ from gossamer.errors import ConfigError
 from gossamer.program.engine.engine import UserEngine
 from gossamer.program.engine.exchange import Exchange
 from gossamer.program.engine.handoff import Answer, EngineRequest, Findings
-from gossamer.program.engine.loss_check import LossSpan
+from gossamer.program.engine.losses import LossSpan
 from gossamer.program.engine.proxy import OVERWRITTEN, EngineProxy
 from gossamer.program.engine.setup import EngineSetup
 from gossamer.program.ranks.commands import (

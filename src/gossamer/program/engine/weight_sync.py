@@ -11,12 +11,12 @@ from itertools import chain
 
 from gossamer.core.run_files import KEPT_ZEROS
 from gossamer.program.engine.setup import EngineSetup
+from gossamer.program.projections.pruning import PrunedWeights
 from gossamer.program.ranks.tensor_parallel import ranks_per_batch
 from gossamer.program.state.copies import CopyCheck
 from gossamer.program.state.kept_state import KeptState
 from gossamer.program.state.models import models_by_folder
 from gossamer.program.state.own_buffers import OwnBufferSearch
-from gossamer.program.state.pruned_weights import PrunedWeights
 from gossamer.runtime.identity.description import SETTINGS
 from gossamer.stored.programs import FOLDERS
 from gossamer.training.replica import Replica

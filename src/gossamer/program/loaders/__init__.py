@@ -11,10 +11,10 @@ in the code). A prepared loader turns these positions into the user's batches.
 - `iterable_loader` reads any other iterable in full, and picks its items by number (`numbered`).
 - `user_loader` unwraps and copies the user's `DataLoader`.
 - `batch_division` lowers a site's accumulation and micro-batch; `coupling` measures whether the
-  latter may shrink, without the model's randomness (`fixed_noise`).
+  latter may shrink.
 - `comparison` tells whether sites or ranks have the same data, and `marks` how much of it.
-- `rank_parts` detects data that the program has already divided over its ranks.
-- `equal_batches` detects ranks that get equal batches from a Trainer's loader.
+- `rank_parts` detects data that the program has already divided over its ranks, and ranks that get
+  equal batches from a Trainer's loader.
 """
 
 from collections.abc import Iterator

@@ -28,9 +28,9 @@ from gossamer.program.loaders.sampling import (
     spare_copy,
 )
 from gossamer.program.loaders.shard_readers import shards_in
+from gossamer.program.loaders.shards import repeatable
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.loaders.user_loader import UserLoader, start_on_cpu
-from gossamer.program.loaders.web_shards import repeatable
 from gossamer.runtime.membership.fingerprints import Fingerprint
 from gossamer.runtime.membership.protocol import SAMPLED, DataSample
 from gossamer.runtime.order.permutation import shuffled

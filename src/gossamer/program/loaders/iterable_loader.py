@@ -2,6 +2,10 @@
 
 A site cannot seek in such data, so every site reads all of it, and skips the other sites' items.
 The n-th item is position (*place*) n of the run's data order.
+
+An iterable that shuffles with the global CPU RNGs must have the same order at all sites, but the
+training loop's RNG state differs between sites and after restarts. So a private state is swapped in
+while the iterable is read.
 """
 
 import itertools
@@ -9,7 +13,7 @@ import random
 import zlib
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -27,11 +31,10 @@ from gossamer.program.loaders.map_loader import KeyedLoader
 from gossamer.program.loaders.numbered import NumberedItems, map_leaves
 from gossamer.program.loaders.prepared import LoaderRun
 from gossamer.program.loaders.sampling import replicas_of, sampler_at, stock_name
+from gossamer.program.loaders.shards import repeatable
 from gossamer.program.loaders.stream_loader import StreamLoader
 from gossamer.program.loaders.streams import in_turn, length_of, set_pass
-from gossamer.program.loaders.swapped_generators import SwappedGenerators, generator_checksums
 from gossamer.program.loaders.user_loader import UserLoader, start_on_cpu
-from gossamer.program.loaders.web_shards import repeatable
 from gossamer.runtime.membership.protocol import DataSample, SiteData
 from gossamer.runtime.order.queue import QueuedStep, StepQueue
 from gossamer.runtime.order.ranges import Ranges
@@ -39,6 +42,52 @@ from gossamer.runtime.order.ranges import Ranges
 _CHUNK = 32  # examples from one loader worker at a time; fixed, as sites' batch sizes may differ
 _SETTINGS = ("worker_init_fn", "multiprocessing_context", "persistent_workers", "timeout")
 _FAR_STEPS = 100  # skipping the data of more global steps than this is announced to the user
+
+
+def _states() -> tuple[Any, Any, torch.Tensor]:
+    return random.getstate(), np.random.get_state(), torch.get_rng_state()
+
+
+def generator_checksums() -> list[int]:
+    """Return checksums of the states of the global RNGs of Python, NumPy and PyTorch (CPU)."""
+    of_python, of_numpy, of_torch = _states()
+    return [zlib.crc32(repr(state).encode()) for state in (of_python, of_numpy, of_torch.tolist())]
+
+
+class SwappedGenerators:
+    """A private state of the global CPU RNGs, which is swapped in while data is read.
+
+    Args:
+        seeds: for the RNGs of Python, NumPy and PyTorch; None disables seeding and swapping.
+    """
+
+    def __init__(self, seeds: Sequence[int] | None) -> None:
+        self._seeds = seeds
+        self._other = _states()
+
+    def seed(self) -> None:
+        """Seed the global RNGs; call it inside `in_place`, so that it seeds the private state."""
+        if self._seeds is not None:
+            of_python, of_numpy, of_torch = (seed % (1 << 32) for seed in self._seeds)
+            random.seed(of_python)
+            np.random.seed(of_numpy)
+            torch.default_generator.manual_seed(of_torch)
+
+    @contextmanager
+    def in_place(self) -> Iterator[None]:
+        """Within the block, replace the global RNGs' states with this object's private ones."""
+        self._swap()
+        try:
+            yield
+        finally:
+            self._swap()
+
+    def _swap(self) -> None:
+        if self._seeds is not None:
+            (of_python, of_numpy, of_torch), self._other = self._other, _states()
+            random.setstate(of_python)
+            np.random.set_state(of_numpy)
+            torch.set_rng_state(of_torch)
 
 
 class _Itself:

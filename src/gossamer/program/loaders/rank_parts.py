@@ -1,7 +1,13 @@
-"""Data that a program has divided over its ranks must not be divided over them again.
+"""Finds out which ranks of a site read the same data, and which have parts of their own.
 
-Programs do that in countless ways, so the ranks compare samples of what their loaders yield. They
-read with one seed, and without the divisions that the run replaces, such as a DistributedSampler's.
+Data that a program has divided over its ranks must not be divided over them again. Programs do that
+in countless ways, so the ranks compare samples of what their loaders yield. They read with one
+seed, and without the divisions that the run replaces, such as a DistributedSampler's
+(`with_rank_parts`).
+
+Sequence-parallel ranks get equal batches from a Trainer's loader, and each computes a part. Nothing
+in the model shows that, so the ranks compare how their loaders would begin without Gossamer: with
+their own seeds, and with their own divisions over ranks (`batch_groups`).
 """
 
 from collections.abc import Callable
@@ -11,6 +17,7 @@ from typing import Any
 from gossamer.cluster.coordinator.declarations import difference
 from gossamer.notices import notify
 from gossamer.program.loaders.comparison import (
+    sample_as_alone,
     sample_of_collation,
     sample_of_loader,
     sample_or_warn,
@@ -57,3 +64,26 @@ def collate_differently(
     by_rank = dict(of_all_ranks([rank, sample.model_dump_json()]))
     first, *others = map(DataSample.model_validate_json, by_rank.values())
     return any(other.order == first.order and difference(first, other) for other in others)
+
+
+def batch_groups(user: UserLoader, of_all_ranks: Callable[[Any], list[Any]]) -> list[int]:
+    """Return each rank's group, numbered from 0; the ranks of one group get equal batches.
+
+    A rank whose data cannot be compared is a group of its own. All ranks must call this.
+    """
+    own = sample_or_warn(lambda: sample_as_alone(user))
+    texts = of_all_ranks(None if own is None else own.model_dump_json())
+    firsts: list[DataSample | None] = []  # the sample of each group's first rank
+    groups = []
+    for text in texts:
+        sample = None if text is None else DataSample.model_validate_json(text)
+        alike = (group for group, first in enumerate(firsts) if _are_equal(first, sample))
+        group = next(alike, len(firsts))
+        if group == len(firsts):
+            firsts.append(sample)
+        groups.append(group)
+    return groups
+
+
+def _are_equal(one: DataSample | None, other: DataSample | None) -> bool:
+    return one is not None and other is not None and not difference(one, other)

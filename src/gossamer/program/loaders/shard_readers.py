@@ -18,9 +18,8 @@ from torch.utils.data._utils import worker as loader_process
 from gossamer.cluster.process.global_generators import preserved_generators
 from gossamer.core.private import set_private
 from gossamer.errors import ConfigError
-from gossamer.program.loaders.shards import DatasetsShards, LitShards, Shards
+from gossamer.program.loaders.shards import DatasetsShards, LitShards, Shards, WebShards
 from gossamer.program.loaders.user_loader import UserLoader, is_of
-from gossamer.program.loaders.web_shards import WebShards
 from gossamer.runtime.order.ranges import NONE, Ranges
 from gossamer.runtime.order.stream_places import SLOT, rest_of_slot, slot_of
 

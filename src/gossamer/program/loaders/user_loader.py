@@ -2,6 +2,9 @@
 
 The loader's class, settings and wrappers (Accelerate, Fabric, prefetchers) must stay. So this
 module finds the innermost `DataLoader`, and copies it with another sampler.
+
+The loader of `deepspeed.initialize(training_data=...)` is first converted to a plain `DataLoader`,
+whose sampler the run can replace.
 """
 
 import copy
@@ -15,10 +18,27 @@ from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampl
 
 from gossamer.core.private import set_private
 from gossamer.errors import ConfigError
-from gossamer.program.loaders.zero_loader import as_data_loader
 
 _SETTINGS = ("batch_size", "drop_last", "collate_fn", "num_workers", "pin_memory")
 _MAY_ITERATE = ("_iterator", "dataset", "sampler", "batch_sampler")  # a copy replaces these
+
+
+def as_data_loader(given: Any) -> Any:
+    """Return a `DataLoader` equivalent to a `DeepSpeedDataLoader`; other objects unchanged.
+
+    A DeepSpeed loader with curriculum learning is also returned unchanged.
+    """
+    if type(given).__name__ != "DeepSpeedDataLoader" or given.curriculum_learning_enabled:
+        return given
+    return DataLoader(
+        given.dataset,
+        given.batch_size,
+        sampler=given.data_sampler,
+        num_workers=given.num_local_io_workers,
+        collate_fn=given.collate_fn,
+        pin_memory=given.pin_memory,
+        drop_last=given.dataloader_drop_last,
+    )
 
 
 def shallow_copy(original: Any) -> Any:

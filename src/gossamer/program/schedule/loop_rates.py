@@ -19,12 +19,11 @@ from gossamer.notices import notify
 from gossamer.program.ranks.commands import WorkerState
 from gossamer.program.ranks.site import Site, notify_of_site
 from gossamer.program.schedule.hyperparameters import Hyperparameters, overruled_warning
+from gossamer.program.schedule.lengths import EpochPlan, ScheduleClock
 from gossamer.program.schedule.rate_checks import DriftCheck, call_before_steps
 from gossamer.program.schedule.run_length import RunLength
-from gossamer.program.schedule.schedule_clock import ScheduleClock
 from gossamer.program.schedule.schedule_pacing import PacedSchedule
 from gossamer.program.schedule.scheduler_kinds import stated_length
-from gossamer.program.schedule.schedules import EpochPlan
 from gossamer.program.state.optimizer import UserOptimizer, UserSchedule, groups_of
 from gossamer.runtime.membership.protocol import (
     GROUPS_REPORTED,

@@ -12,10 +12,9 @@ from typing import Any
 from gossamer.program.loaders import PreparedLoader
 from gossamer.program.loaders.streams import length_of
 from gossamer.program.ranks.site import ALONE
+from gossamer.program.schedule.lengths import EpochPlan, MadeFor, ScheduleClock, evaluate_within
 from gossamer.program.schedule.loop_rates import LoopRates
-from gossamer.program.schedule.schedule_clock import ScheduleClock
 from gossamer.program.schedule.scheduler_kinds import calls_by_wrapper, schedulers_in
-from gossamer.program.schedule.schedules import EpochPlan, MadeFor, evaluate_within
 from gossamer.program.state.optimizer import UserOptimizer, UserSchedule
 from gossamer.program.state.zero_engines import is_engine
 

@@ -18,8 +18,7 @@ from typing import Any
 
 from gossamer.errors import ConfigError
 from gossamer.program.schedule.call_counts import OVERFLOWS_MAX, CallCount, Progress
-from gossamer.program.schedule.metric_agreement import MetricAgreement
-from gossamer.program.schedule.pooled_metrics import PooledMetrics
+from gossamer.program.schedule.metric_agreement import MetricAgreement, PooledMetrics
 from gossamer.program.schedule.scheduler_kinds import (
     count_of,
     is_at_end,

@@ -14,8 +14,7 @@ from weakref import WeakValueDictionary
 import torch
 
 from gossamer.program.schedule.call_counts import CallCount, Progress
-from gossamer.program.schedule.metric_agreement import Arguments, MetricAgreement
-from gossamer.program.schedule.pooled_metrics import PooledMetrics
+from gossamer.program.schedule.metric_agreement import Arguments, MetricAgreement, PooledMetrics
 from gossamer.program.schedule.scheduler_kinds import accepts, needs_metric, stepping_method
 
 _watched: WeakValueDictionary[tuple[int, str], WatchedScheduler] = WeakValueDictionary()

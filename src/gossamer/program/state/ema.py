@@ -4,29 +4,267 @@ Averaging EMAs between sites like buffers would be most of each round's traffic.
 updates its EMAs from its own weights, which follow the run's, and they are merged only at the end
 (`gossamer.runtime.transfer.final_ema`). Checkpoints get them as named tensors in `Replica.kept`,
 and so may joining workers.
+
+An EMA should average over as many examples as when the program trains on its own. If one step of a
+site stands for k steps of the standalone program, it would span k times as many. So its decay d is
+raised to the power k during the run (`Decay`).
+
+A decay in the program's own code cannot be set. But an update moves the average by the share 1 - d
+of its way to the weights, so d can be measured (`MeasuredDecay`). Moving it on by 1 - d ** (k - 1)
+of the remaining way makes that an update with the decay d ** k. Only a steady share is corrected.
+One that falls with the number of updates, as in a warm-up or a uniform average, spans the same part
+of the run whatever its steps.
+
+Each tensor of a new EMA is a copy of one of the model's (`origins_of`). An EMA need not have the
+model's names, and many initial values are equal, such as all norms' ones. But it has the model's
+order, so each tensor is sought after the original of the one before.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+import inspect
+import math
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
+from itertools import chain, pairwise
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.swa_utils import AveragedModel, get_ema_avg_fn, get_ema_multi_avg_fn
 
 from gossamer.core.run_files import EMA_STEPS, EMA_WEIGHTS
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, local_part, named_parameters, notify_of_site
-from gossamer.program.state.ema_decay import Decay, decay_of, is_uniform
-from gossamer.program.state.ema_measurement import MeasuredDecay
-from gossamer.program.state.ema_origins import named_tensors, origins_of
-from gossamer.program.state.models import apart_from, originals_of
+from gossamer.program.state.models import Sample, apart_from, originals_of, samples_of
 from gossamer.program.state.observer import WeightObserver
-from gossamer.program.state.parameters import unwrapped
+from gossamer.program.state.parameters import sampled
+from gossamer.program.state.wrappers import unwrapped
 from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import unusual_kind
 
+_ATTRIBUTES = ("decay", "beta")  # the first in timm, diffusers and torch-ema; then ema-pytorch
+_FUNCTIONS: dict[str, Callable[[float], object]] = {
+    "avg_fn": get_ema_avg_fn,
+    "multi_avg_fn": get_ema_multi_avg_fn,
+}
+Pairs = Sequence[tuple[Tensor, Tensor]]
+"""This rank's part of each tensor of an average, and of the weights that it follows."""
+
+_AGE_RATIO = 1.1  # between measurements, which wait for the device
+_STEADY = 0.03  # a third of that by which the share 1 / n falls between them
+_PERIOD_MAX = 64  # steps between updates; rarer ones may be those of epochs
+_ALIKE = 0.5  # of the median share, as rounding blurs that of a single tensor
 _SMOOTHING_STEPS = 4  # the run's step advances in jumps, and a decay should not
+
+
+@dataclass
+class Decay:
+    """Overrides and restores the attribute that holds the decay of an EMA object.
+
+    Args:
+        alone: the decay that the program configured.
+        make: converts a decay to the attribute's value, which may be an averaging function.
+    """
+
+    ema: Any
+    attribute: str
+    alone: float
+    make: Callable[[float], object] = float
+
+    def __post_init__(self) -> None:
+        self._written = getattr(self.ema, self.attribute)
+        has_state = hasattr(type(self.ema), "state_dict")
+        self._is_in_state = has_state and self.attribute in self.ema.state_dict()
+
+    def raise_to(self, power: float) -> bool:
+        """Set the EMA's decay to the configured decay raised to `power`.
+
+        Returns False, and sets nothing, if the program has changed the attribute itself.
+        """
+        if getattr(self.ema, self.attribute) != self._written:
+            return False
+        self._written = self.make(self.alone**power)
+        self.write()
+        return True
+
+    def write(self) -> None:
+        """Write the adjusted decay to the EMA; needed again after its `load_state_dict`."""
+        setattr(self.ema, self.attribute, self._written)
+        if self._is_in_state:
+            self.ema.state_dict = self._state_alone
+
+    def restore(self) -> None:
+        """Restore the EMA's original decay and `state_dict` method."""
+        self.raise_to(1)
+        if self._is_in_state:
+            vars(self.ema).pop("state_dict", None)
+
+    def _state_alone(self) -> dict[str, Any]:
+        """Return the EMA's state dict with the original decay in place of the adjusted one.
+
+        Otherwise a restart from that state would adjust the decay a second time.
+        """
+        state = dict(type(self.ema).state_dict(self.ema))
+        state.pop("state_dict", None)  # if the state is all attributes
+        return state | {self.attribute: self.alone}
+
+
+class UniformAverage:
+    """The base of Gossamer's own views of averages that have no decay."""
+
+
+def is_uniform(average: object) -> bool:
+    """Return whether an average weights all updates alike, as SWA does, and so has no decay."""
+    if isinstance(average, AveragedModel):
+        return not (average.avg_fn or average.multi_avg_fn)
+    return isinstance(average, UniformAverage)
+
+
+def decay_of(ema: object) -> Decay | None:
+    """Return a handle to an EMA's decay; None if it cannot be set, as when the loop computes it."""
+    attributes = getattr(ema, "__dict__", {})
+    if not isinstance(ema, AveragedModel):
+        numbers = {name: value for name, value in attributes.items() if type(value) is float}
+        found = next((name for name in _ATTRIBUTES if 0 < numbers.get(name, 0) < 1), None)
+        # An EMA that has stored `1 - decay` would not follow the attribute.
+        if found is None or any(
+            1 - attributes[found] == numbers[n] for n in numbers.keys() - {found}
+        ):
+            return None
+        return Decay(ema, found, attributes[found])
+    for name, make in _FUNCTIONS.items():
+        if getattr(attributes[name], "__qualname__", "").startswith(f"{make.__name__}."):
+            decay = inspect.getclosurevars(inspect.unwrap(attributes[name])).nonlocals.get("decay")
+            return Decay(ema, name, decay, make) if isinstance(decay, float) else None
+    return None
+
+
+class MeasuredDecay:
+    """Measures two consecutive updates of an average now and then, and corrects the others.
+
+    Args:
+        add: sums numbers over the site's ranks, which must all make the same calls.
+
+    Attributes:
+        skips_steps: the loop updates the average with a steady decay, but only every few steps.
+        is_rare: it does so seldom; once in an epoch, that needs no adjustment.
+    """
+
+    def __init__(self, add: Callable[[list[float]], list[float]]) -> None:
+        self._add = add
+        self._before: Sequence[Tensor] = ()  # samples, while an update is being measured
+        self._first: float | None = None  # the share of a measurement's first update
+        self._earlier = math.nan  # the share in the measurement before
+        self._due_age = 0
+        self._share = 0.0
+        self._followers: list[int] = []  # the pairs that move by that share, if it is steady
+        self._lone: tuple[float, int] | None = None  # share and age of an update beside a pause
+        self.skips_steps = False
+        self.is_rare = False
+
+    def is_due(self, age: int) -> bool:
+        """Return whether `after_update` has anything to do after this number of updates."""
+        return bool(self._followers) or age >= self._due_age
+
+    @torch.no_grad()
+    def after_update(self, pairs: Pairs, age: int, power: float) -> None:
+        """Make the loop's update, which is the average's `age`-th, count as `power` updates."""
+        if self._before and self._first is None:
+            self._first = float(self._shares(pairs).nanmedian())
+        elif self._before and self._first is not None:
+            shares = self._shares(pairs)
+            self._judge(self._first, shares)
+            self._judge_pauses(self._first, float(shares.nanmedian()), age)
+            self._first = None
+            self._due_age = age if self._lone else math.ceil(_AGE_RATIO * age)
+        further = 1 - (1 - self._share) ** max(0.0, power - 1)
+        for average, weights in map(pairs.__getitem__, self._followers):
+            average.lerp_(weights.to(average), further)
+        self._before = _samples([own for own, _ in pairs]) if age >= self._due_age else ()
+
+    def _shares(self, pairs: Pairs) -> Tensor:
+        """Return the share of its way that each tensor has moved; NaN if it had none to go."""
+        averages, weights = map(_samples, zip(*pairs, strict=True))
+        products = []
+        for old, new, goal in zip(self._before, averages, weights, strict=True):
+            way = goal - old
+            products += [float(torch.dot(new - old, way)), float(torch.dot(way, way))]
+        moved, distance = self._before[0].new_tensor(self._add(products)).view(-1, 2).T
+        return torch.div(moved, distance)
+
+    def _judge(self, first: float, shares: Tensor) -> None:
+        share = float(shares.nanmedian())
+        others = first, self._earlier
+        is_steady = 0 < share < 1 and all(abs(own - share) < _STEADY * share for own in others)
+        # The loop may copy some tensors, or leave them out.
+        follows = (shares - share).abs() < _ALIKE * share
+        self._followers = follows.nonzero().view(-1).tolist() if is_steady else []
+        self._share = share if is_steady else 0.0
+        self._earlier = share
+
+    def _judge_pauses(self, first: float, second: float, age: int) -> None:
+        """Compare an update beside a pause with the next one.
+
+        One alone proves nothing: the average may begin late, be uniform, or be a mere copy.
+        """
+        share = max(first, second)
+        if first == second == 0:
+            if self._lone and age - self._lone[1] > _PERIOD_MAX:
+                self.is_rare = True
+        elif min(first, second) == 0 and 0 < share < 1 - _STEADY:
+            # A uniform average's share 1 / n is followed by 1 / (n + 1).
+            is_steady = self._lone and abs(self._lone[0] - share) < min(_STEADY, share / 2) * share
+            self.skips_steps |= bool(is_steady)
+            self._lone = None if self._lone else (share, age)
+        else:
+            self._lone = None
+
+
+def _samples(tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+    """Return copies of some values of each tensor, after one wait for their device."""
+    samples = [sampled(tensor).to(tensors[0].device) for tensor in tensors]
+    return torch.split(torch.cat(samples).cpu().double(), [len(sample) for sample in samples])
+
+
+def named_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return a model's parameters and buffers, in the order of a state dict."""
+    parameters = named_parameters(model)
+    tensors: dict[str, Tensor] = {}
+    for prefix, module in model.named_modules(remove_duplicate=False):
+        own = module.named_parameters(prefix, recurse=False)
+        for name, tensor in chain(own, module.named_buffers(prefix, recurse=False)):
+            tensors[plain_name(name)] = tensor
+    return tensors | parameters
+
+
+def origins_of(
+    ema: Mapping[str, Tensor], model: nn.Module, trained: Collection[str]
+) -> dict[str, str]:
+    """Map the names of an EMA's tensors to those of the model's parameters and buffers."""
+    copies = samples_of(ema)
+    of_all = samples_of(apart_from(named_tensors(model), ema.values()))
+    of_trained = {name: sample for name, sample in of_all.items() if name in trained}
+    alignments = _aligned(copies, of_trained), _aligned(copies, of_all)
+    _, pairs = max(alignments, key=lambda alignment: (alignment[0], len(alignment[1])))
+    return pairs
+
+
+def _aligned(
+    copies: Mapping[str, Sample], originals: Mapping[str, Sample]
+) -> tuple[int, dict[str, str]]:
+    """Return how many copies directly follow each other among the originals, and all pairs."""
+    names = list(originals)
+    places: dict[str, int] = {}
+    start = 0
+    for name, sample in copies.items():
+        for place in chain(range(start, len(names)), range(start)):
+            if sample.matches(originals[names[place]]):
+                places[name] = place
+                start = place + 1
+                break
+    in_order = sum(after == before + 1 for before, after in pairwise(places.values()))
+    return in_order, {name: names[place] for name, place in places.items()}
 
 
 class Ema:

@@ -18,7 +18,8 @@ from gossamer.core.run_files import EMA_WEIGHTS, KEPT_BYTES, OUTSIDE_MODEL
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import Site, local_part, named_parameters
 from gossamer.program.state.optimizer import parameters_by_optimizer
-from gossamer.program.state.parameters import MasterWeights, WithOutside, sampled, unwrapped
+from gossamer.program.state.parameters import MasterWeights, sampled
+from gossamer.program.state.wrappers import WithOutside, unwrapped
 from gossamer.program.state.zero_engines import is_engine
 from gossamer.training.layout import plain_name
 from gossamer.training.model_tensors import exported_tensors

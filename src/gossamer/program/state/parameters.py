@@ -17,12 +17,10 @@ from torch import Tensor, nn
 
 from gossamer.core.forks import inherited, private
 from gossamer.core.heartbeat import beat
-from gossamer.core.run_files import OUTSIDE_MODEL
 from gossamer.core.streams import queue_copy, used_here
 from gossamer.core.tensors import as_one_call
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.site import (
-    ALONE,
     Extent,
     Section,
     Shapes,
@@ -39,12 +37,12 @@ from gossamer.program.state.state_device import (
     choose_state_device,
     measured_state_device,
 )
+from gossamer.program.state.wrappers import WithOutside, unwrapped
 from gossamer.runtime.identity.description import describe, frozen_checksum
 from gossamer.runtime.identity.weights import totals_of
 from gossamer.training.buffers import BufferLayout
 from gossamer.training.devices import to_device
 from gossamer.training.layout import (
-    WRAPPED,
     ParameterLayout,
     Slot,
     blocks_of,
@@ -78,21 +76,6 @@ class ParameterPart(NamedTuple):
 def shapes_of(parts: Sequence[ParameterPart]) -> Shapes:
     """Return each part's shape, or its `Section` (element range), as `Site` methods take them."""
     return tuple([part.extent for part in parts])
-
-
-class WithOutside(nn.Module):
-    """A wrapper module that holds a user's model and the trained parameters outside that model.
-
-    `unwrapped` returns the model again, and `plain_name` strips the wrapper's prefix from names.
-    """
-
-    def __init__(self, model: nn.Module, outside: Sequence[Any]) -> None:
-        super().__init__()
-        self.add_module(WRAPPED[0], model)
-        holder = nn.Module()
-        self.add_module(OUTSIDE_MODEL, holder)
-        # `register_parameter` would refuse a bare tensor.
-        holder._parameters.update({str(index): tensor for index, tensor in enumerate(outside)})
 
 
 class UserParameters:
@@ -726,46 +709,6 @@ def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
             "(pipeline parallelism does not fit)"
         )
     return layout
-
-
-def unwrapped(model: nn.Module, site: Site | None) -> nn.Module:
-    """Return the user's module, without the wrappers of `torch.compile`, DDP, Fabric or ZeRO.
-
-    Raises `ConfigError` if more processes train it than the site has.
-    """
-    while True:
-        held = {**model._modules, **vars(model)}  # some models look up other names in their parts
-        inner = next((held[n] for n in (*WRAPPED, "_original_module") if n in held), None)
-        is_ddp = isinstance(model, nn.parallel.DistributedDataParallel)
-        group = held.get("process_group" if is_ddp else "seq_data_parallel_group")
-        if group is not None or isinstance(model, nn.DataParallel):
-            inner = model.module
-        if group is not None and site is not None and group.size() > site.size:
-            raise ConfigError(
-                f"{group.size()} processes train this model together, and are one worker: "
-                f"give `gm.join(..., site=GROUP)` on each, with their process group"
-            )
-        if not isinstance(inner, nn.Module):
-            return model
-        model = inner
-
-
-@contextmanager
-def plain_parts(model: nn.Module) -> Iterator[None]:
-    """Within the block, unwrap submodules (as from `torch.compile`), so saved names are plain."""
-    wrapped = [
-        (module._modules, name, part)
-        for module in model.modules()
-        for name, part in module._modules.items()
-        if part is not None and any(inner in part._modules for inner in WRAPPED)
-    ]
-    for parts, name, part in wrapped:
-        parts[name] = unwrapped(part, ALONE)
-    try:
-        yield
-    finally:
-        for parts, name, part in wrapped:
-            parts[name] = part
 
 
 def _check_parameter(

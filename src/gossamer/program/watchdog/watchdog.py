@@ -21,13 +21,15 @@ from gossamer.errors import Interrupted, RunFailed
 from gossamer.notices import notify
 from gossamer.program.engine.engine import UserEngine
 from gossamer.program.watchdog.hangs import (
+    BEAT_S,
     WAITS_FOR_SITE,
+    Heartbeat,
+    Heartbeats,
     StackSample,
     hanging,
     name_hung,
     position_of,
 )
-from gossamer.program.watchdog.heartbeats import BEAT_S, Heartbeat, Heartbeats
 from gossamer.program.watchdog.signals import CaughtSignals, die_by
 from gossamer.runtime.membership.records import OWN_WORK_PATIENCE_S
 

@@ -1,6 +1,7 @@
 """Lets sites with and without DeepSpeed exchange and checkpoint the same optimizer state.
 
 DeepSpeed keeps moments in flat, partitioned tensors. `ZeroOptimizer` presents them by parameter.
+DeepSpeed's own learning-rate schedulers are wrapped, so that their state has the form of PyTorch's.
 """
 
 import math
@@ -13,9 +14,9 @@ from torch import Tensor
 from gossamer.errors import ConfigError
 from gossamer.program.ranks.commands import Form
 from gossamer.program.ranks.site import Site
+from gossamer.program.schedule.scheduler_kinds import LAST_BATCH, count_of, schedulers_in
 from gossamer.program.state.optimizer import KeepsSchedule, UserOptimizer, UserSchedule
 from gossamer.program.zero.partitions import Partition
-from gossamer.program.zero.schedules import ZeroSchedule
 from gossamer.program.zero.support import basic_optimizer, is_elementwise
 from gossamer.training.optimizer_state import OWN, Entries
 from gossamer.training.weight_points import is_pytorchs
@@ -24,6 +25,38 @@ _ENGINE = "engine:"  # key prefix of the engine's counters, which sites without 
 _OF_ENGINE = ("global_steps", "global_samples", "skipped_steps")
 _OF_SCALER = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
 _COUNTERS = {"step": 0, "mu_product": 1}  # scalars per flat tensor, with their initial values
+
+
+class _WholeState:
+    """Gives a DeepSpeed scheduler a PyTorch-style `state_dict`: its settings and `last_epoch`.
+
+    A site without DeepSpeed can read that state too.
+    """
+
+    def __init__(self, scheduler: Any) -> None:
+        self.scheduler = scheduler
+        # Learning-rate scaling needs the peaks, but the groups already have the warm-up's values.
+        peaks = getattr(scheduler, "max_lrs", getattr(scheduler, "org_lrs", ()))
+        for group, peak in zip(scheduler.optimizer.param_groups, peaks, strict=False):
+            group["initial_lr"] = peak
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**vars(self.scheduler), "last_epoch": count_of(self.scheduler)}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        state = dict(state_dict)
+        state[LAST_BATCH] = state.pop("last_epoch") - 1
+        vars(self.scheduler).update(state)
+
+
+class ZeroSchedule(UserSchedule):
+    """Saves and restores a DeepSpeed engine's learning-rate schedulers, DeepSpeed's or others."""
+
+    def __init__(self, schedulers: Sequence[KeepsSchedule], optimizer: UserOptimizer) -> None:
+        inner = schedulers_in(schedulers)
+        super().__init__(
+            [_WholeState(s) if hasattr(s, LAST_BATCH) else s for s in inner], optimizer
+        )
 
 
 class _WholeStep(torch.optim.Optimizer):

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
+from gossamer.program.projections.bounds import GivenProjection, ProjectModel
 from gossamer.program.ranks.site import local_part
-from gossamer.program.state.projections import GivenProjection, ProjectModel
 from gossamer.program.zero.parameters import ZeroParameters
 from gossamer.program.zero.partitions import Rank, partitions_of
 from gossamer.program.zero.support import check_engine
