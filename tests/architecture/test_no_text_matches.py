@@ -24,8 +24,8 @@ OF_OTHER_PROGRAMS = {  # whose errors have no types, such as ssh, torchrun or a 
     "cluster/net/tls_diagnosis.py": 1,
     "cli/help.py": 3,
     "launch/rank_launchers.py": 3,
-    "launch/ssh/login.py": 2,
-    "launch/ssh/transfer.py": 2,
+    "launch/ssh/connection/login.py": 2,
+    "launch/ssh/connection/transfer.py": 2,
     "launch/tracebacks.py": 2,
     "core/limits.py": 1,
 }

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.cli.plan_hosts import answer_lines, launch_command
+from gossamer.cli.plan.measured import answer_lines, launch_command
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.probe.findings import Finding
 from gossamer.lab.plan.measured import (
@@ -18,8 +18,8 @@ from gossamer.lab.plan.measured import (
     measured_question,
     network_around_first,
 )
+from gossamer.launch.ssh.connection.node import nodes_of
 from gossamer.launch.ssh.host import code_copy, folders, storage, trials
-from gossamer.launch.ssh.node import nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.runtime.measure.alone import TimeAlone
 from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial

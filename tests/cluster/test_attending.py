@@ -92,7 +92,7 @@ def test_what_is_no_run_that_goes_on_is_named(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gossamer.cli.status.PATIENCE_S", 0.2)
+    monkeypatch.setattr("gossamer.cli.control.PATIENCE_S", 0.2)
     assert cli.run(["status", str(tmp_path)]) == 2
     assert "no coordinator runs in" in capsys.readouterr().err
     assert cli.run(["status", "127.0.0.1:9"]) == 3

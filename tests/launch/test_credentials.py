@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh import data_paths
 from gossamer.launch.ssh.options import record_of
-from gossamer.launch.ssh.working_folder import files_to_copy
+from gossamer.launch.ssh.supplies import data_paths
+from gossamer.launch.ssh.supplies.working_folder import files_to_copy
 from harnesses.notices import Notices
 from harnesses.ssh_hosts import put
 

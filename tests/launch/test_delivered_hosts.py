@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.launch.ssh import gpu_use
+from gossamer.launch.ssh.connection.node import Node
 from gossamer.launch.ssh.host import environment, folders, host_packages
 from gossamer.launch.ssh.host_list import parse_hosts
-from gossamer.launch.ssh.node import Node
-from gossamer.launch.ssh.own_wheel import pip_wheel
 from gossamer.launch.ssh.record import HostsRecord
+from gossamer.launch.ssh.starting import gpu_use
+from gossamer.launch.ssh.supplies.own_wheel import pip_wheel
 from harnesses.notices import Notices
 from harnesses.ssh_hosts import SSHD, put, put_wheel
 
@@ -190,10 +190,11 @@ def test_uv_syncs_and_runs_in_the_runs_environment(command: str, site: Path, hom
 
 LOGS_IN = """
 import fcntl, os, termios
-from gossamer.launch.ssh import host_keys, login
+from gossamer.launch.ssh.connection import login as host_keys
+from gossamer.launch.ssh.connection import login
 if os.isatty(0):
     fcntl.ioctl(0, termios.TIOCSCTTY, 0)
-with host_keys.asking_about(["gpu"]):
+with host_keys.asking_about_keys(["gpu"]):
     login.Login("gpu", "true", needs_gossamer=False)
 """
 

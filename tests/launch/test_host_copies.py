@@ -20,16 +20,17 @@ from gossamer.cluster.storage.revised_model import adopt_revised
 from gossamer.cluster.storage.selection import select_newest
 from gossamer.core.checkpoint_folders import seal
 from gossamer.core.run_files import EMA_STEPS, REVISED_ELSEWHERE, round_name
-from gossamer.launch.ssh import host_disk, transfer
-from gossamer.launch.ssh.download import Copy, Download, billed
-from gossamer.launch.ssh.host import code_copy, user_files
+from gossamer.launch.ssh.connection import transfer
+from gossamer.launch.ssh.connection.login import ConnectionLost, shell_on
+from gossamer.launch.ssh.connection.node import Node, nodes_of
+from gossamer.launch.ssh.fetching import download as host_disk
+from gossamer.launch.ssh.fetching.download import Copy, Download, billed
+from gossamer.launch.ssh.fetching.models import fetch_model
+from gossamer.launch.ssh.host import code_copy, file_lists
 from gossamer.launch.ssh.host.folders import CODE
 from gossamer.launch.ssh.host_list import parse_hosts
-from gossamer.launch.ssh.login import ConnectionLost, shell_on
-from gossamer.launch.ssh.models import fetch_model
-from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.replacement import Replacements
+from gossamer.launch.ssh.starting.replacement import Replacements
 from gossamer.report import bill
 from gossamer.runtime.membership.protocol import STATE_COPY_BYTES, BestRound, BestVerdict
 from harnesses.folder_hosts import FolderHosts
@@ -357,7 +358,7 @@ def test_a_lost_host_is_waited_for_unless_another_has_the_final_model(
     code: str,
     logins: int,
 ) -> None:
-    monkeypatch.setattr("gossamer.launch.ssh.node.RETRY_PAUSES_S", (0, 0, 0))
+    monkeypatch.setattr("gossamer.launch.ssh.connection.node.RETRY_PAUSES_S", (0, 0, 0))
     label = json.dumps({"rounds_completed": 6} | summary)
     put(run.worker("b"), {"summary.json": label, result: "trained"})
     put(run.folder("b", "site-1"), {"exit": code, "run/site-1/worker-1.outcome": "finished"})
@@ -397,5 +398,7 @@ def test_checkpoints_are_saved_from_a_host_unless_the_user_drops_them(tmp_path: 
         (path := tmp_path / CODE / "out" / name).parent.mkdir(parents=True, exist_ok=True)
         path.touch()
     assert code_copy.outputs(tmp_path) == ["out/model.pt"]  # a run's end waits for these
-    assert user_files.digests(tmp_path).keys() == {f"{CODE}/out/{name}" for name in names}
-    assert [*user_files.digests(tmp_path, with_checkpoints=False)] == [f"{CODE}/out/model.pt"]
+    assert file_lists.user_file_digests(tmp_path).keys() == {f"{CODE}/out/{name}" for name in names}
+    assert [*file_lists.user_file_digests(tmp_path, with_checkpoints=False)] == [
+        f"{CODE}/out/model.pt"
+    ]

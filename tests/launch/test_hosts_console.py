@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from gossamer.cluster.progress_lines import troubles_to_show
-from gossamer.launch.ssh import growth
+from gossamer.launch.ssh.connection.login import Login
 from gossamer.launch.ssh.console import with_host_names
 from gossamer.launch.ssh.host_list import parse_hosts
-from gossamer.launch.ssh.login import Login
+from gossamer.launch.ssh.starting import growth
 from gossamer.printing import folded
 from gossamer.report import bill
 from gossamer.report.event_lines import job_line

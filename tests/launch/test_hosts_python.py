@@ -15,19 +15,14 @@ import pytest
 
 from gossamer import __version__, cli
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh import login, own_wheel, requirements, startup, supplies
-from gossamer.launch.ssh.host import (
-    code_copy,
-    environment,
-    folders,
-    package_sources,
-    project,
-    setup_log,
-)
-from gossamer.launch.ssh.node import Node, nodes_of
+from gossamer.launch.ssh.connection import login
+from gossamer.launch.ssh.connection.node import Node, nodes_of
+from gossamer.launch.ssh.connection.python_search import VERSIONS
+from gossamer.launch.ssh.host import code_copy, environment, folders, installation, project
 from gossamer.launch.ssh.options import record_of
-from gossamer.launch.ssh.python_search import VERSIONS
 from gossamer.launch.ssh.record import HostsRecord
+from gossamer.launch.ssh.starting import startup
+from gossamer.launch.ssh.supplies import own_wheel, provision, requirements
 from harnesses.notices import Notices
 from harnesses.python_mirror import put_python_mirror
 from harnesses.ssh_hosts import put, put_wheel
@@ -113,14 +108,14 @@ def supply(home: Path) -> Iterator[Supply]:
         given = {"hosts": "gpu", "words": ("x",), "activate": "true", "host_folder": HOST_FOLDER}
         record = record_of(given | options, None)
         record.remote = f"project/{run}"
-        current = supplies.current_of(record)
+        current = provision.current_of(record)
         nodes = nodes_of(record)
         opened.extend(nodes)
         startup.check_hosts(nodes)
         for each in nodes:
             each.call(code_copy.prepare, "")
-        supplies.give_current(current, nodes[1:])
-        supplies.give_environments(nodes)
+        provision.give_current(current, nodes[1:])
+        provision.give_environments(nodes)
         return nodes[1]
 
     yield supplied
@@ -240,7 +235,7 @@ def test_pip_does_not_install_a_package_whose_source_only_uv_knows(
 def test_a_password_in_pips_settings_is_in_no_command_line(no_index: str) -> None:
     places = ["https://me:secret@mirror.invalid/wheels", "/wheels"]
     of_pip = {"PIP_FIND_LINKS": "\n".join(places), "PIP_INDEX_URL": places[0]}
-    options, variables = package_sources.for_uv(
+    options, variables = installation.for_uv(
         of_pip | {"PIP_NO_INDEX": no_index, "PIP_CONFIG_FILE": os.devnull}
     )
     assert options == ["--no-index"] * int(no_index)
@@ -433,7 +428,7 @@ def test_a_long_installation_shows_its_last_line(
 ) -> None:
     give_python(home, "torch 2.9")
     sources = login._agent_sources().replace(
-        f"PROGRESS_S = {setup_log.PROGRESS_S}", "PROGRESS_S = 0.05"
+        f"PROGRESS_S = {installation.PROGRESS_S}", "PROGRESS_S = 0.05"
     )
     monkeypatch.setattr(login, "_agent_sources", lambda: sources)
     with pytest.raises(ConfigError, match="exit code 7"):

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 import gossamer as gm
-from gossamer.cli.stop import stop
+from gossamer.cli.control import stop
 from gossamer.cluster.process import shutdown
 from gossamer.cluster.process.ending import Ending
 from gossamer.cluster.process.late_sites import waiting_in

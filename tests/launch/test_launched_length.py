@@ -7,7 +7,7 @@ import pytest
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cli.watch import _follow
+from gossamer.cli.report import _follow
 from harnesses.joining import coordinator
 from harnesses.tiers import scheduled
 

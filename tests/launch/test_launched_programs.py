@@ -13,7 +13,7 @@ import torch
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cli.status import _certificates_of
+from gossamer.cli.control import _certificates_of
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.net.certs import issue

@@ -13,23 +13,25 @@ from types import SimpleNamespace
 import pytest
 
 from gossamer import cli
-from gossamer.cli import hosts_ending, launch_hosts
-from gossamer.cli.hosts_start import Ready
-from gossamer.cli.launch_hosts import Launcher, _refuse_move_while_offline
+from gossamer.cli.hosts import ending, launch_hosts
 from gossamer.cluster.coordinator.collector import not_delivered
 from gossamer.cluster.coordinator.store import Store
 from gossamer.core.run_files import REVISED_ELSEWHERE
 from gossamer.core.shell import print_note
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.site_file import STORE_FILE, read_site_file
-from gossamer.launch.ssh import address, host_watch, keys, node, startup
+from gossamer.launch.ssh import address, host_watch, keys
+from gossamer.launch.ssh.connection import node
+from gossamer.launch.ssh.connection.node import Node, nodes_of
 from gossamer.launch.ssh.host import folders, holdings, ports
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.host_watch import Change, HostWatch
-from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.working_folder import files_to_copy
+from gossamer.launch.ssh.starting import startup
+from gossamer.launch.ssh.starting.launcher import Launcher, _refuse_move_while_offline
+from gossamer.launch.ssh.starting.start import Ready
+from gossamer.launch.ssh.supplies.working_folder import files_to_copy
 from gossamer.runtime.membership.persistence import dump
 from gossamer.runtime.membership.spec import RunSpec, SharedSettings
 from gossamer.runtime.membership.state_machine import Membership
@@ -124,8 +126,8 @@ def test_a_finished_run_does_not_wait_for_its_first_host(
     assert watch.look(states, 0) == "lost"
 
     written = {}
-    monkeypatch.setattr(launch_hosts, "follow", hosts_ending.follow)
-    monkeypatch.setattr(hosts_ending, "_write_results", lambda _, **how: written.update(how))
+    monkeypatch.setattr(launch_hosts, "follow", ending.follow)
+    monkeypatch.setattr(ending, "_write_results", lambda _, **how: written.update(how))
     with closing(Launcher(print_note)) as launcher:
         nodes[-1].connect()
         launch_hosts._follow_to_end(launcher, Ready(RUN, nodes, unstarted=[]))
@@ -251,7 +253,7 @@ def test_status_and_stop_use_the_hosts_that_answer(
     sites = [(site["state"], site["saved_round"]) for site in status["sites"]]
     assert sites == [("unreachable", None), ("running", 7)]
 
-    monkeypatch.setattr(hosts_ending, "_write_results", lambda *_, **__: None)
+    monkeypatch.setattr(ending, "_write_results", lambda *_, **__: None)
     assert cli.run(["stop", "run"]) == 0
     assert (RUN / "worker-001/round-000007/state.json").exists()
     with pytest.raises(Interrupted):
@@ -421,8 +423,8 @@ def test_a_program_that_crashes_after_its_run_on_one_host_fails_the_launch(
     put(hosts.run_on("a"), {"site-0/run/site-0/worker-0.outcome": outcome})
     put(hosts.run_on("b"), {"site-1/exit": "0"})
     written = {}
-    monkeypatch.setattr(launch_hosts, "follow", hosts_ending.follow)
-    monkeypatch.setattr(hosts_ending, "_write_results", lambda _, **how: written.update(how))
+    monkeypatch.setattr(launch_hosts, "follow", ending.follow)
+    monkeypatch.setattr(ending, "_write_results", lambda _, **how: written.update(how))
     assert resume() == code
     assert written["is_finished"]
 
@@ -461,7 +463,7 @@ def test_a_model_that_was_not_delivered_comes_from_a_site(
     left["site-0/run/worker-000/model/model.safetensors"] = "weights"
     put(hosts.run_on("a"), left)
     written = {}
-    monkeypatch.setattr(hosts_ending, "_write_results", lambda _, **how: written.update(how))
+    monkeypatch.setattr(ending, "_write_results", lambda _, **how: written.update(how))
     assert cli.run(["stop", "run"]) == 0
     assert (RUN / "worker-000/model/model.safetensors").read_text() == "weights"
     assert written["is_finished"] == is_finished
@@ -480,8 +482,8 @@ def test_a_finished_run_without_its_last_figures_says_why_it_has_no_verdict(
         with closing(Store(tmp_path / STORE_FILE)) as store:
             store.save(1, {"identity": identity, "membership": dump(run)})
     HostsRecord(directory=tmp_path, hosts=[], indices=[]).write(tmp_path)
-    monkeypatch.setattr(hosts_ending, "_export_model", lambda _, out, **__: out.mkdir())
-    hosts_ending._write_results(tmp_path, is_finished=True, has_files=False)
+    monkeypatch.setattr(ending, "export_model", lambda _, out, **__: out.mkdir())
+    ending._write_results(tmp_path, is_finished=True, has_files=False)
     assert "no verdict" in capsys.readouterr().err
     assert json.loads((tmp_path / "summary.json").read_text())["goodput"] is None
 

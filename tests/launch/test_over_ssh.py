@@ -19,21 +19,25 @@ import pytest
 from safetensors.torch import load_file
 
 from gossamer import cli
-from gossamer.cli import hosts_ending
+from gossamer.cli.hosts import ending
 from gossamer.cluster.storage.abandoned import write_rollbacks
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.ssh import login, models, monitor, startup, supplies, transfer, working_folder
+from gossamer.launch.ssh import monitor
 from gossamer.launch.ssh.address import split_given
-from gossamer.launch.ssh.download import Download
+from gossamer.launch.ssh.connection import login, transfer
+from gossamer.launch.ssh.connection.node import Node, nodes_of
+from gossamer.launch.ssh.fetching import models
+from gossamer.launch.ssh.fetching.download import Download
+from gossamer.launch.ssh.fetching.user_files import fetch_outputs
 from gossamer.launch.ssh.host import agent, code_copy, folders, ports, processes
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.host_list import destination_of, parse_hosts
 from gossamer.launch.ssh.monitor import Monitor
-from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.results import fetch_outputs
-from gossamer.launch.ssh.working_folder import files_to_copy
+from gossamer.launch.ssh.starting import startup
+from gossamer.launch.ssh.supplies import provision, working_folder
+from gossamer.launch.ssh.supplies.working_folder import files_to_copy
 from gossamer.report.run_folder import claim_folder
 from gossamer.runtime.membership.protocol import Rollback
 from harnesses.folder_hosts import put_checkpoint
@@ -137,7 +141,7 @@ def test_the_coordinators_port_is_optional(given: str, host: str, port: int | No
 def test_the_address_for_metrics_need_not_be_free_on_the_laptop(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(supplies, "current_of", fail)
+    monkeypatch.setattr(provision, "current_of", fail)
     with socket.create_server(("127.0.0.1", 0)) as used:
         metrics = f"--metrics=127.0.0.1:{used.getsockname()[1]}"
         cli.run(["launch", "--hosts=localhost", metrics, "--", "x"])
@@ -507,10 +511,10 @@ def test_ctrl_c_while_the_hosts_start_stops_the_run(
             os.kill(os.getpid(), signal.SIGINT)
 
     monkeypatch.setattr(Node, "start", start)
-    monkeypatch.setattr("gossamer.launch.ssh.models.newest_round", lambda _: 3)
+    monkeypatch.setattr("gossamer.launch.ssh.fetching.models.newest_round", lambda _: 3)
     nodes[0].record.write(tmp_path)
     with pytest.raises((Interrupted, KeyboardInterrupt)):
-        hosts_ending.follow(tmp_path, nodes, unstarted=nodes)
+        ending.follow(tmp_path, nodes, unstarted=nodes)
     assert [node.state() for node in nodes] == ["stopped", "stopped"]
 
 
@@ -525,7 +529,7 @@ def test_a_failed_copy_leaves_a_folder_that_resumes(
     with pytest.raises(ConfigError, match="has ended"):
         startup.supply(
             tmp_path,
-            supplies.Current([], []),
+            provision.Current([], []),
             nodes_of(now),
             nodes_of(before) if is_resumed else [],
         )
@@ -666,7 +670,7 @@ def test_a_run_that_rewrites_a_file_leaves_that_of_the_run_before(
     for run in ("a/first", "a/second"):
         nodes[1].record.remote = run
         startup.settle(tmp_path, nodes[1])
-        supplies.give_current(supplies.Current(["losses.csv"], []), [nodes[1]])
+        provision.give_current(provision.Current(["losses.csv"], []), [nodes[1]])
     first, second = sorted(tmp_path.glob("gossamer-runs/a/*/site-0/code/losses.csv"))
     second.write_text("0.5")
     assert first.read_text() == "none"
@@ -727,7 +731,7 @@ def test_a_program_that_fails_after_its_training_keeps_its_files(
     monkeypatch.setattr("gossamer.launch.results.export_newest", lambda _, out, **__: out.mkdir())
     nodes[0].record.write(tmp_path)
     with pytest.raises(RunFailed, match="site-0: typo"):
-        hosts_ending.follow(tmp_path, nodes, unstarted=[])
+        ending.follow(tmp_path, nodes, unstarted=[])
     assert (tmp_path / "files/scores").read_text() == "0.9"
     assert "the trained model is in" in capsys.readouterr().err
 

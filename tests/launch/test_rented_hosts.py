@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from gossamer.launch.ssh import own_wheel, tunnels
+from gossamer.launch.ssh import tunnels
 from gossamer.launch.ssh.host import authorized_keys
+from gossamer.launch.ssh.supplies import own_wheel
 from harnesses.polling import wait_until
 from harnesses.ssh_hosts import (
     ACTIVATE,

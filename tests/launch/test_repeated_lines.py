@@ -9,9 +9,9 @@ import pytest
 
 from gossamer.launch.repeats import FORM_KEPT_S, WAIT_S, RepeatFilter
 from gossamer.launch.site_lines import SiteLines
+from gossamer.launch.ssh.connection.node import Node, nodes_of
 from gossamer.launch.ssh.console import Console
 from gossamer.launch.ssh.host_list import parse_hosts
-from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import details_to
 from harnesses.ssh_hosts import ACTIVATE, missing, put, ssh_hosts

@@ -13,42 +13,32 @@ from pathlib import Path
 import pytest
 
 from gossamer import cli
-from gossamer.cli import hosts_ending, launch_hosts
+from gossamer.cli.hosts import ending, launch_hosts
 from gossamer.comm import transfers
 from gossamer.errors import ConfigError
 from gossamer.launch.rank_launchers import ranks_started_by
-from gossamer.launch.ssh import (
-    data_paths,
-    gpu_use,
-    growth,
-    keys,
-    login,
-    models,
-    node,
-    own_wheel,
-    startup,
-    supplies,
-    transfer,
-    user_files,
-)
-from gossamer.launch.ssh.download import Download
+from gossamer.launch.ssh import keys
+from gossamer.launch.ssh.connection import login, node, transfer
+from gossamer.launch.ssh.connection.node import Node, nodes_of
+from gossamer.launch.ssh.fetching import models, user_files
+from gossamer.launch.ssh.fetching.download import Download
 from gossamer.launch.ssh.host import (
     authorized_keys,
     code_copy,
     environment,
     folders,
     host_packages,
-    shared_data,
     storage,
 )
-from gossamer.launch.ssh.host.dependency_files import dependency_files
+from gossamer.launch.ssh.host.environment import dependency_files
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.inventory import Inventory, RunOnHosts
-from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.working_folder import files_to_copy, import_roots
+from gossamer.launch.ssh.starting import gpu_use, growth, startup
+from gossamer.launch.ssh.supplies import data_paths, own_wheel, provision
+from gossamer.launch.ssh.supplies.working_folder import files_to_copy, import_roots
 from harnesses.folder_hosts import put_checkpoint
 from harnesses.notices import Notices
 from harnesses.polling import wait_until
@@ -84,8 +74,8 @@ def supply(work: Path, tmp_path: Path) -> Iterator[Supply]:
         for each in nodes:
             each.connect()
             each.call(code_copy.prepare, "")
-        supplies.give_current(supplies.current_of(record), nodes[1:])
-        supplies.give_environments(nodes)
+        provision.give_current(provision.current_of(record), nodes[1:])
+        provision.give_environments(nodes)
         return nodes
 
     yield supplied
@@ -327,14 +317,14 @@ def test_a_new_host_gets_the_runs_own_code_and_no_other_data(supply: Supply, wor
     new = Node(donor.record, "localhost", 1)
     new.connect()
     startup.settle(work, new)
-    supplies.give_kept(work, donor, [new], [])
+    provision.give_kept(work, donor, [new], [])
     assert [(code_of("a", 1) / name).read_text() for name in ("train.py", "data/a")] == [
         "first",
         "1",
     ]
     put(work, {"data/b": "2"})
     with pytest.raises(ConfigError, match="--data data has changed since the run began"):
-        supplies.give_kept(work, donor, [new], [])
+        provision.give_kept(work, donor, [new], [])
     new.close()
 
 
@@ -652,11 +642,11 @@ def test_a_run_keeps_its_code_unless_it_was_stopped_or_seen_to_fail(
     ) -> None:
         startup.start(unstarted)
         if is_seen:
-            hosts_ending.follow(folder, nodes, [], unlock)
+            ending.follow(folder, nodes, [], unlock)
 
     monkeypatch.setattr(Node, "start", end_at_once)
     monkeypatch.setattr(launch_hosts, "follow", follow)
-    monkeypatch.setattr(hosts_ending, "_write_results", lambda *_, **__: None)
+    monkeypatch.setattr(ending, "_write_results", lambda *_, **__: None)
     put(work, {"train.py": "own"})
     cli.run(["launch", "--hosts=localhost", "--out=run", "--rounds=2", "--", "x"])
     put(work, {"train.py": "next"})
@@ -683,7 +673,7 @@ def test_clean_leaves_the_data_of_a_run_that_stays(work: Path) -> None:
     for run in ("stays", "goes"):
         put(folders.root(), {f"project/data/key/of-{run}/rows": run})
         code_of(run).mkdir(parents=True)
-        shared_data.link_all(code_of(run).parent, {"rows": f"data/key/of-{run}/rows"})
+        code_copy.link_all(code_of(run).parent, {"rows": f"data/key/of-{run}/rows"})
     storage.remove_run("project/goes")
     storage.remove_unused("project", keeps_newest=False)
     assert (code_of("stays") / "rows").read_text() == "stays"
@@ -770,7 +760,7 @@ def test_runs_keep_their_host_folders_and_are_cleaned_there(
     disk = work.parent / f"disk {ODD}"
     runs = {"a": supply("a", host_folder=str(disk)), "b": supply("b")}
     assert [path.name for path in disk.glob("gossamer-runs/project/*/")] == ["a"]
-    supplies.report_hosts(runs["a"])
+    provision.report_hosts(runs["a"])
     (line,) = notices.texts("host")
     assert sys.executable in line and f"{disk}/gossamer-runs (" in line
     with pytest.raises(ConfigError, match="leave the option out"):

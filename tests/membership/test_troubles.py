@@ -5,8 +5,7 @@ from typing import Any
 import pytest
 from test_membership import Rig
 
-from gossamer.cli.status import _print_status
-from gossamer.cli.stop import _index_of
+from gossamer.cli.control import _index_of, _print_status
 from gossamer.cluster.progress_lines import ProgressLines, ProgressPoint
 from gossamer.cluster.site_name import NAME_VARIABLE, give_name, site_name
 from gossamer.errors import ConfigError

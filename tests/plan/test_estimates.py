@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from gossamer.cli.plan_answer import needs_lines
+from gossamer.cli.plan.answer import needs_lines
 from gossamer.errors import ConfigError
 from gossamer.lab.plan import rank_costs
 from gossamer.lab.plan.decision import best_for, best_of, choose_sites, decide, faster_without_loss

@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 from rich.color import Color, ColorSystem
 
-from gossamer.cli.report import picture_of
-from gossamer.cli.watch import _follow
+from gossamer.cli.report import _follow, picture_of
 from gossamer.recipe.loading import load_recipe
 from gossamer.report.figures import loss_plots
 from gossamer.report.page import Page

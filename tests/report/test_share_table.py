@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.cli.status import status
+from gossamer.cli.control import status
 from gossamer.cluster.coordinator.outbox import Outbox
 from gossamer.report.followed import read_runs
 from gossamer.report.history_figures import history_plots

@@ -23,7 +23,8 @@ import torch
 from transformers import GPT2LMHeadModel
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
-from gossamer.launch.ssh import own_wheel, python_search
+from gossamer.launch.ssh.connection import python_search
+from gossamer.launch.ssh.supplies import own_wheel
 from harnesses.python_mirror import put_python_mirror
 from harnesses.ssh_hosts import NAMES, SshHosts, missing, put, ssh_hosts
 

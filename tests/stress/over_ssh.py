@@ -23,7 +23,7 @@ from pathlib import Path
 from safetensors.torch import load_file
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from gossamer.launch.ssh import own_wheel
+from gossamer.launch.ssh.supplies import own_wheel
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from harnesses.polling import wait_until

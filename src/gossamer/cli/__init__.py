@@ -29,17 +29,11 @@ import gossamer as package
 from gossamer.cli import (
     certs,
     compare,
-    export,
-    hosts_packages,
-    hosts_runs,
+    control,
     info,
     init,
     launch,
     model,
-    plan,
-    plan_bandwidth,
-    plan_goodput,
-    plan_rounds,
     prepare,
     probe,
     processes,
@@ -49,12 +43,9 @@ from gossamer.cli import (
     reproduce,
     rollback,
     start,
-    status,
-    stop,
     syncer,
     topology,
     train,
-    watch,
 )
 from gossamer.cli.help import (
     CommandWithExamples,
@@ -63,6 +54,8 @@ from gossamer.cli.help import (
     GroupWithProgram,
     refusal,
 )
+from gossamer.cli.hosts import project
+from gossamer.cli.plan import bandwidth, command, goodput, rounds
 from gossamer.core.debug_log import start_debug_log
 from gossamer.core.shell import gossamer_command, print_note
 from gossamer.core.urls import scrubbed
@@ -106,19 +99,19 @@ PANELS: dict[str, tuple[Callable[..., None], ...]] = {  # of the help page
         launch.launch,
         prepare.prepare,
         start.start,
-        status.status,
-        stop.stop,
-        stop.drain,
-        hosts_runs.runs,
-        hosts_runs.clean,
-        hosts_packages.send_packages,
+        control.status,
+        control.stop,
+        control.drain,
+        project.runs,
+        project.clean,
+        project.send_packages,
         rollback.rollback,
         relay.relay,
         probe.probe,
         replay.replay,
     ),
     SIMULATING: (compare.demo, init.init, train.train, compare.compare),
-    "Look at runs": (report.report, watch.watch, export.export, model.sample, model.sensitivity),
+    "Look at runs": (report.report, report.watch, model.export, model.sample, model.sensitivity),
     "Look things up": (
         info.recipes,
         info.methods,
@@ -140,12 +133,12 @@ for panel, functions in PANELS.items():
         app.command(cls=kind, rich_help_panel=panel)(function)
 app.command("recipe", cls=CommandWithExamples, hidden=True)(info.recipes)  # as people type it
 planning.callback(cls=GroupWithProgram, invoke_without_command=True, no_args_is_help=True)(
-    plan.plan
+    command.plan
 )
 planning.command("time", cls=CommandWithExamples)(compare.plan_time)
-planning.command("goodput", cls=CommandWithExamples)(plan_goodput.plan_goodput)
-planning.command("bandwidth", cls=CommandWithExamples)(plan_bandwidth.plan_bandwidth)
-planning.command("rounds", cls=CommandWithExamples)(plan_rounds.plan_rounds)
+planning.command("goodput", cls=CommandWithExamples)(goodput.plan_goodput)
+planning.command("bandwidth", cls=CommandWithExamples)(bandwidth.plan_bandwidth)
+planning.command("rounds", cls=CommandWithExamples)(rounds.plan_rounds)
 app.add_typer(planning, name="plan", rich_help_panel=SIMULATING)
 
 

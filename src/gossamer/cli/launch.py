@@ -209,7 +209,7 @@ def launch(
         changes.append(f"cluster.restarts={restarts}")
     resumes_on_hosts = resume is not None and (resume / HOSTS_JSON).is_file()
     if hosts is not None or resumes_on_hosts:
-        from gossamer.cli.launch_hosts import launch_on_hosts
+        from gossamer.cli.hosts.launch_hosts import launch_on_hosts
 
         launch_on_hosts(context.params | {"words": program, "recipe": recipe}, changes)
         return

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gossamer.cli import plan_bandwidth, plan_goodput
 from gossamer.cli.options import JsonOption, SetOption, print_json
+from gossamer.cli.plan import bandwidth, goodput
 from gossamer.core.cgroups import usable_cores
 from gossamer.core.shell import print_note
 from gossamer.core.units import format_duration
@@ -165,13 +165,13 @@ def _planned_tables() -> dict[str, PublishedTable]:
             "decoupled-diloco/goodput",
             "goodput and uptime under failing chips",
             "two minutes",
-            lambda order: plan_goodput.findings(plan_goodput.computed(jobs=jobs)),
+            lambda order: goodput.findings(goodput.computed(jobs=jobs)),
         ),
         PublishedTable(
             "decoupled-diloco/bandwidth",
             "bandwidth for a given utilisation",
             "half a minute",
-            lambda order: plan_bandwidth.findings(plan_bandwidth.computed(jobs=jobs)),
+            lambda order: bandwidth.findings(bandwidth.computed(jobs=jobs)),
         ),
     )
     return {table.name: table for table in tables}

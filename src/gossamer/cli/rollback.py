@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gossamer.cli.control import ask
 from gossamer.cli.options import JsonOption, print_json
 from gossamer.cli.processes import CertsOption, ProxyOption, require_cluster_extra
-from gossamer.cli.status import ask
 from gossamer.core.files import HOSTS_JSON, is_launched_folder
 from gossamer.core.shell import gossamer_command, print_note
 from gossamer.errors import ConfigError

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from gossamer.cli.status import _headline
+from gossamer.cli.control import _headline
 from gossamer.cluster.coordinator import history
 from gossamer.cluster.coordinator.forecasts import TimeLeft
 from gossamer.cluster.coordinator.metrics_server import _Collector

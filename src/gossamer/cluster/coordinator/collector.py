@@ -353,7 +353,7 @@ class ModelCollector:
         others = list[Which]()
         verdict = run.checkpoints.verdict
         best = verdict.best if verdict else None
-        is_within_reach = is_launched() and not is_final  # see `launch.ssh.models`
+        is_within_reach = is_launched() and not is_final  # see `launch.ssh.fetching.models`
         if best and not is_within_reach and lacks_best(selection, best):
             others.append(BEST)
         if is_final and run.lost_data:  # which names this round

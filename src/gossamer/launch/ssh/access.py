@@ -14,12 +14,12 @@ from gossamer.errors import RunFailed
 from gossamer.launch.site_file import COORDINATOR_FILE
 from gossamer.launch.ssh import keys
 from gossamer.launch.ssh.census import Census
-from gossamer.launch.ssh.download import Download
+from gossamer.launch.ssh.connection.node import Node, nodes_of
+from gossamer.launch.ssh.fetching.download import Download
+from gossamer.launch.ssh.fetching.results import fetch_records, has_finished
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.host_watch import is_coordinator_reached
-from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.results import fetch_records, has_finished
 from gossamer.notices import notify
 
 _PROBE_S = 0.5
@@ -82,7 +82,9 @@ def reach(folder: Path, *, with_model: bool, with_best: bool = False) -> Path:
     if not is_running:
         first.close()
         if with_model:
-            from gossamer.launch.ssh.models import fetch_model  # only now, as it imports PyTorch
+            from gossamer.launch.ssh.fetching.models import (
+                fetch_model,  # only now, as it imports PyTorch
+            )
 
             with closing(answering_hosts(folder)) as census:
                 fetch_model(folder, Download(census.connected), with_best=with_best)
@@ -127,7 +129,7 @@ def status_of_hosts(folder: Path) -> HostsStatus:
 
 
 def _status_of(site: Node) -> SiteStatus:
-    from gossamer.launch.ssh.models import newest_round  # only now, as it imports PyTorch
+    from gossamer.launch.ssh.fetching.models import newest_round  # only now, as it imports PyTorch
 
     status = SiteStatus(worker=site.index, host=site.host, state="unreachable", saved_round=None)
     with suppress(RunFailed):

@@ -7,9 +7,9 @@ from functools import partial
 from gossamer.cluster.net.addresses import is_wildcard, join_address, split_address
 from gossamer.core.limits import shortened
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.launch.ssh.connection.login import LOCALHOST, ssh_settings
+from gossamer.launch.ssh.connection.node import Node, failures_of, on_all
 from gossamer.launch.ssh.host import ports
-from gossamer.launch.ssh.login import LOCALHOST, ssh_settings
-from gossamer.launch.ssh.node import Node, failures_of, on_all
 
 TUNNEL_ADVICE = "or add --tunnel, with which the hosts need only their SSH ports"
 _IPV6 = r"[\da-fA-F]*:[\da-fA-F]*:[\da-fA-F:.]*(?:%[\w.-]+)?"

@@ -1,15 +1,16 @@
 """Which hosts of a run over SSH answer, and which of its nodes each of them holds.
 
 A host's name proves nothing: rented machines return with their disks under new addresses, and
-under their old addresses with empty disks.
+under their old addresses with empty disks. What a host holds from before the run's last move is
+superseded, and `fence` keeps that from continuing the run or keeping its key; see `host.holdings`.
 """
 
 from collections import Counter
 from collections.abc import Callable, Sequence
 
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.launch.ssh.connection.node import Node, failures_of, nodes_of
 from gossamer.launch.ssh.host import holdings
-from gossamer.launch.ssh.node import Node, failures_of, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
 
@@ -135,3 +136,15 @@ class Census:
                     f"a launcher with another copy of the run's folder has moved the run, which "
                     f"trains on {host}; use that folder"
                 )
+
+
+def fence(record: HostsRecord, node: Node) -> None:
+    """End and set aside what a node's host has from before the last move of the run in `record`."""
+    if not record.moves:
+        return
+    names = node.call_host(holdings.fence, record.remote, record.moves, record.public_key)
+    if names:
+        assert node.about
+        aside = f"{node.about['root']}/{record.remote}/{holdings.SUPERSEDED}"
+        text = f"{node.host}: the run has moved on without its {' and '.join(names)}"
+        notify("host_fenced", f"{text}, whose files are now in {aside}", severity="info")

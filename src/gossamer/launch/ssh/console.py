@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from gossamer.launch.repeats import WAIT_S, RepeatFilter, is_problem
-from gossamer.launch.ssh.node import Node, nodes_of
+from gossamer.launch.ssh.connection.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.tracebacks import TracebackFilter
 from gossamer.notices import hides_details, notify

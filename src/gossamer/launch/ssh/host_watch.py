@@ -15,12 +15,13 @@ from typing import Any, Literal
 
 from gossamer.cluster.net.addresses import split_address
 from gossamer.errors import RunFailed
-from gossamer.launch.ssh import keys, results
-from gossamer.launch.ssh.download import is_spare
+from gossamer.launch.ssh import keys
+from gossamer.launch.ssh.connection.login import LOCALHOST, LoginPacer
+from gossamer.launch.ssh.connection.node import Node, failures_of
+from gossamer.launch.ssh.fetching import results
+from gossamer.launch.ssh.fetching.download import is_spare
 from gossamer.launch.ssh.host import holdings, ports, processes, tunnel
 from gossamer.launch.ssh.host.processes import State
-from gossamer.launch.ssh.login import LOCALHOST, LoginPacer
-from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
 

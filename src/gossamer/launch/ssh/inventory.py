@@ -7,12 +7,13 @@ from pathlib import Path
 
 from gossamer.core.run_files import MODEL
 from gossamer.core.shell import gossamer_command
-from gossamer.launch.ssh import keys, user_files
-from gossamer.launch.ssh.download import check_inside
+from gossamer.launch.ssh import keys
+from gossamer.launch.ssh.connection.node import Node, failures_of
+from gossamer.launch.ssh.fetching import user_files
+from gossamer.launch.ssh.fetching.download import check_inside
 from gossamer.launch.ssh.host import authorized_keys, storage
 from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
 from gossamer.launch.ssh.host.processes import FAILED, State
-from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
 

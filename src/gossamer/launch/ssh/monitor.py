@@ -9,13 +9,14 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.ssh import results, tunnels
+from gossamer.launch.ssh import tunnels
+from gossamer.launch.ssh.connection.login import REFUSED_RETRY_S, LoginPacer, LoginRefused
+from gossamer.launch.ssh.connection.node import Node
 from gossamer.launch.ssh.console import Console
+from gossamer.launch.ssh.fetching import results
 from gossamer.launch.ssh.host import processes
 from gossamer.launch.ssh.host.processes import ENDED, FAILED, State
 from gossamer.launch.ssh.host_watch import Change, HostWatch
-from gossamer.launch.ssh.login import REFUSED_RETRY_S, LoginPacer, LoginRefused
-from gossamer.launch.ssh.node import Node
 from gossamer.notices import notify
 
 POLL_S = 0.25

@@ -8,9 +8,10 @@ from typing import Any
 from gossamer.cluster.net.addresses import split_address
 from gossamer.cluster.net.link_options import known_rate
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh import address, data_paths
+from gossamer.launch.ssh import address
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.record import HostsRecord
+from gossamer.launch.ssh.supplies import data_paths
 
 _STORED_AS_GIVEN = (
     "words",

@@ -214,3 +214,12 @@ class HostsRecord(BaseModel):
 
     def _gpu_count(self, host: Host) -> int | None:
         return host.slots if self.gpus is None else self.gpus
+
+
+def refuse_removed(folder: Path, record: HostsRecord) -> None:
+    """Raise `ConfigError` if `gossamer clean` has removed a run from its hosts."""
+    if record.is_removed:
+        raise ConfigError(
+            f"`gossamer clean` has removed {folder} from its hosts; launch a new run, whose "
+            f"program may load the model that was fetched"
+        )

@@ -6,9 +6,9 @@ from contextlib import closing
 
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.ssh import link_probe, tunnels
+from gossamer.launch.ssh.connection.node import Node, failures_of, on_all
 from gossamer.launch.ssh.console import Console
 from gossamer.launch.ssh.host import processes, trials
-from gossamer.launch.ssh.node import Node, failures_of, on_all
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import DETAIL_CODES_VARIABLE, notify
 from gossamer.runtime.measure.trial import TRIAL_VARIABLE, Trial

@@ -20,9 +20,9 @@ from gossamer.core.files import write_atomically
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.site_file import holders_at, read_site_file
 from gossamer.launch.ssh import address, keys
+from gossamer.launch.ssh.connection.login import LOCALHOST, ssh_settings
+from gossamer.launch.ssh.connection.node import Node, failures_of, nodes_of
 from gossamer.launch.ssh.host import authorized_keys, ports, site_tunnels, tunnel
-from gossamer.launch.ssh.login import LOCALHOST, ssh_settings
-from gossamer.launch.ssh.node import Node, failures_of, nodes_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import notify
 

@@ -1,4 +1,8 @@
-"""A node's site file and its copy of the working folder, and what a program writes there."""
+"""A node's site file and its copy of the working folder, and what a program writes there.
+
+The data of --data is shared by a project's runs, and the copy has links to it. Each version of a
+path has a folder, PROJECT/data/PATH'S KEY/VERSION, so new data changes nothing under a run.
+"""
 
 import json
 import os
@@ -13,9 +17,13 @@ from gossamer.launch.ssh.host.folders import (
     EXIT,
     LOG,
     OUTCOMES,
+    USES,
     is_inside,
+    link,
     make_root,
     mark_launch,
+    project_of,
+    use,
     write_private,
 )
 
@@ -28,6 +36,7 @@ _MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 _CACHES = re.compile(r"__pycache__|\.cache|\.locks|.*\.egg-info|(models|datasets)--.+")
 TRAINER_STATE = "trainer_state.json"
 _CHECKPOINT = re.compile(r".*checkpoint-\d+")
+_EARLIER_MAX = 4
 
 
 def is_environment_or_cache(folder: Path) -> bool:
@@ -122,3 +131,36 @@ def _files_in(folder: Path, with_checkpoints: bool) -> Iterator[Path]:
             stays = not with_checkpoints and _CHECKPOINT.fullmatch(path.name)
             if not stays and not is_environment_or_cache(path):
                 yield from _files_in(path, with_checkpoints)
+
+
+def make_room_for_data(folder: Path, version: str) -> list[str]:
+    """Make a version's folder, given relative to the project's; return earlier ones beside it."""
+    own = project_of(folder) / version
+    own.mkdir(parents=True, exist_ok=True)
+    earlier = [path for path in own.parent.iterdir() if path != own]
+    earlier.sort(key=os.path.getmtime, reverse=True)
+    return [path.name for path in earlier[:_EARLIER_MAX]]
+
+
+def link_data(folder: Path, targets: dict[str, str]) -> None:
+    """Link names in a site's code to their files or folders, given relative to the project's."""
+    for former in (folder / USES).glob("data-*"):
+        former.unlink()
+    for number, (name, target) in enumerate(targets.items()):
+        data = project_of(folder) / target
+        use(folder, f"data-{number}", data.parent)
+        path = folder / CODE / name
+        if not is_inside(path.parent, folder / CODE):
+            raise OSError(f"--data {name}: a link leads {path.parent} out of the copy; remove it")
+        if path.is_dir() and not path.is_symlink():
+            _set_aside(path)
+        link(path, data)
+
+
+def _set_aside(folder: Path) -> None:
+    """Free the name of a folder that was part of the code, and may hold outputs."""
+    for parent, _, _ in os.walk(folder, topdown=False):
+        if not any(Path(parent).iterdir()):
+            Path(parent).rmdir()
+    if folder.exists():
+        folder.rename(folder.with_name(f"{folder.name}.former"))

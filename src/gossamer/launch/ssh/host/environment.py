@@ -1,25 +1,31 @@
 """The Python environment in which a node runs: the host's own, or one that is made for the project.
 
-One of the latter is made by --setup or an `installation`, in PROJECT/environments/KEY. The key is a
-digest of all that it is made from, so it never changes once it is ready.
+One of the latter is made by --setup or an `installation`, in PROJECT/environments/KEY. The key is
+a digest of all that it is made from, so it never changes once it is ready.
+
+That includes the `dependency_files` of the copy: the usual ones at its top, and all that the
+command of --setup names, also through lists of requirements and shell scripts. Of a named folder,
+a Python project counts whole, and else only the packages in it.
 """
 
 import base64
 import hashlib
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
 from typing import NotRequired, TypedDict
 from urllib.parse import unquote, urlsplit
 
-from gossamer.launch.ssh.host import code_copy, host_packages, installation, package_sources
-from gossamer.launch.ssh.host.dependency_files import dependency_files
+from gossamer.launch.ssh.host import code_copy, host_packages, installation
+from gossamer.launch.ssh.host import installation as package_sources
 from gossamer.launch.ssh.host.folders import (
     CODE,
     ENVIRONMENTS,
@@ -33,11 +39,61 @@ from gossamer.launch.ssh.host.folders import (
     wait_for_lock,
     write_private,
 )
-from gossamer.launch.ssh.host.setup_log import SetupLog
+from gossamer.launch.ssh.host.installation import SetupLog
 
+PROJECT_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
+_USUAL = re.compile(
+    r"(requirements|constraints)[^/]*\.txt|(uv|poetry|pdm|Pipfile)\.lock|uv\.toml|\.python-version"
+)
+_NAMES_OTHERS = (".txt", ".in", ".sh")
+_PACKAGES = (".whl", ".tar.gz", ".zip")
+# Around a path, as in --requirement=a.txt, -ra.txt, file:lib, $PWD/a.txt or ./lib[extra].
+_DECORATION = re.compile(r"^(--?[\w-]+=|\w+=|-[rcef](?=.))?(file:|\$\{?PWD\}?/)?|\[[^\]]*\]$")
 _LINK = "environment"
 _READY = "import-roots.json"  # written last
 _REPEATED = "repeated without the host's packages, as the environment has its own PyTorch"
+
+
+def dependency_files(code: Path, copied: list[str], command: str) -> list[str]:
+    """Return their names, which are among the `copied` ones."""
+    known = set(copied)
+    found = {name for name in known if name in PROJECT_FILES or _USUAL.fullmatch(name)}
+    found |= _named_in(command, "", known)
+    unread = set(found)
+    while unread:
+        name = unread.pop()
+        if name.endswith(_NAMES_OTHERS) and (code / name).is_file():
+            text = (code / name).read_text("utf-8", "replace")
+            further = _named_in(text, str(Path(name).parent), known) - found
+            found |= further
+            unread |= further
+    return sorted(found)
+
+
+def _named_in(text: str, folder: str, known: set[str]) -> set[str]:
+    """Return the files that a text names, from the copy's top or from its own `folder`."""
+    named = set()
+    for word in set(_words_in(text)):
+        path = _DECORATION.sub("", word)
+        for name in {os.path.normpath(path), os.path.normpath(Path(folder, path))}:
+            below = {other for other in known if other.startswith(f"{name}/")}
+            if name in known:
+                named.add(name)
+            elif any(f"{name}/{file}" in below for file in PROJECT_FILES):
+                named |= below
+            else:
+                named |= {other for other in below if other.endswith(_PACKAGES)}
+    return named
+
+
+def _words_in(text: str) -> Iterator[str]:
+    for line in text.splitlines():
+        words = shlex.shlex(line, posix=True, punctuation_chars=True)
+        words.whitespace_split = True
+        try:
+            yield from words
+        except ValueError:  # a quote that goes on in the next line
+            yield from line.split()
 
 
 class Setup(TypedDict):
@@ -172,7 +228,7 @@ def _digest_of(path: Path) -> str:
 
 
 def _build(environment: Path, site: Path, setup: Setup, wheels: Path, by_uv: bool) -> None:
-    variables = os.environ | package_sources.for_pip() | setup["variables"]
+    variables = os.environ | package_sources.sources_for_pip() | setup["variables"]
     log = SetupLog(site / "setup.log", site / CODE, variables | _activation(environment))
     wheel = wheels / setup["wheel_name"]
     if by_uv:
