@@ -17,7 +17,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import gossamer as gm
 from gossamer.integrations import LightningCallback
-from gossamer.integrations.hugging_face import callback as hfcallback
+from gossamer.integrations.hugging_face import callback as hugging_face_callback
 from gossamer.program import Run
 from harnesses.joining import coordinator
 from harnesses.notices import noticed
@@ -234,7 +234,7 @@ def test_each_callback_needs_only_its_own_library(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setitem(sys.modules, "transformers.trainer_callback", None)
     monkeypatch.setitem(sys.modules, "lightning.pytorch", SimpleNamespace(Callback=Callback))
-    names = runpy.run_path(hfcallback.__file__)
+    names = runpy.run_path(hugging_face_callback.__file__)
     run = SimpleNamespace(is_alone=False)
     callback = LightningCallback(run)
     assert isinstance(callback, pl.Callback) and isinstance(callback, Callback)
@@ -243,7 +243,7 @@ def test_each_callback_needs_only_its_own_library(monkeypatch: pytest.MonkeyPatc
     monkeypatch.undo()
     for name in ("lightning.pytorch", "pytorch_lightning"):
         monkeypatch.setitem(sys.modules, name, None)
-    names = runpy.run_path(hfcallback.__file__)
+    names = runpy.run_path(hugging_face_callback.__file__)
     names["GossamerCallback"](run)
     with pytest.raises(gm.ConfigError, match="import `lightning` or `pytorch_lightning`"):
         LightningCallback(None)

@@ -2,7 +2,7 @@
 
 `AloneRun` offers the interface of a distributed run around plain training. It records the losses
 and saves the final model, but writes no checkpoints and exchanges nothing with other sites.
-`AloneSite` has its ranks.
+`_AloneSite` has its ranks.
 """
 
 import contextlib
@@ -63,7 +63,7 @@ ROUNDS = 10  # number of points in the loss curves; nothing is exchanged at a ro
 _STEPS_QUEUED = 64
 
 
-class AloneSite:
+class _AloneSite:
     """The `Sites` of a run with one site, and its collectives."""
 
     is_alone = True
@@ -157,7 +157,7 @@ class AloneRun(Run):
         project: ProjectSetting = None,
     ) -> None:
         self.inputs = ProgramInputs()
-        self.sites = AloneSite(site, seed or 0)
+        self.sites = _AloneSite(site, seed or 0)
         super().__init__(self.inputs, self.sites)
         self.method = method or self.method
         self._evaluate = evaluate

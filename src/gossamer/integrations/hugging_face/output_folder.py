@@ -36,7 +36,7 @@ _STATE_FILE = "trainer_state.json"  # the last file of a checkpoint
 _LOCK_FILE = "_gossamer.lock"  # `push_to_hub` leaves out names that begin so
 
 
-class HubUploads:
+class _HubUploads:
     """Leaves a Trainer's uploads to the first site that takes part, also after `train`."""
 
     def __init__(self, site: TrainerSite, trainer: Any) -> None:
@@ -107,7 +107,7 @@ class OutputFolder:
         wrap(trainer, "_save_checkpoint", self._save_checkpoint)
         wrap(trainer.callback_handler, "on_save", self._on_save)
         if is_site(run):
-            HubUploads(TrainerSite(run), trainer)
+            _HubUploads(TrainerSite(run), trainer)
         # Each site has its own best checkpoint, which another site's rotation would delete.
         if self._keeps_best and not self._on_leader(self._claim):
             self._path = worker_folder(self._path, run.worker)

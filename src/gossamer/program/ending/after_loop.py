@@ -52,7 +52,7 @@ _NOT_KEPT = (
 _watches: list[AfterLoop] = []  # of this process's runs, while they hold a model's tensors
 
 
-def schedule_free_in(given: object, model: nn.Module) -> list[Any]:
+def _schedule_free_in(given: object, model: nn.Module) -> list[Any]:
     """Return the Schedule-Free optimizers in an `optimizer=` whose `eval()` changes the model.
 
     One that a wrapper has given a shard or a copy of the weights is left out.
@@ -68,7 +68,7 @@ def schedule_free_in(given: object, model: nn.Module) -> list[Any]:
 
 
 @contextmanager
-def evaluation_weights(optimizers: Sequence[Any]) -> Iterator[None]:
+def _evaluation_weights(optimizers: Sequence[Any]) -> Iterator[None]:
     """Return a context in which the parameters have these optimizers' evaluation weights."""
     with ExitStack() as restore:
         for optimizer in filter(_is_training, optimizers):
@@ -181,11 +181,11 @@ class AfterLoop:
 
     def keep_evaluation_weights(self, model: nn.Module, optimizers: object) -> None:
         """Save the weights of Schedule-Free optimizers' `eval()`, and leave the model as it is."""
-        found = schedule_free_in(optimizers, model)
+        found = _schedule_free_in(optimizers, model)
         if found and self._destination.refusal:
             self._leave_to_first_site()
         elif found:
-            with evaluation_weights(found):
+            with _evaluation_weights(found):
                 self._averaged = HeldWeights(model, self._trained)
                 self._save(self._averaged.read({}), _AVERAGED)
 

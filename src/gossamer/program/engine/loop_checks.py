@@ -1,7 +1,7 @@
 """Finds mistakes in a user's loop that would otherwise spoil a run silently.
 
 One is to call `run.step` for each micro-batch of gradient accumulation, which makes rounds shorter
-than planned. A global hook on optimizer steps reveals it (`StepCheck`).
+than planned. A global hook on optimizer steps reveals it (`_StepCheck`).
 """
 
 import warnings
@@ -25,7 +25,7 @@ _IN_A_ROW_IF_SHARDED = 16
 OVER_READS_MAX = 1000  # so many reads of `Run.over` without a step suggest an empty loader
 
 
-class StepCheck:
+class _StepCheck:
     """Detects a loop that calls `run.step` more often than `optimizer.step()`.
 
     Only optimizer steps in the thread that creates this object count. A `run.step` without an
@@ -84,7 +84,7 @@ class LoopChecks:
     def __init__(self, setup: EngineSetup) -> None:
         self._setup = setup
         self._site = setup.program.site
-        self._steps: StepCheck | None = None  # from `begin` on
+        self._steps: _StepCheck | None = None  # from `begin` on
         self._strays: StraySchedulers | None = None
         self._own_counter: OwnCounterCheck | None = None
         self._tokens = TokenCheck()
@@ -94,7 +94,7 @@ class LoopChecks:
         """Hook into the optimizers' steps."""
         program = self._setup.program
         sees_overflows = program.optimizer is not None and program.optimizer.steps_on_overflow
-        self._steps = StepCheck(program.values.model, sees_overflows=sees_overflows)
+        self._steps = _StepCheck(program.values.model, sees_overflows=sees_overflows)
         if program.optimizer is not None:
             state = self._setup.user_state.objects.values()
             self._strays = StraySchedulers(program.optimizer.optimizers, state, program.rates)

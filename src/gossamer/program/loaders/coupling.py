@@ -8,8 +8,8 @@ randomness, and without a trace in the model. Three things can come out:
 - It is neither, as with batch normalisation or a contrastive loss. Micro-batches stay whole.
 
 A seed would not take the randomness out, as an example's dropout mask or noise depends on its place
-in the batch. So under `FixedNoise` nothing is dropped, and each other distribution gives one value.
-Choices among several things, as by `randperm`, stay random.
+in the batch. So under `_FixedNoise` nothing is dropped, and each other distribution gives one
+value. Choices among several things, as by `randperm`, stay random.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -42,7 +42,7 @@ _ROUNDING = 0.005
 _ROUNDING_IN_HALF_PRECISION = 0.05
 
 
-class FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]  # torch leaves it untyped
+class _FixedNoise(TorchDispatchMode):  # type: ignore[no-untyped-call]  # torch leaves it untyped
     """Replaces PyTorch's random values in this thread, and in its backward passes.
 
     Attributes:
@@ -102,7 +102,7 @@ class TrainingPass:
 
 def micro_batch_limit(user: UserLoader, training: TrainingPass, wanted: int) -> MicroBatchLimit:
     """Return how far a loader's batches may shrink, for a site that wants `wanted` examples."""
-    noise = FixedNoise()  # type: ignore[no-untyped-call]
+    noise = _FixedNoise()  # type: ignore[no-untyped-call]
     try:
         whole, *parts = _gradients(user, training, wanted, noise)
     except NoTrial as obstacle:
@@ -130,7 +130,7 @@ def _unexplained(whole: Tensor, parts: Sequence[Tensor]) -> float:
 
 
 def _gradients(
-    user: UserLoader, training: TrainingPass, wanted: int, noise: FixedNoise
+    user: UserLoader, training: TrainingPass, wanted: int, noise: _FixedNoise
 ) -> list[Tensor]:
     """Return samples of the gradients of a micro-batch and then of its parts. Raises `NoTrial`."""
     if user.is_wrapped:
@@ -167,7 +167,7 @@ def _check_model(model: nn.Module) -> None:
 
 
 def _gradient(
-    user: UserLoader, training: TrainingPass, examples: list[Any], noise: FixedNoise
+    user: UserLoader, training: TrainingPass, examples: list[Any], noise: _FixedNoise
 ) -> Tensor:
     trained = [parameter for parameter in training.model.parameters() if parameter.requires_grad]
     with noise:

@@ -48,13 +48,13 @@ def _states() -> tuple[Any, Any, torch.Tensor]:
     return random.getstate(), np.random.get_state(), torch.get_rng_state()
 
 
-def generator_checksums() -> list[int]:
+def _generator_checksums() -> list[int]:
     """Return checksums of the states of the global RNGs of Python, NumPy and PyTorch (CPU)."""
     of_python, of_numpy, of_torch = _states()
     return [zlib.crc32(repr(state).encode()) for state in (of_python, of_numpy, of_torch.tolist())]
 
 
-class SwappedGenerators:
+class _SwappedGenerators:
     """A private state of the global CPU RNGs, which is swapped in while data is read.
 
     Args:
@@ -141,7 +141,7 @@ class IterableLoader(KeyedLoader):
     def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
         super().__init__(user, run, batch, shard=shard)
         self._items = NumberedItems(self._read)
-        self._generators = SwappedGenerators([self._seed] * 3)
+        self._generators = _SwappedGenerators([self._seed] * 3)
         self._newest = [0]  # the latest batch's positions in the data order
         self._first: int | None = None  # the checksum of the first item
 
@@ -387,10 +387,10 @@ class BatchesLoader(IterableLoader):
         if self._examples == 0:
             raise ConfigError("run.prepare: the loader has no batches; give it at least one")
         # Ranks that the program has seeded alike stay alike, and the others stay apart.
-        states = generator_checksums()
+        states = _generator_checksums()
         pairs = zip(states, run.of_all_ranks(states)[0], strict=True)
         seeds = [derive_seed(self._seed, 0 if here == first else run.rank) for here, first in pairs]
-        self._generators = SwappedGenerators(None if run.is_alone else seeds)
+        self._generators = _SwappedGenerators(None if run.is_alone else seeds)
         has_ranks = run.ranks > 1 and not run.is_alone
         begin_alike = has_ranks and len(set(run.of_all_ranks(repr(self.sample())))) == 1
         if begin_alike and run.rank == 1:

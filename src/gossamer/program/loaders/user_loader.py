@@ -23,7 +23,7 @@ _SETTINGS = ("batch_size", "drop_last", "collate_fn", "num_workers", "pin_memory
 _MAY_ITERATE = ("_iterator", "dataset", "sampler", "batch_sampler")  # a copy replaces these
 
 
-def as_data_loader(given: Any) -> Any:
+def _as_data_loader(given: Any) -> Any:
     """Return a `DataLoader` equivalent to a `DeepSpeedDataLoader`; other objects unchanged.
 
     A DeepSpeed loader with curriculum learning is also returned unchanged.
@@ -151,7 +151,7 @@ class UserLoader:
     """
 
     def __init__(self, given: Any) -> None:
-        inner = as_data_loader(given)
+        inner = _as_data_loader(given)
         self.given = inner
         self._wrappers: list[Any] = []
         self.of_library: Any = None

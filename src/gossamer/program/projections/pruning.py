@@ -88,7 +88,7 @@ class ZeroMasks(WeightObserver):
         self._masks.clear()
         self._masks.update({slot: local_part(weights[slot]) == 0 for slot in self._sparse_slots})
         self._is_pruned = {
-            slot: (spread_sample(mask) & self._was_nonzero[slot].to(mask.device)).any()
+            slot: (_spread_sample(mask) & self._was_nonzero[slot].to(mask.device)).any()
             for slot, mask in self._masks.items()
         }
         self._may_have_zeros = set(self._masks)
@@ -106,7 +106,7 @@ class ZeroMasks(WeightObserver):
         Returns whether each sample has a zero, in order, as a vector for each batch of them.
         """
         flags = []
-        samples = ((slot, spread_sample(weight)) for slot, weight in weights.items())
+        samples = ((slot, _spread_sample(weight)) for slot, weight in weights.items())
         for device, on_device in groupby(samples, lambda pair: pair[1].device):
             for batch in map(dict, batched(on_device, _BATCH_SAMPLES, strict=False)):
                 sizes = [sample.numel() for sample in batch.values()]
@@ -115,7 +115,7 @@ class ZeroMasks(WeightObserver):
                 if batch.keys() <= self._was_nonzero.keys():
                     was_nonzero |= torch.cat([self._was_nonzero[slot].to(device) for slot in batch])
                 self._was_nonzero.update(zip(batch, torch.split(was_nonzero, sizes), strict=True))
-                flags.append(counts_in(is_zero, sizes) > 0)
+                flags.append(_counts_in(is_zero, sizes) > 0)
                 beat()
         return flags
 
@@ -140,29 +140,29 @@ class ZeroMasks(WeightObserver):
         pruned = self.pruned(changed)
         for slot, ranks in enumerate(site.sum([slot in pruned for slot in weights])):
             if ranks:
-                mask = blank_mask(weights[slot])
+                mask = _blank_mask(weights[slot])
                 local_part(mask).add_(self._masks.get(slot, 0))
                 masks[slot] = whole_of(site, mask)
         return masks
 
 
-def counts_in(flags: Tensor, sizes: list[int]) -> Tensor:
+def _counts_in(flags: Tensor, sizes: list[int]) -> Tensor:
     """Return the number of true flags in each of the parts of a vector, which have these sizes."""
     ends = torch.tensor(list(accumulate(sizes, initial=0)), device="cpu")
     counts = torch.nn.functional.pad(flags.cumsum(0), (1, 0))
     return counts[queue_copy(ends, flags.device)].diff()
 
 
-def blank_mask(weight: Tensor) -> Tensor:
+def _blank_mask(weight: Tensor) -> Tensor:
     """Return a uint8 tensor of zeros with the shape and sharding of `weight`."""
     if isinstance(weight, Partitioned):
-        return Partitioned(blank_mask(weight.local), weight.shape, weight.ranges)
+        return Partitioned(_blank_mask(weight.local), weight.shape, weight.ranges)
     if hasattr(weight, "to_local"):
         return torch.zeros_like(weight, dtype=torch.uint8)
     return torch.zeros(weight.shape, dtype=torch.uint8, device=weight.device)
 
 
-def spread_sample(weight: Tensor, num_values: int = _SAMPLE_VALUES) -> Tensor:
+def _spread_sample(weight: Tensor, num_values: int = _SAMPLE_VALUES) -> Tensor:
     """Return a strided sample of about `num_values` from this rank's shard of a parameter."""
     values = local_part(weight).reshape(-1)
     numel = values.numel()
@@ -287,7 +287,7 @@ class PrunedWeights:
             if not num_ranks:
                 continue
             weight = self._values.tensors()[slot]
-            mask = blank_mask(weight)
+            mask = _blank_mask(weight)
             own = local_part(mask)
             if slot in held:
                 own.copy_((self._due.get(slot) or [local_part(weight) == 0])[0])
@@ -315,7 +315,7 @@ class PrunedWeights:
             if self._site.is_leader:
                 flags = np.unpackbits(gathered(kept[name]).cpu().numpy(), count=weight.numel())
                 wholes.append((torch.from_numpy(flags), (tuple(weight.shape),)))
-            mask = blank_mask(weight)
+            mask = _blank_mask(weight)
             (share,) = self._site.divide(wholes)
             self._site.write(mask, share)
             self._saved[slots[name]] = local_part(mask).to("cpu", torch.bool)
@@ -323,7 +323,7 @@ class PrunedWeights:
 
     def _note_first_weights(self) -> None:
         for slot, weight in self._values.tensors().items():
-            sample = spread_sample(weight, _HELD_SAMPLE_VALUES)
+            sample = _spread_sample(weight, _HELD_SAMPLE_VALUES)
             self._had_value[slot] = (sample != 0) | (slot in self._due)
 
     def _is_released(self, slot: int) -> bool:
@@ -337,7 +337,7 @@ class PrunedWeights:
     def _zeros_in(self, slots: Sequence[int]) -> Iterator[_Zeros]:
         """Yield the zeros in the parameters' samples, in one vector for each device."""
         weights = self._values.tensors() if slots else {}
-        samples = {slot: spread_sample(weights[slot], _HELD_SAMPLE_VALUES) for slot in slots}
+        samples = {slot: _spread_sample(weights[slot], _HELD_SAMPLE_VALUES) for slot in slots}
         for _, group in groupby(slots, lambda slot: samples[slot].device):
             batch = list(group)
             own = [samples[slot] for slot in batch]
@@ -353,7 +353,7 @@ class PrunedWeights:
         """Return a flag for each slot, on its device: it has zeros that had other values."""
         had_value = self._had_values(zeros) | ~zeros.flags
         self._note_values(zeros, had_value)
-        return counts_in(zeros.flags & had_value, zeros.sizes) >= _ZEROS_MIN
+        return _counts_in(zeros.flags & had_value, zeros.sizes) >= _ZEROS_MIN
 
     def _after_optimizer_step(self, *_: object) -> None:
         """Count the steps in which a sparse parameter's zeros have had gradients, or have gone."""
@@ -366,9 +366,9 @@ class PrunedWeights:
             if gradient is None:
                 continue
             self._judged[slot] += 1
-            is_zero = spread_sample(weights[slot], _HELD_SAMPLE_VALUES) == 0
+            is_zero = _spread_sample(weights[slot], _HELD_SAMPLE_VALUES) == 0
             dense = gradient.to_dense() if gradient.is_sparse else gradient
-            moves = spread_sample(dense, _HELD_SAMPLE_VALUES) != 0
+            moves = _spread_sample(dense, _HELD_SAMPLE_VALUES) != 0
             if moves.shape == is_zero.shape and moves.any():
                 is_masked = is_zero.any() and not moves[is_zero].any()
                 self._unmasked[slot] = 0 if is_masked else self._unmasked[slot] + 1

@@ -307,7 +307,7 @@ class ProjectionSearch(Projections):
     def _refuse_bounds(self, unrepeatable: set[int]) -> None:
         """Raise `ConfigError` if the last step may have bounded any of these parameters.
 
-        One with zeros between values of both signs is pruned, and `zero_masks` keeps it so.
+        One with zeros between values of both signs is pruned, and `pruning` keeps it so.
         """
         if not unrepeatable:
             return

@@ -43,13 +43,13 @@ _LITERAL_BYTES = 1024  # and one of this size that is made of a Python list
 _PLAIN_TYPES: tuple[type, ...] = (Tensor, nn.Parameter)
 _COPIES = ("aten::copy_", "aten::_foreach_copy_")
 _WAIT = "_c10d_functional::wait_tensor"  # completes a collective's result in place
-SCALING = {"add", "sub", "mul", "div", "copy", "to_copy", "clone"}
+_SCALING = {"add", "sub", "mul", "div", "copy", "to_copy", "clone"}
 # Decays, updates by hand and masks need no others, and a merge commutes with these.
-_LINEAR = SCALING | {"lerp", "addcmul", "addcdiv", "masked_fill", "index_put", "where", "fill"}
+_LINEAR = _SCALING | {"lerp", "addcmul", "addcdiv", "masked_fill", "index_put", "where", "fill"}
 _SHRINKING = {"sign", "sgn", "softshrink"}  # of an L1 penalty
 
 
-class ModelPasses:
+class _ModelPasses:
     """Recognises the passes that begin after its creation.
 
     An earlier one may contain the optimizer's step, as Lightning's `training_step` under DDP does.
@@ -240,7 +240,7 @@ class Recorder(dispatch.TorchDispatchMode):
     def __init__(self, weights: Mapping[int, Tensor]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # torch leaves it untyped
         self._parameters = weights
-        self._passes = ModelPasses()
+        self._passes = _ModelPasses()
         self._is_recording = True
         self._numbers: dict[StorageWeakRef, int] = {}  # of the weights' storages and of new ones
         self._derived: set[int] = set()  # the storages whose values depend on the weights
@@ -373,7 +373,7 @@ class Recorder(dispatch.TorchDispatchMode):
             if is_plain(output) and _key(output) not in self._numbers
             if not _is_among(output, arguments)
         }
-        writes = storages_changed_by(function, arguments) | _storages_in(list(outputs.values()))
+        writes = _storages_changed_by(function, arguments) | _storages_in(list(outputs.values()))
         judges = False
         if reads & self._derived:
             self._derived |= writes
@@ -479,7 +479,7 @@ def _storages_in(arguments: Any) -> frozenset[int]:
     return frozenset(leaf.storage for leaf in tree_leaves(arguments) if isinstance(leaf, _View))
 
 
-def storages_changed_by(function: Any, arguments: Any) -> frozenset[int]:
+def _storages_changed_by(function: Any, arguments: Any) -> frozenset[int]:
     """Return the tracked storages that a recorded call changes in place."""
     return _storages_in(_mutated(function, *arguments))
 
@@ -528,11 +528,11 @@ class StepRecorder(Recorder):  # type: ignore[no-untyped-call]  # torch leaves i
         # A number becomes an imported tensor, as in `weight[mask] = 0`.
         if all(map(self._is_imported, others)) and reads.isdisjoint(self._of_update):
             super()._add(function, arguments, reads, result)
-        elif updated := storages_changed_by(function, arguments):
+        elif updated := _storages_changed_by(function, arguments):
             self._operations = [own for own in self._operations if updated.isdisjoint(own.writes)]
             self._of_update |= updated - self._slots_in.keys()
 
 
 def _is_decay(projection: Projection) -> bool:
     """Return whether recorded operations only scale the weights."""
-    return projection.names <= SCALING
+    return projection.names <= _SCALING

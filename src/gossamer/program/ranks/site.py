@@ -65,7 +65,7 @@ class Site:
     """The seconds between rank 0's keepalives to the other ranks; None: none are needed."""
 
     heartbeat_channels: Mapping[int, Channel] = MappingProxyType({})
-    """The connections for heartbeats, by the peer's rank; see `watchdog.heartbeats`."""
+    """The connections for heartbeats, by the peer's rank; see `watchdog.hangs`."""
 
     def read(self, tensor: Tensor, shape: tuple[int, ...] = ()) -> Tensor:
         """Return this rank's shard of a tensor, flattened; the result may be a view.

@@ -34,7 +34,7 @@ _DELAYS_S = 0.01, 1.0  # between two questions for news; they double after a sit
 _LAST_TAKEN = 32  # values that are saved, by which a resumed run's sites may differ
 
 
-class MetricCall:
+class _MetricCall:
     """Finds and replaces the metric among the arguments of one scheduler's calls."""
 
     def __init__(self, scheduler: Any) -> None:
@@ -74,7 +74,7 @@ class MetricAgreement:
     def __init__(
         self, scheduler: Any, current_step: Callable[[], int], mean_of_sites: MeanOfSites
     ) -> None:
-        self._call = MetricCall(scheduler)
+        self._call = _MetricCall(scheduler)
         self._current_step = current_step
         self._mean_of_sites = mean_of_sites
         self._last_step: int | None = None
@@ -106,7 +106,7 @@ class PooledMetrics:
     def __init__(
         self, scheduler: Any, site: Site, current_step: Callable[[], int], exchange: Exchange
     ) -> None:
-        self._call = MetricCall(scheduler)
+        self._call = _MetricCall(scheduler)
         self._site = site
         self._current_step = current_step
         self._exchange = exchange

@@ -3,8 +3,8 @@
 Only the loop knows how to call its model. So the arguments of its forward passes are copied to host
 memory in some steps, most of them near the run's end, and these passes are repeated.
 
-`hook_calls` shows a module's calls, also where PyTorch's hooks would be compiled away, and an
-`ArgumentCopy` lets one be repeated later.
+`_hook_calls` shows a module's calls, also where PyTorch's hooks would be compiled away, and an
+`_ArgumentCopy` lets one be repeated later.
 """
 
 import sys
@@ -49,17 +49,17 @@ _STEPS_APART_MAX = 31  # a prime, so that the recorded steps follow no period of
 _PASS_ERRORS = (AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
 
-class NotCopyable(Exception):
+class _NotCopyable(Exception):
     """The arguments are too large, or hold something that cannot be copied."""
 
 
-class ArgumentCopy:
+class _ArgumentCopy:
     """A call's arguments as they are now. They may be any objects, such as a batch of graphs.
 
     Args:
         shared: objects that the arguments may refer to, and that are not copied.
 
-    Raises `NotCopyable`, also if the tensors have more than `bytes_max`.
+    Raises `_NotCopyable`, also if the tensors have more than `bytes_max`.
     """
 
     def __init__(self, arguments: Any, shared: Iterable[object], bytes_max: int) -> None:
@@ -71,14 +71,14 @@ class ArgumentCopy:
         def to_host(tensor: Tensor) -> Tensor:
             self.num_bytes += _bytes_of(tensor)
             if self.num_bytes > bytes_max or hasattr(tensor, "to_local"):
-                raise NotCopyable
+                raise _NotCopyable
             self._places.append((tensor.device, tensor.requires_grad))
             return _copy(tensor, _HOST)
 
         try:
             self._arguments = self._copied(arguments, to_host)
         except (AttributeError, RuntimeError, TypeError, ValueError) as error:  # as for a lock
-            raise NotCopyable from error
+            raise _NotCopyable from error
 
     def restored(self) -> Any:
         """Return the arguments on their devices, as copies that a call may overwrite."""
@@ -130,7 +130,7 @@ def _copy(tensor: Tensor, device: torch.device) -> Tensor:
     return queue_copy(tensor, device) if is_dense else tensor.to(device)
 
 
-def hook_calls(module: nn.Module, begin: Begin, end: Callable[[], None], undo: ExitStack) -> None:
+def _hook_calls(module: nn.Module, begin: Begin, end: Callable[[], None], undo: ExitStack) -> None:
     """Have `begin` and `end` called around each call of a module, until `undo` is closed.
 
     A call that is only partly compiled shows twice, one within the other. One from within a
@@ -148,7 +148,7 @@ def hook_calls(module: nn.Module, begin: Begin, end: Callable[[], None], undo: E
         _hook_wrappers(compiler.OptimizedModule)
 
 
-def hook_enclosing_forward(modules: Collection[nn.Module]) -> bool:
+def _hook_enclosing_forward(modules: Collection[nn.Module]) -> bool:
     """Return whether one of these modules' `forward` is under way; its direct calls show from now.
 
     A program that calls `module.forward(x)` passes by all hooks.
@@ -226,7 +226,7 @@ class _Pass(NamedTuple):
 
     module: nn.Module
     layers: list[Any]
-    arguments: ArgumentCopy
+    arguments: _ArgumentCopy
     autocast: tuple[str, torch.dtype] | None
 
     def repeat(self) -> None:
@@ -347,7 +347,7 @@ class RecentBatches(WeightObserver):
         self._hooks = ExitStack()
         self._forwards = {module: vars(module).get("forward") for module in self._layers}
         for module in self._layers:
-            hook_calls(module, self._begin_pass, self._end_pass, self._hooks)
+            _hook_calls(module, self._begin_pass, self._end_pass, self._hooks)
 
     def _remove_hooks(self) -> None:
         if self._hooks:
@@ -362,7 +362,7 @@ class RecentBatches(WeightObserver):
         if not is_outermost or _is_recomputed_or_captured():
             return
         # This call's arguments come from the old weights, so the enclosing one is wanted.
-        if not hook_enclosing_forward(self._layers):
+        if not _hook_enclosing_forward(self._layers):
             self._record(module, (given, named))
             self.misses_layers |= module.training and not self._layers[module]
 
@@ -375,8 +375,8 @@ class RecentBatches(WeightObserver):
             return
         shared = chain(module.modules(), module.parameters())
         try:
-            copy = ArgumentCopy(arguments, shared, _BYTES_MAX - self._num_bytes)
-        except NotCopyable:
+            copy = _ArgumentCopy(arguments, shared, _BYTES_MAX - self._num_bytes)
+        except _NotCopyable:
             return
         self._num_bytes += copy.num_bytes
         kind = layers[0].running_mean.device.type

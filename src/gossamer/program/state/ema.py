@@ -7,15 +7,15 @@ and so may joining workers.
 
 An EMA should average over as many examples as when the program trains on its own. If one step of a
 site stands for k steps of the standalone program, it would span k times as many. So its decay d is
-raised to the power k during the run (`Decay`).
+raised to the power k during the run (`_Decay`).
 
 A decay in the program's own code cannot be set. But an update moves the average by the share 1 - d
-of its way to the weights, so d can be measured (`MeasuredDecay`). Moving it on by 1 - d ** (k - 1)
+of its way to the weights, so d can be measured (`_MeasuredDecay`). Moving it on by 1 - d ** (k - 1)
 of the remaining way makes that an update with the decay d ** k. Only a steady share is corrected.
 One that falls with the number of updates, as in a warm-up or a uniform average, spans the same part
 of the run whatever its steps.
 
-Each tensor of a new EMA is a copy of one of the model's (`origins_of`). An EMA need not have the
+Each tensor of a new EMA is a copy of one of the model's (`_origins_of`). An EMA need not have the
 model's names, and many initial values are equal, such as all norms' ones. But it has the model's
 order, so each tensor is sought after the original of the one before.
 """
@@ -59,7 +59,7 @@ _SMOOTHING_STEPS = 4  # the run's step advances in jumps, and a decay should not
 
 
 @dataclass
-class Decay:
+class _Decay:
     """Overrides and restores the attribute that holds the decay of an EMA object.
 
     Args:
@@ -114,14 +114,14 @@ class UniformAverage:
     """The base of Gossamer's own views of averages that have no decay."""
 
 
-def is_uniform(average: object) -> bool:
+def _is_uniform(average: object) -> bool:
     """Return whether an average weights all updates alike, as SWA does, and so has no decay."""
     if isinstance(average, AveragedModel):
         return not (average.avg_fn or average.multi_avg_fn)
     return isinstance(average, UniformAverage)
 
 
-def decay_of(ema: object) -> Decay | None:
+def _decay_of(ema: object) -> _Decay | None:
     """Return a handle to an EMA's decay; None if it cannot be set, as when the loop computes it."""
     attributes = getattr(ema, "__dict__", {})
     if not isinstance(ema, AveragedModel):
@@ -132,15 +132,15 @@ def decay_of(ema: object) -> Decay | None:
             1 - attributes[found] == numbers[n] for n in numbers.keys() - {found}
         ):
             return None
-        return Decay(ema, found, attributes[found])
+        return _Decay(ema, found, attributes[found])
     for name, make in _FUNCTIONS.items():
         if getattr(attributes[name], "__qualname__", "").startswith(f"{make.__name__}."):
             decay = inspect.getclosurevars(inspect.unwrap(attributes[name])).nonlocals.get("decay")
-            return Decay(ema, name, decay, make) if isinstance(decay, float) else None
+            return _Decay(ema, name, decay, make) if isinstance(decay, float) else None
     return None
 
 
-class MeasuredDecay:
+class _MeasuredDecay:
     """Measures two consecutive updates of an average now and then, and corrects the others.
 
     Args:
@@ -227,7 +227,7 @@ def _samples(tensors: Sequence[Tensor]) -> Sequence[Tensor]:
     return torch.split(torch.cat(samples).cpu().double(), [len(sample) for sample in samples])
 
 
-def named_tensors(model: nn.Module) -> dict[str, Tensor]:
+def _named_tensors(model: nn.Module) -> dict[str, Tensor]:
     """Return a model's parameters and buffers, in the order of a state dict."""
     parameters = named_parameters(model)
     tensors: dict[str, Tensor] = {}
@@ -238,12 +238,12 @@ def named_tensors(model: nn.Module) -> dict[str, Tensor]:
     return tensors | parameters
 
 
-def origins_of(
+def _origins_of(
     ema: Mapping[str, Tensor], model: nn.Module, trained: Collection[str]
 ) -> dict[str, str]:
     """Map the names of an EMA's tensors to those of the model's parameters and buffers."""
     copies = samples_of(ema)
-    of_all = samples_of(apart_from(named_tensors(model), ema.values()))
+    of_all = samples_of(apart_from(_named_tensors(model), ema.values()))
     of_trained = {name: sample for name, sample in of_all.items() if name in trained}
     alignments = _aligned(copies, of_trained), _aligned(copies, of_all)
     _, pairs = max(alignments, key=lambda alignment: (alignment[0], len(alignment[1])))
@@ -279,8 +279,8 @@ class Ema:
 
     def __init__(self, given: object = ()) -> None:
         self._objects: dict[str, Any] = {}
-        self._decays: dict[str, Decay | None] = {}
-        self._measured: dict[str, tuple[MeasuredDecay, dict[str, str]]] = {}  # with `_followed`
+        self._decays: dict[str, _Decay | None] = {}
+        self._measured: dict[str, tuple[_MeasuredDecay, dict[str, str]]] = {}  # with `_followed`
         self._of_trainer: list[str] = []
         self._run_step: int | None = None
         self._stride = 1.0  # the run's steps for each step of this site
@@ -304,8 +304,8 @@ class Ema:
             self._add(f"{EMA_WEIGHTS}.{path}", average)
 
     def _add(self, name: str, given: Any) -> None:
-        if not is_uniform(given):
-            self._decays[name] = decay_of(given)
+        if not _is_uniform(given):
+            self._decays[name] = _decay_of(given)
         if not hasattr(given, "state_dict"):
             given = getattr(given, "ema", given)  # timm's first `ModelEma`
         if not (hasattr(given, "state_dict") and hasattr(given, "load_state_dict")):
@@ -344,7 +344,7 @@ class Ema:
                 "model, and freeze it with `requires_grad_(False)` if it is a part of `model=`"
             )
         self.shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
-        self._originals = origins_of(tensors, model, trained) if tensors else {}
+        self._originals = _origins_of(tensors, model, trained) if tensors else {}
         self._frozen = named_parameters(model).keys() - trained.keys()
         self._model = model
 
@@ -355,7 +355,7 @@ class Ema:
         """
         if self.steps or not self.shapes:
             return
-        weights = named_tensors(model)
+        weights = _named_tensors(model)
         with self.writing() as tensors:
             for name, original in site.broadcast(partial(self._outdated, tensors, weights)).items():
                 if original in weights and self.shapes[name] == weights[original].shape:
@@ -393,7 +393,7 @@ class Ema:
                 decay.restore()
             if step_ratio > 1:
                 followed = site.broadcast(partial(self._followed, name))
-                self._measured[name] = MeasuredDecay(site.sum), followed
+                self._measured[name] = _MeasuredDecay(site.sum), followed
         for name, (measured, followed) in list(self._measured.items()):
             if followed and measured.is_due(self.steps):
                 weights = named_parameters(self._model)

@@ -37,7 +37,7 @@ _SPARSE = (torch.sparse_coo, torch.sparse_csr, torch.sparse_csc, torch.sparse_bs
 _MOVES_ALLOWED = 1  # the steps before a parameter was frozen may still have to be averaged
 
 
-class ExtraStates:
+class _ExtraStates:
     """The extra states of a model that have changed. A site keeps those of its rank 0."""
 
     def __init__(self, model: nn.Module) -> None:
@@ -130,7 +130,7 @@ class KeptState:
         self._has_warned = False
         self._lost_kinds: set[str] = set()  # membership tests only
         self._lost_before: set[str] = set()  # the names; likewise
-        self._extra = ExtraStates(model)
+        self._extra = _ExtraStates(model)
 
     @property
     def numel_max(self) -> int:

@@ -4,7 +4,7 @@ An update to the model alone would be lost at the next step. So values are copie
 method's flat vector and the partitioned master weights, and the model gets them rounded.
 
 In ZeRO stage 3 the parameters are empty tensors, which DeepSpeed fills only during a forward or
-backward pass. So the model is inspected and saved by an `Outline`: a shallow copy whose parameters
+backward pass. So the model is inspected and saved by an `_Outline`: a shallow copy whose parameters
 have their true shapes, and are views of this rank's partitions.
 """
 
@@ -37,7 +37,7 @@ def is_partitioned(model: nn.Module) -> bool:
     return any(hasattr(weight, "ds_tensor") for weight in model.parameters())
 
 
-class Outline:
+class _Outline:
     """A shallow copy of a ZeRO stage 3 model, whose parameters view this rank's partitions.
 
     The parameters have their true shapes. They can be inspected, written and saved like those of
@@ -88,7 +88,7 @@ def partitioned_state(
     wait until rank 0 leaves it.
     """
     with closing(site_of(next(model.parameters()).ds_process_group)) as site:
-        tensors = to_save(Outline(model, site).updated())
+        tensors = to_save(_Outline(model, site).updated())
         state = {name: whole_of(site, tensor) for name, tensor in tensors.items()}
         site.barrier()
         yield {name: whole.cpu() for name, whole in state.items() if site.is_leader}
@@ -107,7 +107,7 @@ class ZeroParameters(UserParameters):
         self, engine: Any, partitions: Mapping[str, Partition], site: Site, place: StatePlace
     ) -> None:
         module = unwrapped(engine, site)
-        self._wrapper, self._outline = engine.optimizer, Outline(module, site)
+        self._wrapper, self._outline = engine.optimizer, _Outline(module, site)
         self._is_partitioned = is_partitioned(module)
         self._flats = [*dict.fromkeys(partition.flat for partition in partitions.values())]
         super().__init__(self._outline.updated(), None, site, place)
