@@ -1016,7 +1016,7 @@ def test_the_device_holds_pruned_weights_without_a_wait_at_a_merge(state_on: str
             network.take(Turn(limit=2))
             network.take(Turn(writes=added(0.5, FIRST, SECOND), limit=1))
     assert seen[-1][:4].tolist() == [0, 1.5, 0, 1.5] and levels(model[:1]) == [0.5]
-    assert not [at for _, at in sanitizer.waits if "pruned_weights" in at]
+    assert not [at for _, at in sanitizer.waits if "projections.pruning" in at]
 
 
 AFTER_STEPS: dict[str, Callable[[Tensor], object]] = {

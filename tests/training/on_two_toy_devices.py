@@ -188,7 +188,7 @@ def test_pinned_memory_is_lent_again_only_after_the_copies_to_both_devices(tmp_p
 def test_a_learning_rate_on_a_device_is_read_only_around_a_rounds_end(tmp_path: Path) -> None:
     rate = torch.tensor(0.1).to(DEVICES[1])
     _, waits = train_sanitized(tmp_path, Model(*DEVICES), rate)
-    readers = ("program.schedule.", "program.state.optimizer", "program.engine.step_rates")
+    readers = ("program.schedule.", "program.state.optimizer", "program.engine.step_figures")
     reading = {step for step, at in waits if at.startswith(readers)}
     assert reading
     assert {step % ROUND_STEPS for step in reading} <= {ROUND_STEPS - 1, 0, 1}
